@@ -143,6 +143,7 @@ class Group(GroupOperations):
         return 3
 
     def standing(self) -> GroupStanding:
+        asyncio.get_running_loop()  # A thread would meet members that come and go as it reads.
         return GroupStanding(
             id=self._kept.registry.id,
             role="leader" if self.leader == "a" else "follower",

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator, Mapping
+from functools import partial
 from statistics import median
 from typing import Any, Final, NamedTuple
 
 from lb.control.admin.instance import Instance, beside
 from lb.control.admin.recent import Recent
 from lb.control.admin.traffic import CLASSES, COLUMNS, History
+from lb.control.group.status import GroupStanding
 from lb.telemetry import daemon_log
 from lb.telemetry.line_writer import INHERITED, why_closed
 from lb.telemetry.metrics import Reading
@@ -49,13 +51,14 @@ class Alarms:
     async def run(self) -> None:
         """Look now and then until cancelled, so that whoever asks another member hears of it."""
         while True:
-            self.told = await beside(self._for_others, self._instance)
+            group = self._instance.group.standing()
+            self.told = await beside(partial(self._for_others, group), self._instance)
             await asyncio.sleep(LOOK_SECONDS)
 
-    def _for_others(self, reading: Reading) -> dict[str, str]:
+    def _for_others(self, group: GroupStanding, reading: Reading) -> dict[str, str]:
         """Return what the others cannot see for themselves."""
         instance = self._instance
-        found = {each.alarm: each.text for each in self.of(reading)}
+        found = {each.alarm: each.text for each in self.of(group, reading)}
         found.pop("configs-differ", None)
         if unready := instance.unready():
             found["not-ready"] = f"not ready: {unready}"
@@ -63,12 +66,12 @@ class Alarms:
             found["reload-failed"] = f"its last reload failed: {error.splitlines()[0]}"
         return found
 
-    def of(self, reading: Reading) -> list[Alarm]:
+    def of(self, group: GroupStanding, reading: Reading) -> list[Alarm]:
         """Return what is wrong now."""
-        return [*self._of_traffic(reading), *self._of_instance(reading)]
+        return [*self._of_traffic(reading), *self._of_instance(reading), *_of_group(group)]
 
-    def to_plain(self, reading: Reading) -> list[dict[str, Any]]:
-        return [each._asdict() for each in self.of(reading)]
+    def to_plain(self, group: GroupStanding, reading: Reading) -> list[dict[str, Any]]:
+        return [each._asdict() for each in self.of(group, reading)]
 
     def _of_traffic(self, reading: Reading) -> Iterator[Alarm]:
         troubles = self._recent.troubles(reading)
@@ -128,17 +131,18 @@ class Alarms:
             if path:
                 why = _why_closed(path) or f"{path} can be opened by now; lb's USR1 does it at once"
                 yield Alarm("log-stale", f"{why}; meanwhile the old file is written on", "instance")
-        standing = self._instance.group.standing()
-        if (least := min(standing.sync_times)) >= SLOW_S:
-            text = (
-                f"each write of the group's log takes over {least:.1f} s here, and changes wait for"
-                " it: is the disk well? lb group transfer has another instance lead"
-            )
-            yield Alarm("disk-slow", text, "group")
-        members = standing.members
-        if len({each.config_hash for each in members if each.config_hash}) > 1:
-            text = "the members' configs differ; lb group status shows which (CONFIG)"
-            yield Alarm("configs-differ", text, "group")
+
+
+def _of_group(group: GroupStanding) -> Iterator[Alarm]:
+    if (least := min(group.sync_times)) >= SLOW_S:
+        text = (
+            f"each write of the group's log takes over {least:.1f} s here, and changes wait for"
+            " it: is the disk well? lb group transfer has another instance lead"
+        )
+        yield Alarm("disk-slow", text, "group")
+    if len({each.config_hash for each in group.members if each.config_hash}) > 1:
+        text = "the members' configs differ; lb group status shows which (CONFIG)"
+        yield Alarm("configs-differ", text, "group")
 
 
 def _why_closed(path: str) -> str:

@@ -215,7 +215,8 @@ async def beside(work: Callable[[Reading], T], instance: Instance) -> T:
     Do work with counters of now in a thread.
 
     With thousands of backends it takes a second, in which the loop has the group and its leases to
-    attend to. What such work asks of the instance is replaced whole when it changes, never altered.
+    attend to. What such work asks of the instance is replaced whole when it changes, never altered;
+    how the group stands is not, and is asked for before.
     """
     counters = instance.reading()
     return await aside(lambda: work(counters.anew()))

@@ -37,14 +37,14 @@ from lb.telemetry.metrics import Reading
 ON_DISK = ("same", "changed", "invalid", "unknown")  # Of these `FileWatcher` says one, and why.
 
 
-def gauges(instance: Instance) -> Iterator[Shown]:
+def gauges(instance: Instance, group: GroupStanding) -> Iterator[Shown]:
     """Yield what the controller knows best, but for `backend_gauges`."""
     standing = instance.standing()
     yield from standard_metrics(__version__)
     yield from _of_config(standing)
     yield from _of_workers(standing)
     yield from _of_certificates(standing)
-    yield from _of_group(instance.group.standing())
+    yield from _of_group(group)
 
 
 def backend_gauges(instance: Instance) -> Iterator[Shown]:
@@ -192,8 +192,8 @@ class Probes:
             return respond({"ready": False, "reason": unready}, 503)
         return respond({"ready": True})
 
-    def _shown(self, reading: Reading) -> Iterator[Shown]:
-        now = {each.alarm for each in self._alarms.of(reading)}
+    def _shown(self, group: GroupStanding, reading: Reading) -> Iterator[Shown]:
+        now = {each.alarm for each in self._alarms.of(group, reading)}
         yield family("lb_alarm", [({"alarm": name}, name in now) for name in ALARMS])
 
     @Operation("GET", "/metrics", Need.READ, "", media="text/plain")
@@ -209,9 +209,11 @@ class Probes:
         return web.Response(body=text, headers={"Content-Type": content_type})
 
     async def _made(self, accept: str) -> tuple[bytes, str]:
-        def written(reading: Reading) -> tuple[bytes, str]:
-            instance = self._instance
-            more = chain(gauges(instance), self._shown(reading), backend_gauges(instance))
-            return exposition(reading, more, accept)
+        instance = self._instance
+        group = instance.group.standing()
 
-        return await beside(written, self._instance)
+        def written(reading: Reading) -> tuple[bytes, str]:
+            own = chain(gauges(instance, group), self._shown(group, reading))
+            return exposition(reading, chain(own, backend_gauges(instance)), accept)
+
+        return await beside(written, instance)

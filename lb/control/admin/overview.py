@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import islice
 from time import monotonic
 from typing import Any, Final, NamedTuple
@@ -35,6 +36,7 @@ from lb.control.admin.recent import TROUBLED_MAX, Recent
 from lb.control.admin.requests import respond, respond_text
 from lb.control.admin.seen import Seen, look_at
 from lb.control.admin.traffic import History, Moment, Span, classes_of, traffic_in
+from lb.control.group.status import GroupStanding
 from lb.registry import BackendEntry, UpstreamEntry
 from lb.telemetry.metrics import Reading
 
@@ -47,6 +49,8 @@ ROWS_MAX: Final = 100_000
 VIEW_SECONDS_MAX: Final = 2.0
 
 Plain = dict[str, Any]
+
+Make = Callable[[GroupStanding, Reading], Any]  # An answer, in a thread.
 
 
 class Wanted(NamedTuple):
@@ -109,7 +113,7 @@ class Overview:
         wanted = _wanted(request)
         if wanted.upstream:
             known_upstream(self._instance, wanted.upstream)
-        text = await self._shared(wanted, lambda reading: self._written(wanted, reading))
+        text = await self._shared(wanted, partial(self._written, wanted))
         return respond_text(text, 200, {})
 
     @Operation("GET", "/v1/history", Need.READ, "History")
@@ -133,7 +137,7 @@ class Overview:
         )
         return {self._instance.name: own, **others}
 
-    async def _shared(self, wanted: Wanted | None, make: Callable[[Reading], Any]) -> Any:
+    async def _shared(self, wanted: Wanted | None, make: Make) -> Any:
         """Return an answer that others may have asked for already, or make it."""
         answer = self._answers.get(wanted)
         if answer is None or not answer.serves(monotonic(), self._of()):
@@ -145,37 +149,35 @@ class Overview:
             answer.made = asyncio.get_running_loop().create_task(making)
         return await asyncio.shield(answer.made)
 
-    async def _made(
-        self, answer: CachedAnswer, make: Callable[[Reading], Any], turn: asyncio.Lock
-    ) -> Any:
+    async def _made(self, answer: CachedAnswer, make: Make, turn: asyncio.Lock) -> Any:
         async with turn:
             answer.begins(monotonic(), self._of())
-            made = await beside(make, self._instance)
+            made = await beside(partial(make, self._instance.group.standing()), self._instance)
             answer.took = monotonic() - answer.at
             return made
 
     def _of(self) -> object:
         return self._instance.store.registry.revision, self._instance.standing().generation
 
-    def _written(self, wanted: Wanted, reading: Reading) -> str:
+    def _written(self, wanted: Wanted, group: GroupStanding, reading: Reading) -> str:
         span = self._span(reading)
         instance = self._instance
         names = [wanted.upstream] if wanted.upstream else upstream_names(instance)
         table = _Backends(instance, self._recent, span, wanted, len(names))
         upstreams = [table.upstream(name, entry_of(instance, name)) for name in names]
         plain = {
-            **standing_as_plain(instance),
-            "group": group_as_plain(instance.group.standing()),
+            **standing_as_plain(instance, group),
+            "group": group_as_plain(group),
             "revision": instance.store.registry.revision,
             "traffic": traffic_in(span) | self._latency(reading) | self._recent.troubles(reading),
-            "alarms": self._alarms.to_plain(reading),
+            "alarms": self._alarms.to_plain(group, reading),
             "listeners": list(_listeners(instance, span)),
             "routes": list(_routes(instance, span)),
             "upstreams": upstreams,
         }
         return orjson.dumps(plain).decode()
 
-    def _summed_up(self, reading: Reading) -> Plain:
+    def _summed_up(self, _: GroupStanding, reading: Reading) -> Plain:
         instance, span = self._instance, self._span(reading)
         standing = instance.standing()
         backends = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import orjson
@@ -19,6 +20,7 @@ from lb.control.admin.problems import ApiProblem
 from lb.control.admin.recent import Recent
 from lb.control.admin.requests import flag, respond, respond_text, wall_time
 from lb.control.admin.seen import endpoints_as_plain, look_at
+from lb.control.group.status import GroupStanding
 from lb.ipc.build import BUILD, is_compiled
 from lb.registry import BackendEntry, By, Changed, Source, UpstreamEntry, whole_plain
 from lb.telemetry.metrics import Reading
@@ -54,10 +56,11 @@ class Reads:
     async def status(self, request: web.Request) -> web.Response:
         """How this instance is."""
         instance = self._instance
+        group = instance.group.standing()
         return respond(
             {
-                **standing_as_plain(instance),
-                **await beside(self._of_traffic, instance),
+                **standing_as_plain(instance, group),
+                **await beside(partial(self._of_traffic, group), instance),
                 "changed": last_changes(
                     instance.changes(wall_time() - CONFIG_LATELY_S, LATELY_MAX), wall_time()
                 ),
@@ -160,8 +163,8 @@ class Reads:
     def _versions(self, revision: int) -> dict[str, str]:
         return {"ETag": f'"{revision}"', "X_Revision": str(self._instance.routed_revision())}
 
-    def _of_traffic(self, reading: Reading) -> dict[str, Any]:
-        return {"traffic": self._traffic(reading), "alarms": self._alarms.to_plain(reading)}
+    def _of_traffic(self, group: GroupStanding, reading: Reading) -> dict[str, Any]:
+        return {"traffic": self._traffic(reading), "alarms": self._alarms.to_plain(group, reading)}
 
     def _traffic(self, reading: Reading) -> dict[str, Any]:
         by_code = reading.by("lb_requests_total", "code")
@@ -272,10 +275,9 @@ def _registered(instance: Instance) -> Mapping[str, UpstreamEntry]:
 # How it looks
 
 
-def standing_as_plain(instance: Instance) -> dict[str, Any]:
+def standing_as_plain(instance: Instance, group: GroupStanding) -> dict[str, Any]:
     """Return how this instance is, but for what goes through it."""
     standing = instance.standing()
-    group = instance.group.standing()
     unready = instance.unready()
     return {
         "name": standing.name,

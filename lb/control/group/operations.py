@@ -73,7 +73,7 @@ class GroupOperations(LeaderCalls):
         return replica.term if replica else 0
 
     def standing(self) -> GroupStanding:
-        """How the group looks from here."""
+        """How the group looks from here. Not for threads: the loop alters what this reads."""
         group, replica = self._group, self._group.replica
         registry = group.registry
         state, detail = self._state()
