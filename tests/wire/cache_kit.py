@@ -60,7 +60,8 @@ def grow_old(proxy: Proxy, seconds: float = 3600.0) -> None:
     """Have all that is kept be older."""
     for place in proxy.server.config.cache.store.places.values():
         for kept in place.answers:
-            kept.asked -= seconds
+            # Not by `asked`: that would be before this machine began, if that was of late.
+            kept.terms = kept.terms._replace(age=kept.terms.age + seconds)
 
 
 @contextmanager
