@@ -135,6 +135,7 @@ def compile_library(
     for extension in extensions:
         extension.include_dirs.append(str(source / "lb"))
         extension.extra_compile_args.append("-Wno-error")  # Another compiler warns of other things.
+        extension.extra_compile_args.append("-fno-plt")  # A jump less for each call into Python.
 
     class OnAllCores(build_ext):
         """Compiles the files of one library beside each other."""

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import re
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
-from lb.http1.head import ResponseHead, field_values, head_of
+from lb.http1.head import RequestFields, ResponseHead, field_values, head_of
 from lb.http1.replies import REASONS
 
 WHOLE: Final = 200
@@ -26,22 +26,11 @@ FAILED: Final = 412
 BEYOND: Final = 416
 TAGS_MAX: Final = 100  # that are looked at of what a client has already
 
-_ASKS: Final = re.compile(
-    rb"\r\n(?:if-(?:none-match|match|modified-since|unmodified-since|range)|range):", re.IGNORECASE
-)
 # What stands without quotes is no tag, and is sent back so by clients that were given it so.
 _TAGS: Final = re.compile(rb'(?:[Ww]/)?"[^"]*"|[^\s,]+')
 _RANGE: Final = re.compile(
     rb"bytes=[ \t,]*([0-9]{0,99})-([0-9]{0,99})[ \t]*(?:,([0-9 \t,-]*))?", re.IGNORECASE
 )
-# Made once: who has an answer already asks so each time.
-_VALUES: Final = {
-    name: re.compile(rb"\r\n" + name + rb":[ \t]*([^\r]*)", re.IGNORECASE)
-    for name in (
-        b"if-match", b"if-none-match", b"if-modified-since", b"if-unmodified-since", b"if-range",
-        b"range",
-    )
-}  # fmt: skip
 _OF_PARTS: Final = re.compile(rb"\r\n(?:if-)?range:[^\r]*", re.IGNORECASE)
 # Fields that say what the body is like, which a 304 has none of (RFC 9110 15.4.5).
 _OF_BODY: Final = re.compile(
@@ -67,7 +56,50 @@ _DATES: Final = tuple(
 )
 
 
-class Selection(NamedTuple):
+class Conditions:
+    """
+    What a request says of the answer that its client has, and which part it wants.
+
+    Each is a field's value, None without; those of several fields of a name are parted by LF.
+    """
+
+    __slots__ = ("if_match", "if_modified", "if_none_match", "if_range", "if_unmodified", "range")
+
+    def __init__(self, lines: bytes) -> None:
+        """Read them from among lines, each led by CRLF."""
+        self.if_match: bytes | None = None
+        self.if_none_match: bytes | None = None
+        self.if_modified: bytes | None = None
+        self.if_unmodified: bytes | None = None
+        self.if_range: bytes | None = None
+        self.range: bytes | None = None
+        for line in lines.split(b"\r\n"):
+            if len(line) > 0 and line[0] in b"IiRr":
+                said, _, value = line.partition(b":")
+                name = said.lower()
+                if name == b"if-none-match":
+                    self.if_none_match = _after(self.if_none_match, value)
+                elif name == b"if-modified-since":
+                    self.if_modified = _after(self.if_modified, value)
+                elif name == b"range":
+                    self.range = _after(self.range, value)
+                elif name == b"if-range":
+                    self.if_range = _after(self.if_range, value)
+                elif name == b"if-match":
+                    self.if_match = _after(self.if_match, value)
+                elif name == b"if-unmodified-since":
+                    self.if_unmodified = _after(self.if_unmodified, value)
+
+
+def _after(before: bytes | None, value: bytes) -> bytes:
+    value = value.strip(b" \t")
+    return value if before is None else before + b"\n" + value
+
+
+UNCONDITIONAL: Final = Conditions(b"")
+
+
+class Selection:
     """
     What of an answer goes out: its octets from `start` up to `end`, with this status.
 
@@ -75,34 +107,42 @@ class Selection(NamedTuple):
     said of it is in `head_of_part`.
     """
 
-    status: int
-    start: int
-    end: int
-    content_range: bytes = b""
+    __slots__ = ("content_range", "end", "start", "status")
+
+    def __init__(self, status: int, start: int, end: int, content_range: bytes = b"") -> None:
+        self.status = status
+        self.start = start
+        self.end = end
+        self.content_range = content_range
 
 
-def asks(block: bytes) -> bool:
-    """Whether a request has a condition or a range: for others all of an answer is sent."""
-    return _ASKS.search(block) is not None
+def conditions_of(fields: RequestFields) -> Conditions:
+    """Read a request's conditions, once: the fields of a connection's next one may be the same."""
+    if len(fields.conditions) == 0:
+        return UNCONDITIONAL
+    known = fields.memo_key
+    if isinstance(known, Conditions):
+        return known
+    conditions = fields.memo_key = Conditions(fields.conditions)
+    return conditions
 
 
 def select(
-    method: bytes, block: bytes, *, etag: bytes, modified: bytes, size: int, placed: int = 0
+    method: bytes, asked: Conditions, *, etag: bytes, modified: bytes, size: int, placed: int = 0
 ) -> Selection:
     """
     Judge a request's conditions and its range, in the order of RFC 9110 13.2.2.
 
-    `block` is the request's fields, as `RequestFields` has them. `etag` and `modified` are the
-    values of the answer's ETag and Last-Modified, b"" where it has none; `size` is its body's. What
-    was `placed` here, in seconds since 1970, may be older, and still news to who asked before.
+    `etag` and `modified` are the values of the answer's ETag and Last-Modified, b"" where it has
+    none; `size` is its body's. What was `placed` here, in seconds since 1970, may be older, and
+    still news to who asked before.
     """
-    if _ASKS.search(block) is None:
-        return Selection(WHOLE, 0, size)
-    status = _judge_conditions(block, etag, modified, placed)
+    status = _judge_conditions(asked, etag, modified, placed)
     if status != WHOLE:
         return Selection(status, 0, 0)
-    if method == b"GET" and size:  # An empty body has no part; whoever asks for one gets it whole.
-        return _judge_range(block, etag, modified, size)
+    # An empty body has no part; whoever asks for one gets it whole.
+    if asked.range is not None and method == b"GET" and size:
+        return _judge_range(asked.range, asked.if_range, etag, modified, size)
     return Selection(WHOLE, 0, size)
 
 
@@ -174,20 +214,18 @@ def _seconds(year: int, month: int, day: int, hour: int, minute: int, second: in
     return ((days * 24 + hour) * 60 + minute) * 60 + second
 
 
-def _judge_conditions(block: bytes, etag: bytes, modified: bytes, placed: int) -> int:
+def _judge_conditions(asked: Conditions, etag: bytes, modified: bytes, placed: int) -> int:
     """Return 200 where they let the answer through, else 304 or 412."""
-    wanted = _values(block, b"if-match")
-    if wanted:
-        if not _names(wanted, etag, strong=True):
+    if asked.if_match is not None:
+        if not _names(asked.if_match, etag, strong=True):
             return FAILED
-    elif (since := _date_in(block, b"if-unmodified-since")) is not None:
+    elif (since := _date_in(asked.if_unmodified)) is not None:
         changed = read_date(modified)
         if changed is not None and changed > since:
             return FAILED
-    known = _values(block, b"if-none-match")
-    if known:
-        return NOT_MODIFIED if _names(known, etag, strong=False) else WHOLE
-    since = _date_in(block, b"if-modified-since")
+    if asked.if_none_match is not None:
+        return NOT_MODIFIED if _names(asked.if_none_match, etag, strong=False) else WHOLE
+    since = _date_in(asked.if_modified)
     changed = read_date(modified) if since is not None else None
     if since is None or changed is None:
         return WHOLE
@@ -195,12 +233,13 @@ def _judge_conditions(block: bytes, etag: bytes, modified: bytes, placed: int) -
     return NOT_MODIFIED if since == changed or since > max(changed, placed) else WHOLE
 
 
-def _judge_range(block: bytes, etag: bytes, modified: bytes, size: int) -> Selection:
+def _judge_range(
+    asked: bytes, condition: bytes | None, etag: bytes, modified: bytes, size: int
+) -> Selection:
     """Return the first part that is asked for; the whole if that is none, or of an older answer."""
     whole = Selection(WHOLE, 0, size)
-    asked = _values(block, b"range")
-    found = _RANGE.fullmatch(asked[0]) if len(asked) == 1 else None
-    if found is None or not _is_of_this(_values(block, b"if-range"), etag, modified):
+    found = _RANGE.fullmatch(asked)
+    if found is None or not (condition is None or _is_of_this(condition, etag, modified)):
         return whole
     first, last, others = found.groups()
     if first:
@@ -218,43 +257,37 @@ def _judge_range(block: bytes, etag: bytes, modified: bytes, size: int) -> Selec
     return Selection(PART, start, end, b"bytes %d-%d/%d" % (start, end - 1, size))
 
 
-def _is_of_this(conditions: list[bytes], etag: bytes, modified: bytes) -> bool:
+def _is_of_this(condition: bytes, etag: bytes, modified: bytes) -> bool:
     """Whether what a client has a part of, by its If-Range, is this answer to the octet."""
-    if not conditions:
-        return True
-    condition = conditions[0]
-    if len(conditions) > 1 or b'"' in condition:
-        return _names(conditions, etag, strong=True) and len(conditions) == 1
+    if b'"' in condition:
+        return b"\n" not in condition and _names(condition, etag, strong=True)
     date = read_date(condition)
     return date is not None and date == read_date(modified)
 
 
-def _names(values: list[bytes], etag: bytes, *, strong: bool) -> bool:
+def _names(tags: bytes, etag: bytes, *, strong: bool) -> bool:
     """Whether a list of tags has this one, or is `*` (RFC 9110 8.8.3.2)."""
-    if values == [b"*"]:
+    if tags == b"*":
         return True
-    if not etag or (strong and _is_weak(etag)):
+    if len(etag) == 0 or (strong and _is_weak(etag)):
         return False
+    if tags == etag:  # As browsers ask: by the tag that they were given.
+        return True
     ours = _opaque(etag)
-    return any(
-        _opaque(found[0]) == ours and not (strong and _is_weak(found[0]))
-        for value in values
-        for found in islice(_TAGS.finditer(value), TAGS_MAX)
-    )
+    if ours in tags:
+        for found in islice(_TAGS.finditer(tags), TAGS_MAX):
+            if _opaque(found[0]) == ours and not (strong and _is_weak(found[0])):
+                return True
+    return False
 
 
 def _is_weak(tag: bytes) -> bool:
-    return tag[:2] in (b"W/", b"w/")
+    return tag.startswith(b"W/") or tag.startswith(b"w/")  # noqa: PIE810 - compiled, it is quicker
 
 
 def _opaque(tag: bytes) -> bytes:
     return (tag[2:] if _is_weak(tag) else tag).strip(b'"')
 
 
-def _date_in(block: bytes, name: bytes) -> int | None:
-    values = _values(block, name)
-    return read_date(values[0]) if len(values) == 1 else None
-
-
-def _values(block: bytes, name: bytes) -> list[bytes]:
-    return [value.rstrip(b" \t") for value in _VALUES[name].findall(block)]
+def _date_in(value: bytes | None) -> int | None:
+    return None if value is None else read_date(value)

@@ -181,9 +181,19 @@ def with_slash(target: bytes) -> str:
     return f"{plain}/{(mark + query).decode('latin-1')}"
 
 
-def takes(values: Iterable[bytes], coding: str) -> bool:
-    """Whether a client takes a coding, by its Accept-Encoding (RFC 9110 12.5.3)."""
-    said = b",%b" % b",".join(values).lower()
+def codings_taken(values: list[bytes]) -> tuple[str, ...]:
+    """Return which of `CODINGS` a client takes, by its Accept-Encoding (RFC 9110 12.5.3)."""
+    said = b",".join(values)
+    taken = _taken.get(said)
+    if taken is None:
+        if len(_taken) >= ACCEPTED_KEPT_MAX:
+            _taken.clear()
+        taken = _taken[said] = tuple(name for name, _ in CODINGS if _takes(said, name))
+    return taken
+
+
+def _takes(said: bytes, coding: str) -> bool:
+    said = b",%b" % said.lower()
     found = _ACCEPTED[coding].search(said) or _ACCEPTED["*"].search(said)
     return found is not None and _NONE.fullmatch(found[1] or b"") is None
 
@@ -196,6 +206,8 @@ def takes_pages(values: Iterable[bytes]) -> bool:
     )
 
 
+ACCEPTED_KEPT_MAX: Final = 32  # values of Accept-Encoding: all browsers together have a handful
+_taken: Final[dict[bytes, tuple[str, ...]]] = {}
 # One search each: a list may be as long as a head.
 _ACCEPTED: Final = {
     name: re.compile(rb",[ \t]*(?:x-)?%b[ \t]*(?:;([^,]*))?(?:,|\Z)" % pattern)

@@ -132,7 +132,7 @@ def response_head(
 
 def ready_head(head: ResponseHead, date: bytes) -> bytes:
     """
-    Return the head of an answer of known length, for a client whose connection stays.
+    Return the head of an answer of known length, or none, for a client whose connection stays.
 
     What answers inside us has the same head again and again: it is written once a date.
     """

@@ -67,6 +67,11 @@ _CALLS: Final = {
         (200, 499, 500, 400, 408, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
     )
 }
+# By which a client says what it has of an answer, and wants (RFC 9110 13.1 and 14.2).
+CONDITIONS: Final = (
+    b"if-match", b"if-modified-since", b"if-none-match", b"if-range", b"if-unmodified-since",
+    b"range",
+)  # fmt: skip
 NAMES_KEPT_MAX: Final = 1024  # field names whose rule is remembered
 ANY_NAME: Final = -1  # all bits: nobody knows which names there are
 
@@ -79,8 +84,8 @@ def bit_of(first: i64, length: i64) -> i64:
 
 
 REQUEST_FIELDS: Final = (
-    "block", "chunked", "claims", "close", "expects_continue", "hops", "host", "kept", "length",
-    "login", "memo", "memo_key", "names", "plain", "te", "trailer", "upgrade", "via",
+    "block", "chunked", "claims", "close", "conditions", "expects_continue", "hops", "host", "kept",
+    "length", "login", "memo", "memo_key", "names", "plain", "te", "trailer", "upgrade", "via",
 )  # fmt: skip
 
 
@@ -110,6 +115,7 @@ class RequestFields:
         self.via = b""
         self.kept = b""
         self.claims = b""
+        self.conditions = block  # lines that hold all `CONDITIONS`, with no others if it is plain
         self.memo = b""
         self.memo_key: object = None
         self.plain = False  # no name in it may pass for another
@@ -128,7 +134,7 @@ class RequestFields:
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
         fields.expects_continue, fields.hops, fields.te = self.expects_continue, self.hops, self.te
         fields.host, fields.trailer, fields.login = self.host, self.trailer, self.login
-        fields.upgrade, fields.via = self.upgrade, self.via
+        fields.upgrade, fields.via, fields.conditions = self.upgrade, self.via, self.conditions
         return fields
 
 
@@ -416,8 +422,17 @@ def connection_login(authorization: bytes) -> bytes:
 
 def field_values(block: bytes, name: bytes) -> list[bytes]:
     """Return the values of every field `name` in a block, in order; for routing and hashing."""
-    found = re.findall(rb"\r\n(?i:" + re.escape(name) + rb"):([^\r]*)", block)
-    return [value.strip(b" \t") for value in found]
+    values: list[bytes] = []
+    begins, lower = b"\r\n%b:" % name.lower(), block.lower()
+    at = lower.find(begins)
+    while at >= 0:
+        start = at + len(begins)
+        end = block.find(b"\r", start)
+        if end < 0:
+            end = len(block)
+        values.append(block[start:end].strip(b" \t"))
+        at = lower.find(begins, end)
+    return values
 
 
 def status_of_call(value: bytes) -> int:

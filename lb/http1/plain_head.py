@@ -19,6 +19,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Final
 
 from lb.http1.head import (
+    CONDITIONS,
     LENGTH_DIGITS_MAX,
     NAMES_KEPT_MAX,
     REPLY_FIELDS_MAX,
@@ -47,14 +48,16 @@ _METHODS: Final = frozenset({b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTI
 _OTHER: Final = 1
 _AUTHORIZATION: Final = 2
 _DATE: Final = 3
-_NOTED: Final = 3
-_CODING: Final = 4
-_CONNECTION: Final = 5
-_HOST_NAME: Final = 6
-_KEEP_ALIVE: Final = 7
-_LENGTH: Final = 8
-_ODD: Final = 9  # `head` knows.
+_CONDITION: Final = 4
+_NOTED: Final = 4
+_CODING: Final = 5
+_CONNECTION: Final = 6
+_HOST_NAME: Final = 7
+_KEEP_ALIVE: Final = 8
+_LENGTH: Final = 9
+_ODD: Final = 10  # `head` knows.
 _IN_REQUESTS: Final = {
+    **dict.fromkeys(CONDITIONS, _CONDITION),
     b"authorization": _AUTHORIZATION,
     b"connection": _CONNECTION,
     b"content-length": _LENGTH,
@@ -108,15 +111,15 @@ _NAME_USUAL_MAX: Final = 64  # longer ones are looked at
 def _places(names: Iterable[bytes], families: Iterable[bytes] = ()) -> bytes:
     places = bytearray(32 * _NAME_USUAL_MAX)
     for name in names:
-        places[32 * len(name) + (name[0] & 31)] = 1
+        places[32 * len(name) + (name[0] & 31)] |= 1 << ((name + b":")[2] & 7)
     for family in families:
         for length in range(len(family), _NAME_USUAL_MAX):
-            places[32 * length + (family[0] & 31)] = 1
+            places[32 * length + (family[0] & 31)] |= 1 << (family[2] & 7)
     return bytes(places)
 
 
-# Whether a field may be one with a rule, by its name's length and first letter: most are not.
-_PLACES: Final = _places(WITH_RULES | NAMES, FAMILIES)
+# Whether a field may have a rule: by its name's length and first letter, a bit for the third.
+_PLACES: Final = _places((*WITH_RULES, *NAMES, *CONDITIONS), FAMILIES)
 _PLACES_IN_RESPONSES: Final = _places(WITH_RULES_IN_RESPONSES)
 
 
@@ -264,9 +267,11 @@ def _read_lines(
         if left < 0 or colon == line + 2:
             return kept, 0, 0
         what = _OTHER
-        if _may_have_rule(places, octets[line + 2], colon - line - 2):
+        if _may_have_rule(places, octets[line + 2], octets[line + 4], colon - line - 2):
             what = _sort_of(octets[line + 2 : colon], asks)
-            if what != _OTHER and not _take(fields, what, octets, colon + 2, end):
+            if what == _CONDITION and isinstance(fields, RequestFields):
+                fields.conditions += octets[line:end]
+            elif what != _OTHER and not _take(fields, what, octets, colon + 2, end):
                 return kept, 0, 0
         if what <= _NOTED:
             names |= bit_of(octets[line + 2], colon - line - 2)
@@ -348,9 +353,12 @@ def _is_normal(octets: bytes, start: i64) -> bool:
     return octets[at] == _SPACE or octets[at] == _QUERY
 
 
-def _may_have_rule(places: bytes, first: i64, length: i64) -> bool:
+def _may_have_rule(places: bytes, first: i64, third: i64, length: i64) -> bool:
     place: i64 = 32 * length + (first & 31)
-    return place >= len(places) or places[place] != 0
+    if place >= len(places):
+        return True
+    thirds: i64 = places[place]
+    return thirds >> (third & 7) & 1 != 0
 
 
 def _is_plain_host(block: bytes, start: i64, end: i64) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from typing import Final
 
 from lb.model import AccessLog
 from lb.proxy.recent import RecentExchanges
@@ -18,7 +19,7 @@ from lb.telemetry.line_writer import LineWriter
 from lb.telemetry.metrics import Meters
 from lb.telemetry.record import Record
 
-FLUSH_LINES = 256
+FLUSH_LINES: Final = 256
 FLUSH_SECONDS = 0.2
 WARN_SECONDS = 60.0  # Between two complaints of one worker about the same log.
 

@@ -7,8 +7,8 @@ from email.utils import formatdate
 
 import pytest
 
-from lb.http1.conditional import Selection, head_of_part, read_date, select
-from lb.http1.head import head_of
+from lb.http1.conditional import Selection, conditions_of, head_of_part, read_date, select
+from lb.http1.head import RequestFields, head_of
 
 CHANGED = b"Thu, 24 Dec 2026 10:00:00 GMT"
 BEFORE = "Thu, 24 Dec 2026 09:59:59 GMT"
@@ -17,7 +17,13 @@ AFTER = "Thu, 24 Dec 2026 10:00:01 GMT"
 
 def judge(*fields: str, method: bytes = b"GET", etag: bytes = b'"v1"', size: int = 10) -> Selection:
     block = "".join(f"\r\n{field}" for field in ("Host: a", *fields)).encode() + b"\r\n"
-    return select(method, block, etag=etag, modified=CHANGED, size=size)
+    return select(
+        method, conditions_of(RequestFields(block)), etag=etag, modified=CHANGED, size=size
+    )
+
+
+def told(chosen: Selection) -> tuple[int, int, int, bytes]:
+    return chosen.status, chosen.start, chosen.end, chosen.content_range
 
 
 @pytest.mark.parametrize(
@@ -58,7 +64,8 @@ def test_what_came_here_after_it_was_made_is_news_to_who_asked_in_between() -> N
     def judge_placed(said: bytes, placed: str) -> int:
         block, at = b"\r\nIf-Modified-Since: " + said + b"\r\n", read_date(placed.encode())
         assert at is not None
-        return select(b"GET", block, etag=b"", modified=CHANGED, size=1, placed=at).status
+        asked = conditions_of(RequestFields(block))
+        return select(b"GET", asked, etag=b"", modified=CHANGED, size=1, placed=at).status
 
     assert judge_placed(AFTER.encode(), AFTER) == 200
     assert judge_placed(AFTER.encode(), BEFORE) == 304
@@ -67,8 +74,9 @@ def test_what_came_here_after_it_was_made_is_news_to_who_asked_in_between() -> N
 
 def test_an_answer_without_validators_is_never_known_to_a_client() -> None:
     block = f'\r\nIf-None-Match: ""\r\nIf-Modified-Since: {AFTER}\r\n'.encode()
+    asked = conditions_of(RequestFields(block))
 
-    assert select(b"GET", block, etag=b"", modified=b"", size=1).status == 200
+    assert select(b"GET", asked, etag=b"", modified=b"", size=1).status == 200
 
 
 @pytest.mark.parametrize(
@@ -93,12 +101,25 @@ def test_an_answer_without_validators_is_never_known_to_a_client() -> None:
     ],
 )
 def test_ranges(asked: str, answer: tuple[int, int, int, bytes]) -> None:
-    assert judge(f"Range: {asked}") == answer
+    assert told(judge(f"Range: {asked}")) == answer
     assert judge(f"Range: {asked}", method=b"HEAD").status == 200
 
 
+@pytest.mark.parametrize(
+    "fields",
+    [
+        ["Range: bytes=0-1", "Range: bytes=0-1"],
+        ["Range: bytes=0-1", 'If-Range: "v1"', 'If-Range: "v1"'],
+        [f"If-Modified-Since: {AFTER}", f"If-Modified-Since: {AFTER}"],
+        ["Ranges: bytes=0-1", 'X-If-None-Match: "v1"', 'Referer: If-None-Match: "v1"'],
+    ],
+)
+def test_what_may_be_said_once_counts_once_and_by_its_name(fields: list[str]) -> None:
+    assert told(judge(*fields)) == (200, 0, 10, b"")
+
+
 def test_an_empty_answer_has_no_part() -> None:
-    assert judge("Range: bytes=0-", size=0) == (200, 0, 0, b"")
+    assert told(judge("Range: bytes=0-", size=0)) == (200, 0, 0, b"")
 
 
 @pytest.mark.parametrize(

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from time import process_time
 
 import pytest
 
 from lb.http1.caching import question_in
-from lb.http1.conditional import select
-from lb.http1.file_names import takes
+from lb.http1.conditional import conditions_of, select
+from lb.http1.file_names import codings_taken
+from lb.http1.head import RequestFields
 from lb.model import Files
 from lb.proxy.cache.cache import QUESTION_BYTES_MAX
-from lb.proxy.files.folder import Folder, Missing
+from lb.proxy.files.folder import Folder, Missing, mark_at
 
 
 @pytest.mark.parametrize(
@@ -32,8 +34,8 @@ from lb.proxy.files.folder import Folder, Missing
     ],
 )
 def test_a_client_says_which_coding_it_takes(said: str, taken: bool) -> None:
-    assert takes([said.encode()], "gzip") == taken
-    assert takes([b"deflate", said.encode()], "gzip") == taken
+    assert ("gzip" in codings_taken([said.encode()])) == taken
+    assert ("gzip" in codings_taken([b"deflate", said.encode()])) == taken
 
 
 def test_no_request_is_long_in_being_understood() -> None:
@@ -44,10 +46,22 @@ def test_no_request_is_long_in_being_understood() -> None:
     etags = b"\r\nIf-None-Match: " + b'"a" ' * 7000
     name = b"\r\n" + b"cooki" * (QUESTION_BYTES_MAX // 5) + b": 1"
     began = process_time()
-    for _ in range(10):
-        takes([b"a," * 14_000], "br")
-        select(b"GET", etags, etag=b'"b"', modified=b"", size=10)
+    for more in range(10):
+        codings_taken([b"a," * (14_000 + more)])
+        select(b"GET", conditions_of(RequestFields(etags)), etag=b'"b"', modified=b"", size=10)
         question_in(name)
-        folder._known_missing("b/" * 4000)
+        folder._known_missing("b/" * 4000, 0.0)
     loop.close()
     assert (process_time() - began) / 10 < 0.03  # 0.17 where each costs by its length's square.
+
+
+def test_the_loop_looks_at_no_folder_that_the_kernel_may_have_forgotten(tmp_path: Path) -> None:
+    loop = asyncio.new_event_loop()
+    folder = Folder(loop, Files(str(tmp_path)), ())
+    missing = folder._missing["a"] = Missing("a", str(tmp_path), mark_at(str(tmp_path)))
+    began = missing.asked_at
+    loop.close()
+
+    assert folder.known("a/b", began + 50) is missing
+    assert folder.known("a/b", began + 100) is missing
+    assert folder.known("a/b", began + 200) is None, "that is a thread's"

@@ -11,9 +11,13 @@ from time import monotonic
 import pytest
 
 from lb.errors import BackendError, ClientError
+from lb.http1.conditional import Conditions
 from lb.http1.head import (
+    CONDITIONS,
     REQUEST_FIELDS,
     RESPONSE_FIELDS,
+    WITH_RULES,
+    WITH_RULES_IN_RESPONSES,
     RequestFields,
     RequestHead,
     ResponseFields,
@@ -22,11 +26,14 @@ from lb.http1.head import (
     read_request_head,
     read_response_head,
 )
+from lb.http1.identity import FAMILIES, NAMES
 from lb.http1.plain_head import read_plain, read_plain_response
 from wire.inputs import INPUTS
 
 LINE_MAX, FIELDS_MAX = 200, 12
-OURS = {"memo", "memo_key", "names", "plain"}  # what this one alone says, or nobody
+# What this one alone says, or nobody; or says in fewer words.
+OURS = {"conditions", "memo", "memo_key", "names", "plain"}
+ASKED = ("if_match", "if_modified", "if_none_match", "if_range", "if_unmodified", "range")
 USUAL = (
     b"GET /catalogue/chairs?page=7 HTTP/1.1\r\nHost: shop.example.com\r\nConnection: keep-alive\r\n"
     b"User-Agent: Mozilla/5.0 (X11; Linux x86_64)\r\nAccept: text/html,*/*;q=0.8\r\n"
@@ -39,7 +46,7 @@ WORDS = (
     b" : , ; = Host host a.example [::1] a:80 a: a:999999 a_b Connection keep-alive close upgrade"
     b" x-a Content-Length 5 05 +5 5,5 9999999999999999999 Transfer-Encoding chunked Authorization"
     b" Basic NTLM Negotiate TE Expect 100-continue Max-Forwards Via X-Forwarded-For X_Forwarded_For"
-    b" X-A Accept Cookie a=b"
+    b" X-A Accept Cookie a=b If-Match if-range RANGE If-Modified-Since If-Unmodified-Since If-None"
 )
 ODD = (b" ", b"  ", b"\t", b"\x7f", b"\x80", b"\0", b"\x0b", b"\r\n", b"\r", b"\n", b"\r\n ", b": ")
 PIECES = (*WORDS.split(), *ODD)
@@ -49,6 +56,8 @@ def facts(head: RequestHead) -> dict[str, object]:
     """Return all that a head says."""
     names = set(REQUEST_FIELDS) - OURS
     said = {name: getattr(head.fields, name) for name in names}
+    asked = Conditions(head.fields.conditions)
+    said |= {name: getattr(asked, name) for name in ASKED}
     names = {"octets", "method", "target", "minor", "normal"}
     return said | {name: getattr(head, name) for name in names}
 
@@ -93,6 +102,15 @@ def test_the_usual_head_is_plain() -> None:
     assert compare(USUAL)
     assert compare(b"POST /a HTTP/1.1\r\nhost: a:80\r\nContent-Length: 5\r\n\r\n")
     assert compare(USUAL.replace(b"keep-alive", b"close"))
+
+
+def test_no_name_with_a_rule_is_overlooked_in_whatever_case() -> None:
+    of_families = [family + b"a" * more for family in FAMILIES for more in (0, 1, 7, 30, 70)]
+    for name in (*WITH_RULES, *WITH_RULES_IN_RESPONSES, *NAMES, *CONDITIONS, *of_families):
+        for spelt in (name, name.upper(), name.title()):
+            line = b"\r\n%b: 5\r\n\r\n" % spelt
+            compare(USUAL[:-4] + line)
+            compare_answers(ANSWER[:-4] + line)
 
 
 def test_a_head_ends_where_it_ends_whatever_follows() -> None:

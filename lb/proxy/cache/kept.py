@@ -11,7 +11,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http1.caching import Terms, conditions, variant
-from lb.http1.conditional import WHOLE, head_of_part, select
+from lb.http1.conditional import WHOLE, conditions_of, head_of_part, select
 from lb.http1.framing import LengthBody
 from lb.http1.head import RequestHead, ResponseHead, field_values, head_of
 from lb.proxy.backends.origin import Origin
@@ -132,7 +132,7 @@ class Kept(Origin):
         """Return less than all of it, if that will do."""
         chosen = select(
             request.method,
-            request.fields.block,
+            conditions_of(request.fields),
             etag=self.etag,
             modified=self.modified,
             size=len(self.body),

@@ -76,6 +76,7 @@ from lb.proxy.sockets.progress import (
     moves,
     unacknowledged,
 )
+from lb.proxy.sockets.tls import TlsTransport
 
 JOIN_BYTES_MAX: Final = 8 * 1024  # up to here a copy beats a list of pieces
 REQUESTS_MAX: Final = 1000  # that one connection carries
@@ -313,7 +314,8 @@ class ClientConnection(Client):
         self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: Octets
     ) -> int:
         fields = head.fields
-        if not head.octets and fields.length >= 0 and request.minor and self.keeps:
+        framed = body is None or fields.length >= 0
+        if not head.octets and framed and request.minor and self.keeps:
             self._chunked = False
             return self._send_ready(ready_head(head, self._worker.date), payload)
         open_ended = body is not None and body.open_ended
@@ -735,7 +737,7 @@ class ClientConnection(Client):
         return self.exchange is not None and self.exchange.queued
 
     def _is_sealed(self) -> bool:
-        return self._transport.get_extra_info("tls") is not None
+        return isinstance(self._transport, TlsTransport)
 
     def _has_sent_all(self) -> bool:
         """Whether a client that has ended its side left a whole request for us to read."""

@@ -26,7 +26,7 @@ class DiskThreads:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, most: int) -> None:
-        self._loop = loop
+        self.loop = loop
         self._name = name
         self._most = most
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]
@@ -44,7 +44,7 @@ class DiskThreads:
             except RuntimeError as error:  # The machine has none left; those that run go on.
                 if not self._threads:
                     self.pending += 1
-                    self._loop.call_soon(self._done, then, OSError(errno.EAGAIN, str(error)))
+                    self.loop.call_soon(self._done, then, OSError(errno.EAGAIN, str(error)))
                     return
             else:
                 self._threads.append(thread)
@@ -74,7 +74,7 @@ class DiskThreads:
                 log.exception("thread %r failed", self._name)
                 result = OSError(errno.EIO, "a thread of ours failed")
             try:
-                self._loop.call_soon_threadsafe(self._done, then, result)
+                self.loop.call_soon_threadsafe(self._done, then, result)
             except RuntimeError:  # The loop has ended.
                 self._end()
                 return

@@ -8,7 +8,6 @@ thread first, so that no disk keeps the loop waiting.
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 from time import monotonic
@@ -22,6 +21,8 @@ from lb.proxy.bodies.passing import descriptor_of
 from lb.proxy.files.disk import DiskThreads, OpenFile, read_at_once
 
 if TYPE_CHECKING:
+    import asyncio
+
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.running import RunningExchange
 
@@ -49,7 +50,7 @@ class FileOrigin(Origin):
         self._disk = disk
         self._head = head
         self._at, self._end = start, end
-        self._loop = asyncio.get_running_loop()
+        self._loop = disk.loop
         self._exchange: RunningExchange | None = None
         self._paused = False
         self._busy = False  # A thread, or the loop, calls us back.

@@ -19,7 +19,7 @@ from hashlib import blake2b
 from time import monotonic
 from typing import Final
 
-from lb.http1.conditional import WHOLE
+from lb.http1.conditional import NOT_MODIFIED, WHOLE, Selection, head_of_part
 from lb.http1.file_names import CODINGS, INDEX, NOT_FOUND, PAGE, type_of
 from lb.http1.head import head_of
 from lb.http1.replies import REASONS
@@ -60,8 +60,8 @@ class Form:
     """A file as it may be sent: itself, or what lies beside it in a coding."""
 
     __slots__ = (
-        "body", "etag", "file", "head", "lines", "looked_at", "mark", "modified", "path", "size",
-        "status",
+        "body", "etag", "file", "head", "head_unchanged", "lines", "looked_at", "mark", "modified",
+        "path", "placed", "size", "status", "whole",
     )  # fmt: skip
 
     def __init__(self, path: str, mark: Mark, lines: bytes, modified: bytes) -> None:
@@ -71,6 +71,7 @@ class Form:
         self.size = mark[2]
         self.lines = lines  # of its head, but for the tag
         self.modified = modified
+        self.placed = mark[4] // 10**9  # when it came here: deploys keep a file's date
         self.status = WHOLE
         self.body = b""  # if it is small; else it is open
         self.file: OpenFile | None = None
@@ -82,11 +83,8 @@ class Form:
         tag = b"\r\nETag: " + etag if etag else b""
         text = b"%d %b" % (self.status, REASONS[self.status])
         self.head = head_of(self.status, text, self.lines + tag, self.size, dated=False)
-
-    @property
-    def placed(self) -> int:
-        """Return when it came here: deploys keep a file's date, which may be long ago."""
-        return self.mark[4] // 10**9
+        self.head_unchanged = head_of_part(self.head, Selection(NOT_MODIFIED, 0, 0))
+        self.whole = Selection(self.status, 0, self.size)
 
     @property
     def is_current(self) -> bool:
@@ -97,10 +95,11 @@ class Form:
 class Known:
     """What a name has led to: forms of one file by coding, "" first."""
 
-    __slots__ = ("absent", "asked_at", "forms", "looked_at", "remote", "spared")
+    __slots__ = ("absent", "asked_at", "forms", "looked_at", "plain", "remote", "spared")
 
     def __init__(self, forms: dict[str, Form], absent: tuple[str, ...], *, remote: bool) -> None:
         self.forms = forms
+        self.plain = forms[""]
         self.absent = absent  # where other forms would be
         self.remote = remote  # no `stat` is sure to come back
         self.looked_at = self.asked_at = monotonic()
@@ -120,12 +119,13 @@ class Known:
 class Missing:
     """Nothing is there: `place` is the folder that lacks what was asked for, with its mark."""
 
-    __slots__ = ("mark", "name", "place")
+    __slots__ = ("asked_at", "mark", "name", "place")
 
     def __init__(self, name: str, place: str, mark: Mark | None) -> None:
         self.name = name  # the first part that is missing, with those before it
         self.place = place
         self.mark = mark
+        self.asked_at = monotonic()
 
 
 class Unslashed:
@@ -180,7 +180,7 @@ class Folder:
         """Return what a name leads to, if it takes no disk to say so."""
         known = self._known.get(name)
         if known is None:
-            return self._known_missing(name) if self._missing else None
+            return self._known_missing(name, now) if self._missing else None
         since, idle = now - known.looked_at, now - known.asked_at
         known.asked_at = now
         if since < _LOOK_AGAIN_S:
@@ -217,12 +217,13 @@ class Folder:
         if idle:  # By a thread: the last one to close a large file that is gone frees all of it.
             self.disk.do(idle.clear, lambda _: None)
 
-    def _known_missing(self, name: str) -> Missing | None:
+    def _known_missing(self, name: str, now: float) -> Missing | None:
         at = name.find("/")
         while True:
             missing = self._missing.get(name if at < 0 else name[:at])
             if missing is not None:
-                if mark_at(missing.place) == missing.mark:
+                if now - missing.asked_at <= _WARM_S and mark_at(missing.place) == missing.mark:
+                    missing.asked_at = now
                     return missing
                 del self._missing[missing.name]
                 return None

@@ -11,20 +11,19 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http1.conditional import (
-    BEYOND,
-    FAILED,
     NOT_MODIFIED,
+    PART,
+    UNCONDITIONAL,
     WHOLE,
     Selection,
-    asks,
+    conditions_of,
     head_of_part,
     select,
 )
-from lb.http1.file_names import CODINGS, name_below, prefix_of, takes, takes_pages, with_slash
+from lb.http1.file_names import codings_taken, name_below, prefix_of, takes_pages, with_slash
 from lb.http1.framing import LengthBody
 from lb.http1.head import field_values
 from lb.http1.replies import Reply
-from lb.proxy.files.disk import DiskThreads
 from lb.proxy.files.file_origin import FileOrigin
 from lb.proxy.files.folder import KNOWN_MAX, Folder, Form, Found, Known, Missing, Unslashed
 
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
     from lb.model import Route
     from lb.proxy.running import RunningExchange
 
-_PLAIN: Final = "plain"  # fields that ask for all of a file
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
 _NOT_THERE: Final = Reply(404, "ok", fields=(("Cache-Control", "no-store"),))
 _BUSY: Final = Reply(503, "limited", "too many requests wait for this folder's disk")
@@ -138,59 +136,47 @@ class ServedFiles:
     ) -> bool:
         """Send the form that the client takes best; False if the file has changed since."""
         fields = exchange.head.fields
-        block, form = fields.block, known.forms[""]
+        form = known.plain
         if len(known.forms) > 1:
-            accepted = field_values(block, b"accept-encoding")
-            for coding, _ in CODINGS:
-                if coding in known.forms and takes(accepted, coding):
+            for coding in codings_taken(field_values(fields.block, b"accept-encoding")):
+                if coding in known.forms:
                     form = known.forms[coding]
                     break
         if not (sure or self._folder.is_current(known, form, now)):
             return False
-        method = exchange.method
-        if fields.memo_key is not _PLAIN and not asks(block):
-            fields.memo_key = _PLAIN  # So are those of the connection's next request, mostly.
-        if fields.memo_key is _PLAIN and form.file is None and method == b"GET":
-            self._folder.answers[form.status // 100] += 1
-            exchange.response_started(form.head, _GIVEN, form.body, now)
-            exchange.response_ended(now, reusable=False)
-            return True
-        if form.status != WHOLE:  # RFC 9110 13.2.1
-            chosen = Selection(WHOLE, 0, form.size)
-        else:
+        asked = conditions_of(fields)
+        chosen = form.whole
+        if asked is not UNCONDITIONAL and form.status == WHOLE:  # RFC 9110 13.2.1
             chosen = select(
-                method,
-                block,
+                exchange.method,
+                asked,
                 etag=form.etag,
                 modified=form.modified,
                 size=form.size,
                 placed=form.placed,
             )
         self._folder.answers[chosen.status // 100] += 1
-        if chosen.status == WHOLE and (form.file is None or method == b"HEAD"):
-            if method == b"HEAD":
-                exchange.response_started(form.head, None, b"", now)
-            else:
-                exchange.response_started(form.head, _GIVEN, form.body, now)
-            exchange.response_ended(now, reusable=False)
-        else:
-            _send_chosen(exchange, form, self._folder.disk, chosen, now)
+        self._send_chosen(exchange, form, chosen, now)
         return True
 
-
-def _send_chosen(
-    exchange: RunningExchange, form: Form, disk: DiskThreads, chosen: Selection, now: float
-) -> None:
-    """Send what conditions and a range have left of a file."""
-    status, start, end, content_range = chosen
-    if status in (FAILED, BEYOND):
-        fields = (("Content-Range", content_range.decode()),) if content_range else ()
-        exchange.answer(Reply(status, "ok", "", fields))
-        return
-    head = form.head if status == WHOLE else head_of_part(form.head, chosen)
-    if status != NOT_MODIFIED and form.file is not None:
-        exchange.serve(FileOrigin(form.file, disk, head, start, end))
-        return
-    body = None if status == NOT_MODIFIED else _GIVEN
-    exchange.response_started(head, body, form.body[start:end], now)
-    exchange.response_ended(now, reusable=False)
+    def _send_chosen(
+        self, exchange: RunningExchange, form: Form, chosen: Selection, now: float
+    ) -> None:
+        """Send what conditions and a range have left of a file."""
+        status, head, body = chosen.status, form.head, form.body
+        if status == NOT_MODIFIED:
+            head = form.head_unchanged
+        elif status == PART:
+            head, body = head_of_part(head, chosen), body[chosen.start : chosen.end]
+        elif status != form.status:
+            said = chosen.content_range.decode()
+            exchange.answer(Reply(status, "ok", "", (("Content-Range", said),) if said else ()))
+            return
+        if status == NOT_MODIFIED or exchange.method == b"HEAD":
+            exchange.response_started(head, None, b"", now)
+        elif form.file is None:
+            exchange.response_started(head, _GIVEN, body, now)
+        else:
+            exchange.serve(FileOrigin(form.file, self._folder.disk, head, chosen.start, chosen.end))
+            return
+        exchange.response_ended(now, reusable=False)
