@@ -27,6 +27,7 @@ from typing import NoReturn
 
 from lb.ipc.forked import Forked
 from lb.linux import adopt_orphans, keep_descriptors, limit_arenas, show_as
+from lb.supervisor import bytecode
 from lb.supervisor.children import RUNNING, Process, environment, program, signals_held_back
 
 WORKER = "lb.proxy.worker"  # Most children are one, so what it imports is imported before.
@@ -110,6 +111,8 @@ def _serve(way: socket.socket) -> int:
         way.send(_fork_for_the_supervisor(partial(_become, words, fd, number)))
         os.close(fd)
         import_module(WORKER)  # Nobody waits for us now, and soon somebody will.
+        if words[0] != WORKER:
+            bytecode.write_missing()
     return 0
 
 

@@ -1,0 +1,62 @@
+"""What a first start would compile on one core is compiled ahead on another, and not run."""
+
+from __future__ import annotations
+
+import sys
+from importlib.util import cache_from_source, find_spec
+from pathlib import Path
+
+import pytest
+
+from journeys.kit import Daemon, copy_of_package
+from lb.supervisor.bytecode import IMPORTED_LAST, write_missing
+
+
+@pytest.fixture
+def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = tmp_path / "fresh"
+    folder.mkdir()
+    (folder / "__init__.py").write_text("raise SystemExit\n")
+    (folder / "broken.py").write_text("this is no Python\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    return folder
+
+
+def bytecode_of(path: Path) -> Path:
+    return Path(cache_from_source(str(path)))
+
+
+def test_it_is_written_and_nothing_runs(package: Path) -> None:
+    write_missing([("nobody_has_this", "*.py"), ("fresh", "*.py")])
+
+    assert list((package / "__pycache__").iterdir()) == [bytecode_of(package / "__init__.py")]
+    assert "fresh" not in sys.modules
+
+
+def test_who_wants_none_gets_none(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    write_missing([("fresh", "*.py")])
+
+    assert not (package / "__pycache__").exists()
+
+
+@pytest.mark.parametrize(("name", "pattern"), IMPORTED_LAST)
+def test_all_that_is_named_is_there(name: str, pattern: str) -> None:
+    spec = find_spec(name)
+
+    assert spec is not None
+    assert any(Path(str(spec.origin)).parent.glob(pattern))
+
+
+def test_a_start_writes_it(tmp_path: Path) -> None:
+    unused = copy_of_package(tmp_path) / "lb/control/stores/zookeeper.py"
+    bytecode_of(unused).unlink(missing_ok=True)
+    config = '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { status = 204 }\n'
+    one = Daemon(tmp_path / "one", config, workers=1, environ={"PYTHONPATH": str(tmp_path)})
+    try:
+        one.start()
+    finally:
+        one.end()
+
+    assert bytecode_of(unused).exists()
