@@ -1,22 +1,30 @@
-"""What an answer costs that was kept, or is a file: Accord beside nginx, in turns.
+"""What an answer costs that was kept: Accord beside nginx, in turns.
 
 Set up as `compare.py` has it, and read in the same way: CPU of all processes, a request.
 
     python bench/cache_hits.py                          # 1 KiB, as a browser asks for it
     python bench/cache_hits.py --size 1k,64k --lb out/compiled/venv/bin/lb
-    python bench/cache_hits.py --files                  # of a folder
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import statistics
 import sys
 import tempfile
 from pathlib import Path
 
-from compare import LOAD_CORE, PROXY_CORE, SIZES, Turn, comma_list, keep_asking, load, running
+from compare import (
+    LOAD_CORE,
+    PROXY_CORE,
+    SIZES,
+    Turn,
+    beside_nginx,
+    comma_list,
+    keep_asking,
+    load,
+    running,
+)
 from programs import (
     BenchError,
     Proxy,
@@ -31,8 +39,6 @@ from programs import (
 FOR_ALL = 'add_header Cache-Control "public, max-age=3600"; return 200'
 KEPT_BY_NGINX = "proxy_cache kept; proxy_cache_valid 200 1h;"
 KEPT_BY_ACCORD = '\n[route.all]\nupstream = "app"\ncache = true\n'
-BY_NGINX = "location / {{ root {site}; sendfile on; open_file_cache max=9; }} location /no {{"
-BY_ACCORD = '\n[route.all]\nfiles = "{site}"\n'
 
 
 def change(path: Path, old: str, new: str) -> None:
@@ -40,20 +46,6 @@ def change(path: Path, old: str, new: str) -> None:
     text = path.read_text()
     assert old in text, f"{old} is no part of {path}"
     path.write_text(text.replace(old, new))
-
-
-def servers(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
-    """Start both, each with a folder of files."""
-    site = folder / "site"
-    site.mkdir()
-    for name, size in SIZES.items():
-        (site / name).write_bytes(b"x" * size)
-    port = free_port()
-    made = [nginx(folder, [port]), accord(folder, [port], lb)]
-    change(folder / "nginx.conf", "location / {", BY_NGINX.format(site=site))
-    with (folder / "accord.toml").open("a") as file:
-        file.write(BY_ACCORD.format(site=site))
-    return [stack.enter_context(running(proxy, PROXY_CORE, folder)) for proxy in made]
 
 
 def proxies(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
@@ -83,30 +75,23 @@ def main() -> int:
     parser.add_argument(
         "--rate", type=float, default=1000.0, help="requests a second; 0: all it can"
     )
-    parser.add_argument("--files", action="store_true", help="of a folder, and no kept answers")
     parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
     options = parser.parse_args()
-    turns: dict[tuple[str, str], list[Turn]] = {}
+
+    def turn(proxy: Proxy, size: str) -> Turn:
+        if options.rate:
+            return keep_asking(proxy, options.rate, options.seconds)
+        return load(proxy, size, options.seconds, False, folder)
+
+    print("| CPU µs a hit | nginx | Accord | x nginx |\n|---|---:|---:|---:|")
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cache-hits-")))
-        both = (servers if options.files else proxies)(folder, options.lb, stack)
-        for number in range(options.rounds + 1):
-            for size in options.size:
-                for proxy in both:
-                    if number and options.rate:
-                        turn = keep_asking(proxy, options.rate, options.seconds)
-                    else:
-                        turn = load(proxy, size, options.seconds, False, folder)
-                    if number:  # The first round fills them.
-                        turns.setdefault((size, proxy.name), []).append(turn)
-    for size in options.size:
-        theirs, ours = turns[size, "nginx"], turns[size, "accord"]
-        ratios = [b.cost_us / a.cost_us for a, b in zip(theirs, ours, strict=True)]
-        costs = [statistics.median(each.cost_us for each in found) for found in (theirs, ours)]
-        print(
-            f"{size}: nginx {costs[0]:.1f} us, Accord {costs[1]:.1f} us an answer:"
-            f" {statistics.median(ratios):.2f} times ({min(ratios):.2f}-{max(ratios):.2f})"
-        )
+        both = proxies(folder, options.lb, stack)
+        for size in options.size:
+            for proxy in both:  # This fills them.
+                load(proxy, size, options.seconds, False, folder)
+            rounds = [[turn(proxy, size) for proxy in both] for _ in range(options.rounds)]
+            print(f"| {size} | {beside_nginx(rounds)} |", flush=True)
     return 0
 
 

@@ -230,11 +230,13 @@ def stat_fields(pid: int) -> list[str]:
 
 def cpu_seconds(root: int) -> float:
     """User and system time of a program so far: all its processes, and those that have ended."""
-    ticks = 0
+    seconds = 0.0
     for pid in family(root):
         with contextlib.suppress(OSError):
-            ticks += sum(map(int, stat_fields(pid)[11:15]))  # utime stime cutime cstime
-    return ticks / TICKS_A_SECOND
+            # What clock_getcpuclockid(3) returns. /proc counts in hundredths of a second.
+            seconds += time.clock_gettime(~pid << 3 | 2)
+            seconds += sum(map(int, stat_fields(pid)[13:15])) / TICKS_A_SECOND  # cutime cstime
+    return seconds
 
 
 # --- The load ---------------------------------------------------------------------------------
@@ -254,6 +256,15 @@ HEADERS = [
     "Sec-Fetch-Site: same-origin",
     'If-None-Match: "33a64df551425fcc55e4d42a148795d9@"',
 ]
+# How each script for wrk ends.
+RESULT = """
+function done(summary, latency, requests)
+  local e = summary.errors
+  io.write(string.format('RESULT {"requests":%d,"bytes":%d,"errors":%d,"us":%d,"p99_us":%d}\\n',
+    summary.requests, summary.bytes, e.connect + e.read + e.write + e.status + e.timeout,
+    summary.duration, latency:percentile(99)))
+end
+"""
 
 
 def path_of(size: str) -> str:
@@ -291,13 +302,7 @@ function request()
   count = count + 1
   return table.concat(pieces, tostring(count))
 end
-function done(summary, latency, requests)
-  local e = summary.errors
-  io.write(string.format('RESULT {{"requests":%d,"bytes":%d,"errors":%d,"us":%d,"p99_us":%d}}\\n',
-    summary.requests, summary.bytes, e.connect + e.read + e.write + e.status + e.timeout,
-    summary.duration, latency:percentile(99)))
-end
-"""
+{RESULT}"""
 
 
 def lua_string(text: str) -> str:
@@ -351,15 +356,22 @@ def load(
     script = folder / f"{proxy.name}.{size}.lua"
     script.write_text(lua(proxy.port, size, vary))
     port = proxy.fields_port if size == "field" else proxy.port
+    if size == "100m":  # Few downloads end within a turn, so what came of them is counted.
+        return press(proxy, port, script, DOWNLOADS, seconds, FILE_BYTES)
+    return press(proxy, port, script, CONNECTIONS, seconds)
+
+
+def press(
+    proxy: Proxy, port: int, script: Path, connections: int, seconds: int, octets: int = 0
+) -> Turn:
+    """Have wrk run a script; with `octets`, so many of them count as one request."""
     url = f"{proxy.scheme}://127.0.0.1:{port}/"
-    connections = DOWNLOADS if size == "100m" else CONNECTIONS
     wrk = [program("wrk"), "-t1", f"-c{connections}", f"-d{seconds}s", "-s", str(script), url]
     wrk[1:1] = ["--timeout", "30s"]
     out, spent = put_under_load(proxy, wrk, seconds)
     line = next(line for line in out.splitlines() if line.startswith(b"RESULT "))
     said = json.loads(line.removeprefix(b"RESULT "))
-    # Few downloads end within a turn, so what came of them is counted.
-    requests = said["bytes"] / FILE_BYTES if size == "100m" else said["requests"]
+    requests = said["bytes"] / octets if octets else said["requests"]
     return Turn(requests, said["errors"], said["us"] / 1e6, said["p99_us"] / 1e3, spent)
 
 
@@ -457,6 +469,16 @@ def ratio(results: Results, size: str, name: str, base: str) -> str:
     if BASE.get(size, "nginx") == base:
         middle = f"**{middle}**"
     return f"{middle} ({ratios[0]:.2f}-{ratios[-1]:.2f})"
+
+
+def beside_nginx(rounds: list[list[Turn]]) -> str:
+    """Return three cells by rounds of two turns: what nginx costs, what we do, and the ratio."""
+    if failed := sum(turn.errors for both in rounds for turn in both):
+        raise BenchError(f"{failed} requests failed")
+    theirs, ours = (statistics.median(both[at].cost_us for both in rounds) for at in (0, 1))
+    ratios = sorted(second.cost_us / first.cost_us for first, second in rounds)
+    middle = statistics.median(ratios)
+    return f"{theirs:.1f} | {ours:.1f} | **{middle:.2f}** ({ratios[0]:.2f}-{ratios[-1]:.2f})"
 
 
 def cpu_model() -> str:

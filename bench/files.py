@@ -1,0 +1,154 @@
+"""What a file of a folder costs: Accord beside nginx, in turns.
+
+Set up as `compare.py` has it, and read in the same way: CPU of all processes, a request. A browser
+asks for the sixty files of a page, so neither its target nor its fields are those of the request
+before. nginx has `sendfile`, `open_file_cache` and `gzip_static`.
+
+    python bench/files.py --lb out/compiled/venv/bin/lb
+    python bench/files.py --visits first,large --rounds 9
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import gzip
+import random
+import sys
+import tempfile
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+from compare import (
+    CONNECTIONS,
+    HEADERS,
+    PROXY_CORE,
+    RESULT,
+    SIZES,
+    Turn,
+    beside_nginx,
+    comma_list,
+    keep_asking,
+    lua_string,
+    press,
+    running,
+)
+from programs import BenchError, Proxy, accord, checkout_lb, free_port, nginx
+
+VISITS = {
+    "first": "1 KiB",
+    "changed": "1 KiB, of which the browser has an older one",
+    "known": "1 KiB, which the browser has: 304",
+    "gzip": "1 KiB, as the .gz that lies beside it",
+    "large": "1 MiB",
+    "calm": "1 KiB, a thousand a second",
+}
+FILES = 60
+LARGE_AT_ONCE = 8  # downloads
+CALM_RATE = 1000.0
+# By which a browser asks for each kind: its Accept, and its Sec-Fetch-Dest.
+KINDS = {
+    "css": ("text/css,*/*;q=0.1", "style"),
+    "js": ("*/*", "script"),
+    "png": ("image/avif,image/webp,image/png,image/svg+xml,image/*;q=0.8,*/*;q=0.5", "image"),
+}
+OF_PAGES = ("Accept:", "Upgrade-Insecure", "Sec-Fetch-Dest", "If-None-Match")
+BY_NGINX = """open_file_cache max=999;
+    sendfile on;
+    root {site};
+    location / {{ }}
+    location /gzip/ {{ gzip_static on; gzip_vary on; }}
+    location /no {{"""
+BY_ACCORD = '\n[route.all]\nfiles = "{site}"\n'
+
+
+def paths_of(visit: str) -> list[str]:
+    """Return where the files of a visit are."""
+    folder = visit if visit in ("gzip", "large") else "small"
+    return [f"/{folder}/part-{at}.{kind}" for at in range(FILES // len(KINDS)) for kind in KINDS]
+
+
+def lay_out(site: Path) -> None:
+    """Write all files."""
+    octets = random.Random(7).randbytes
+    files = {f"/{name}": b"x" * size for name, size in SIZES.items()}
+    files |= {path: octets(1024) for path in paths_of("first")}
+    files |= {path: octets(1024**2) for path in paths_of("large")}
+    for path in paths_of("gzip"):
+        files[path] = octets(1000) * 4
+        files[f"{path}.gz"] = gzip.compress(files[path])
+    for path, content in files.items():
+        file = site / path[1:]
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(content)
+
+
+def servers(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
+    """Start both, with the same folder."""
+    site, nobody = folder / "site", free_port()
+    lay_out(site)
+    made = [nginx(folder, [nobody]), accord(folder, [nobody], lb)]
+    config = folder / "nginx.conf"
+    config.write_text(config.read_text().replace("location / {", BY_NGINX.format(site=site), 1))
+    with (folder / "accord.toml").open("a") as file:
+        file.write(BY_ACCORD.format(site=site))
+    return [stack.enter_context(running(proxy, PROXY_CORE, folder)) for proxy in made]
+
+
+def request(proxy: Proxy, visit: str, path: str) -> str:
+    """Return how a browser asks this server for a file."""
+    accept, destination = KINDS[path.rpartition(".")[2]]
+    fields = [line.replace("@", "") for line in HEADERS if not line.startswith(OF_PAGES)]
+    fields[1:1] = [f"Accept: {accept}"]
+    fields.append(f"Sec-Fetch-Dest: {destination}")
+    if visit in ("known", "changed"):
+        with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{proxy.port}{path}") as answer:
+            tag, date = answer.headers["ETag"], answer.headers["Last-Modified"]
+        if visit == "changed":
+            tag, date = tag[:1] + "0" + tag[1:], "Sun, 06 Nov 2022 08:49:37 GMT"
+        fields += [f"If-Modified-Since: {date}", f"If-None-Match: {tag}"]
+    return "\r\n".join([f"GET {path} HTTP/1.1", f"Host: 127.0.0.1:{proxy.port}", *fields, "", ""])
+
+
+def turn(proxy: Proxy, visit: str, seconds: int, folder: Path) -> Turn:
+    """Have one server asked for a while."""
+    if visit == "calm":
+        return keep_asking(proxy, CALM_RATE, seconds)
+    heads = ", ".join(lua_string(request(proxy, visit, path)) for path in paths_of(visit))
+    script = folder / "files.lua"
+    script.write_text(
+        f"local heads = {{ {heads} }}\n"
+        f"function request() return heads[math.random(#heads)] end\n{RESULT}"
+    )
+    at_once = LARGE_AT_ONCE if visit == "large" else CONNECTIONS
+    return press(proxy, proxy.port, script, at_once, seconds)
+
+
+def main() -> int:
+    """Go round, and print what each costs."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("--visits", type=comma_list(tuple(VISITS)), default=list(VISITS))
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=int, default=2, help="of one turn")
+    parser.add_argument("--lb", default=checkout_lb(), help="the command that is `lb`")
+    options = parser.parse_args()
+    print("| CPU µs a request | nginx | Accord | x nginx |\n|---|---:|---:|---:|")
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="files-")))
+        both = servers(folder, options.lb, stack)
+        for visit in options.visits:
+            for proxy in both:  # Now they know the files.
+                turn(proxy, visit, 1, folder)
+            rounds = [
+                [turn(proxy, visit, options.seconds, folder) for proxy in both]
+                for _ in range(options.rounds)
+            ]
+            print(f"| {VISITS[visit]} | {beside_nginx(rounds)} |", flush=True)
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except BenchError as error:
+        sys.exit(f"error: {error}")
