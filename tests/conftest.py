@@ -44,6 +44,8 @@ LEFT_BEHIND = "left behind"
 # Where it is set, each of the thousand processes that tests start would compile all of `lb`.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+# No test believes the system's authorities, and to read them costs a tenth of a second each time.
+os.environ["SSL_CERT_FILE"] = os.devnull
 
 
 # Others may want the machine, too: that an example takes its time is no mistake.

@@ -20,6 +20,7 @@ from typing import TypeVar
 
 import pytest
 
+from lb.ipc.collector import no_collections
 from lb.supervisor.fork_server import SHARED
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -176,6 +177,15 @@ Node = TypeVar("Node", bound=ast.AST)
 def all_nodes(source: Source) -> tuple[ast.AST, ...]:
     """Return all syntax nodes of a file; a dozen tests look through them."""
     return tuple(ast.walk(source.tree))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _trees() -> Iterator[None]:
+    """Keep a million nodes from the collector, which would take a second for them each time."""
+    with no_collections():
+        yield
+        for remembered in (sources, modules, imports_of, all_nodes):
+            remembered.cache_clear()
 
 
 def nodes(source: Source, kind: type[Node]) -> Iterator[Node]:

@@ -207,8 +207,6 @@ def test_who_does_not_read_is_given_up_and_holds_up_nobody() -> None:
         assert not client.goaways
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1200)
 def test_what_nobody_reads_counts_however_little_each_answer_is() -> None:
     """Answers of 30 KB, for requests of 30 octets, on as many connections as a stranger likes."""
     with Origin(lambda c, _: answer_all(c, bytes(30_000))) as origin, Proxy([origin]) as proxy:
@@ -225,6 +223,8 @@ def answer_all(connection: Connection, body: bytes) -> None:
         connection.send(response(body))
 
 
+@pytest.mark.long
+@pytest.mark.timeout(1200)
 def test_an_honest_connection_is_never_ended_for_its_requests() -> None:
     """A million of them: other servers end it after a thousand, or take it for a flood."""
     requests, at_once = 1_000_000, 100

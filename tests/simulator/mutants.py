@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from lb.model import ElectionRule
-from simulator.plan import LOCK_SEEDS, draw
+from simulator.plan import LOCK_SEEDS, ROLLOUT_SEEDS, draw
 from simulator.world import run
 
 SEEDS_MAX = 300
@@ -94,6 +94,7 @@ MUTANTS = (
         f"{LEADING}.advance_commit",
         ((" or ledger.log.term(index) != ledger.term", ""),),
         ("own term first", COMPLETE, SAFETY),
+        first=9,
     ),
     Mutant(
         "every append cuts off what follows",
@@ -114,12 +115,14 @@ MUTANTS = (
                 "ledger.commit_to(min(message.commit, ledger.log.last))",
             ),
         ),
+        first=41,
     ),
     Mutant(
         "whoever asks gets the vote, however short its log",
         "lb.raft.log:Log.as_complete_as",
         (("return (term, index) >= (self.last_term, self.last)", "return True"),),
         STAYS,
+        first=8,
     ),
     Mutant(
         "two votes in one term",
@@ -176,14 +179,14 @@ MUTANTS = (
         "lb.raft.ledger:Ledger.overwrite_from",
         (("self.members.cut(index)", "pass"),),
         ("configuration", CORE),
-        first=160,
+        first=170,
     ),
     Mutant(
         "a snapshot drops what follows it",
         "lb.raft.following:Following.take_piece",
         ((" or ledger.log.matches(meta.index, meta.term)", ""),),
         ("snapshots keep what follows", PROMISES),
-        first=1_450,  # A snapshot has to overtake the entries after it.
+        first=1459,
     ),
     Mutant(
         "a snapshot takes commit back",
@@ -202,7 +205,7 @@ MUTANTS = (
                 "assert True",
             ),
         ),
-        first=1_450,
+        first=1459,
     ),
     Mutant(
         "reads without a round",
@@ -258,6 +261,7 @@ MUTANTS = (
                 "index = min(index, self.last, self._view.last)",
             ),
         ),
+        first=55,
     ),
     Mutant(
         "answers to clients are left out of snapshots",
@@ -312,7 +316,7 @@ MUTANTS = (
         f"{CLOCK}.renew",
         (("if part in self.claimed:", "if False:"),),
         (LAST, "liveness"),
-        first=70,
+        first=85,
     ),
     Mutant(
         "leases are taken over before an entry of the own term is applied",
@@ -326,7 +330,7 @@ MUTANTS = (
         "lb.registry.expiry:_still_leased",
         ((" and entry.lease == lease", ""),),
         (LAST,),
-        first=150,
+        first=163,
     ),
     Mutant(
         "the last active backend expires",
@@ -357,7 +361,7 @@ MUTANTS = (
         "simulator.locks:Keeper.now",
         (("self._world.agenda.now", "(self._world.agenda.now + self._member.wall_offset)"),),
         (HELD, "liveness"),
-        first=LOCK_SEEDS[40],
+        first=LOCK_SEEDS[62],
     ),
     Mutant(
         "a holder with a slow clock goes on to the last moment",
@@ -371,7 +375,7 @@ MUTANTS = (
         f"{CLOCK}.renew",
         (("if part in self.claimed:", "if False:"),),
         (HELD,),
-        first=LOCK_SEEDS[0],
+        first=LOCK_SEEDS[14],
     ),
     Mutant(
         "an old token renews the lock of who came next",
@@ -399,55 +403,56 @@ MUTANTS = (
         "simulator.machine:Machine.load",
         (('plain["registry"]', 'plain["registry"] | {"answers": {}}'),),
         (SAFETY,),
+        first=10,
     ),
     Mutant(
         "who has not voted has agreed",
         f"{ROLLOUTS}:_vote",
         (("if rollout.awaited:", "if False:"),),
         (ALL_OR_NONE,),
-        first=2_000_000,
+        first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "a no is passed over",
         f"{ROLLOUTS}:_vote",
         (("if command.no:", "if False:"),),
         (ALL_OR_NONE,),
-        first=2_000_000,
+        first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "the deadline of the vote ends what was voted for in time",
         f"{ROLLOUTS}:_expire",
         ((" or rollout.stage is not command.stage", ""),),
         (ITS_TIME,),
-        first=2_000_000,
+        first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "a new leader takes a rollout's time for up",
         f"{CLOCK}.begin",
         (("now + whole + extra", "now"),),
         (ITS_TIME,),
-        first=2_000_000,
+        first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "nobody ends a vote whose voter is gone",
         "lb.registry.clocks:_rollouts",
         (("(registry.voting, registry.in_force)", "(registry.in_force,)"),),
         ("liveness",),
-        first=2_000_020,
+        first=ROLLOUT_SEEDS[26],
     ),
     Mutant(
         "a rollback undoes a drain that was made since",
         f"{ROLLOUTS}:_as_it_was",
         (("return replace(now, address=was", "return replace(was, address=was"),),
         ("what a person said stays",),
-        first=2_000_000,
+        first=ROLLOUT_SEEDS[0],
     ),
     Mutant(
         "who could not take one rollout takes none after it",
         f"{ROLLOUTS}:unsettled",
         (("wanted in (goes_by, failed)", "wanted == goes_by or failed is not None"),),
         ("liveness",),
-        first=2_000_030,
+        first=ROLLOUT_SEEDS[30],
     ),
     Mutant(
         "a failed sync is tried again",

@@ -29,7 +29,7 @@ PAXOS_MUTANTS = (
         f"{CAMPAIGN}.verdict",
         (("self._ends.get(who, here) <= here", "min(self._ends.values(), default=here) <= here"),),
         STAYS,
-        first=LAGGING_SEEDS[40],
+        first=LAGGING_SEEDS[67],
     ),
     Mutant(
         "the first page is taken for all",
