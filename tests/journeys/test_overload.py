@@ -14,6 +14,7 @@ import pytest
 from journeys.conftest import Make, config_of
 from journeys.kit import PATIENCE, Backend, Daemon, until
 from journeys.programs import lb
+from lb.proxy.clients.crowding import CROWD_MIN
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 BYTES_A_CLIENT_MAX = 20 * 1024
@@ -82,7 +83,8 @@ def test_descriptors_gone_all_at_once(backends: list[Backend], daemon: Make) -> 
     one = daemon(config_of(backends), workers=1).start()
     (worker,) = one.workers()
     with ExitStack() as stack:
-        inside = [stack.enter_context(connect(one)) for _ in range(20)]
+        # No crowd: of that some would have to make room for who waits.
+        inside = [stack.enter_context(connect(one)) for _ in range(CROWD_MIN - 1)]
         assert all(served(sock) for sock in inside)
         before = resource.prlimit(worker, resource.RLIMIT_NOFILE)
         few = len(os.listdir(f"/proc/{worker}/fd")) - 10
@@ -93,6 +95,7 @@ def test_descriptors_gone_all_at_once(backends: list[Backend], daemon: Make) -> 
             sock.sendall(GET)
             sock.setblocking(False)
         spent = cpu_seconds(worker)
+        one.tick()
         for _ in range(10):
             assert all(served(sock) for sock in inside)
         assert cpu_seconds(worker) - spent < 1.0
