@@ -47,9 +47,9 @@ test: $(VENV)/.installed-dev test-packages ## Run all tests, with each area's sh
 	$(BIN)/python -m pytest $(PARALLEL) || $(call again,$(BIN)/python -m pytest)
 
 # The lent packages stand behind the wheel's own files; the safe path keeps the checkout's away.
-compiled: $(VENV)/.installed-dev compiler-packages ## A compiled wheel, installed into out/compiled/venv
+compiled: $(VENV)/.installed-dev compiler-packages ## A compiled wheel, installed into out/compiled/venv; WHEEL=FILE: one that is built already
 	rm -rf $(COMPILED)
-	ACCORD_COMPILE=1 $(BIN)/python -m hatchling build -t wheel -d $(COMPILED)
+	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(BIN)/python -m hatchling build -t wheel -d $(COMPILED))
 	$(BIN)/python -m venv --without-pip $(COMPILED)/venv
 	$(BIN)/pip --python $(COMPILED)/venv/bin/python install --quiet --no-deps --no-index $(COMPILED)/*.whl
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))' \
@@ -82,10 +82,10 @@ soak-deep: $(VENV)/.installed-dev ## The simulator with all mutants, the wire's 
 	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_plain_head.py
 	PLUGIN_EXAMPLES=10000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
 
-deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) ## A package for this release of Debian, into out/; WHEEL=FILE: of what is built already
+deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## A package for this release of Debian, into out/; WHEEL=FILE: of what is built already
 	@packaging/debian/build.sh $(VENV) $(or $(DEB),out)
 
-release: $(VENV)/.installed compiler-packages release-packages ## All files of a release into out/release/, each proved by using it
+release: $(VENV)/.installed $(BIN)/uv compiler-packages release-packages ## All files of a release into out/release/, each proved by using it
 	$(BIN)/python packaging/release.py
 
 tag: $(VENV)/.installed ## Give this commit its version, if all is there that a version needs
@@ -114,8 +114,7 @@ promises: $(VENV)/.installed-dev ## Write down what stays compatible: config, AP
 	PYTHONPATH=tests $(BIN)/python -m promises.now
 	PYTHONPATH=tests $(BIN)/python -m registry.recorded
 
-lock: $(VENV)/pyvenv.cfg ## Write the newest releases of what we stand on into requirements/
-	@$(BIN)/pip install --quiet uv
+lock: $(BIN)/uv ## Write the newest releases of what we stand on into requirements/
 	$(LOCK) --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
 	$(LOCK) --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
 
@@ -167,6 +166,9 @@ $(VENV)/.installed-bench: $(VENV)/.installed
 	@$(BIN)/pip install --quiet --upgrade 'pip>=25.1'
 	@$(BIN)/pip install --quiet --group bench
 	@touch $@
+
+$(BIN)/uv: | $(VENV)/pyvenv.cfg
+	@$(BIN)/pip install --quiet 'uv>=0.8'
 
 # One lock for every Python and processor that we run on, with the digest of each file.
 LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \

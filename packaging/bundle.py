@@ -6,7 +6,6 @@ import gzip
 import json
 import os
 import shutil
-import sys
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -27,7 +26,6 @@ from steps import (
 PYTHON = "3.13"
 MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}  # As Linux and as images call them.
 HOME = "opt/accord-lb"
-BUILDERS = ("editables", "hatchling", "pathspec", "pluggy", "tomlkit", "trove-classifiers")
 # What Python brings that no daemon needs: two thirds of it.
 UNUSED = (
     *(
@@ -45,6 +43,7 @@ UNUSED = (
     *("lib/terminfo", "lib/python*/config-*", "lib/python*/ensurepip", "lib/python*/idlelib"),
     *("lib/python*/lib-dynload/_t[ek]*", "lib/python*/test", "lib/python*/tkinter"),
     *("lib/python*/turtledemo", "lib/python*/site-packages/pip*", "lib/**/__pycache__"),
+    ".lock",
 )
 START = """\
 #!/bin/sh
@@ -74,14 +73,12 @@ def folder(wheel: Path) -> Path:
         *("--relocate-prefix", f"/{HOME}/python", "--channel", "conda-forge", f"python={PYTHON}"),
     )
     program = python / "bin/python3"
-    extras = WORK / "extras.txt"
-    extras.write_text(run("awk", "-f", "packaging/extras.awk", "requirements/dev.txt"))
-    install(program, "--require-hashes", "--requirement", ROOT / "requirements/run.txt")
-    install(program, "--require-hashes", "--no-deps", "--requirement", extras)
+    brought = WORK / "brought.txt"
+    locks = ("requirements/run.txt", "requirements/dev.txt")
+    brought.write_text(run("awk", "-f", "packaging/brought.awk", *locks))
+    install(program, "--require-hashes", "--no-deps", "--requirement", brought)
     install(program, "--no-deps", wheel)
-    pip = (sys.executable, "-m", "pip", "--python", program)
-    run(*pip, "uninstall", "--quiet", "--yes", *BUILDERS)
-    (top / "sbom.cdx.json").write_text(json.dumps(bill(python), indent=1))
+    of_conda = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
     remove(python, UNUSED)
     # What only debuggers read is two thirds of some libraries.
     libraries = [each for each in python.rglob("*.so*") if each.is_file() and is_elf(each)]
@@ -97,6 +94,7 @@ def folder(wheel: Path) -> Path:
         "unchecked-hash",
         python,
     )
+    write_bill(top, [f"conda/{each['name']}@{each['version']}" for each in of_conda])
     (top / "lb").write_text(START)
     (top / "lb").chmod(0o755)
     shutil.copy(ROOT / "LICENSE", top)
@@ -109,21 +107,12 @@ def is_elf(path: Path) -> bool:
         return file.read(4) == b"\x7fELF"
 
 
-def bill(python: Path) -> dict[str, Any]:
-    """Return the bill of materials, in CycloneDX's form: what a fix of others may be needed in."""
-    pip = (sys.executable, "-m", "pip", "--python", python / "bin/python3")
-    parts = [
-        (each["name"], each["version"], "pypi")
-        for each in json.loads(run(*pip, "list", "--format", "json"))
-    ]
-    for path in sorted((python / "conda-meta").glob("*.json")):
-        read = json.loads(path.read_text())
-        parts.append((read["name"], read["version"], "conda"))
-    components = [
-        {"type": "library", "name": name, "version": number, "purl": f"pkg:{kind}/{name}@{number}"}
-        for name, number, kind in parts
-    ]
-    return {"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1, "components": components}
+def write_bill(top: Path, more: list[str]) -> None:
+    """Write a folder's bill of materials, with more in it than it had, and than Python knows."""
+    path = top / "sbom.cdx.json"
+    had = json.loads(path.read_text())["components"] if path.exists() else []
+    named = [*(each["purl"].removeprefix("pkg:") for each in had), *more]
+    path.write_text(run(top / "python/bin/python3", "-B", "packaging/bill.py", *named))
 
 
 def image(laid_out: Path) -> Path:
@@ -136,11 +125,15 @@ def image(laid_out: Path) -> Path:
     shutil.rmtree(root, ignore_errors=True)
     root.mkdir()
     run("apt-get", "download", "libc6", "libgcc-s1", cwd=root)
+    of_debian = []
     for package in [*root.glob("*.deb")]:
+        named = ("--show", "--showformat=deb/debian/${Package}@${Version}")
+        of_debian.append(run("dpkg-deb", *named, package))
         run("dpkg-deb", "--extract", package, root)
         package.unlink()
     shutil.rmtree(root / "usr/share")
     shutil.copytree(laid_out, root / HOME, symlinks=True)
+    write_bill(root / HOME, of_debian)
     for name, text in {
         "etc/passwd": "root:x:0:0::/:\nlb:x:900:900::/var/lib/lb:\n",
         "etc/ssl/certs/ca-certificates.crt": (laid_out / "python/ssl/cacert.pem").read_text(),

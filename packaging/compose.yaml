@@ -4,8 +4,8 @@
 services:
   lb:
     build:
-      context: ..
-      dockerfile: packaging/Containerfile
+      context: ../out/release  # Wherever the folder of a release lies, still packed.
+      dockerfile: ../../packaging/Containerfile
     ports: ["8080:8080"]
     volumes: ["state:/var/lib/lb"]
     configs: [{source: lb.toml, target: /etc/lb/lb.toml}]

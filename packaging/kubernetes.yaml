@@ -68,7 +68,7 @@ spec:
       securityContext: {runAsUser: 900, fsGroup: 900}
       containers:
         - name: lb
-          image: accord
+          image: accord-lb  # The release's, by the name under which your registry has it.
           env:
             - name: POD_NAMESPACE
               valueFrom:

@@ -23,6 +23,14 @@ PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 OF_DEBIAN = {"3.11": "12", "3.13": "13"}  # By the Python that each release of Debian has.
 # conda's own would write a path of the machine that builds into each library.
 LINKER = "gcc -pthread -shared"
+OURS = "{}.{}".format(*sys.version_info)
+# What a whole release has, and what it takes to make that.
+NEEDS = {
+    **{f"*-cp{each.replace('.', '')}-*.whl": f"Python {each}" for each in PYTHONS},
+    **{f"*+deb{release}_*.deb": f"Python {each}" for each, release in OF_DEBIAN.items()},
+    "*-linux-*.tar.gz": f"micromamba and Python {bundle.PYTHON}",
+    "*-image-*.tar": "the folder and apt-get",
+}
 
 
 def main() -> None:
@@ -38,7 +46,8 @@ def main() -> None:
     anyone = next(iter(pythons.values()))
     plain = build("wheel", environment("pure", anyone, *builders()), compiled=False)
     source = build("sdist", WORK / "pure/bin/python", compiled=False)
-    proofs[plain] = proofs[source] = prove_wheel(anyone, plain)
+    proofs[plain] = prove_wheel(anyone, plain)
+    proofs[source] = prove_source(anyone, source)
     wheels = {}
     for number, python in pythons.items():
         raw = build("wheel", environment(f"build-{number}", python, *builders()), compiled=True)
@@ -47,7 +56,7 @@ def main() -> None:
         raw.unlink()
         [repaired] = (WORK / "repaired").iterdir()
         wheel = wheels[number] = Path(shutil.move(repaired, OUT))
-        proofs[wheel] = prove_wheel(python, wheel)
+        proofs[wheel] = prove_compiled(python, wheel, tests=number == OURS)
         if number in OF_DEBIAN:
             package = debian(python, wheel, OF_DEBIAN[number])
             proofs[package] = prove_debian(package)
@@ -65,6 +74,11 @@ def main() -> None:
         run("ssh-keygen", "-Y", "sign", "-f", key, "-n", "accord-lb", OUT / "SHA256SUMS")
     for file, proof in proofs.items():
         print(f"{file.stat().st_size / 1e6:6.1f} MB  {file.name}  {proof}")
+    for pattern, need in NEEDS.items():
+        if not any(OUT.glob(pattern)):
+            print(f"not made: {pattern}, which needs {need}")
+    if OURS not in wheels:
+        print(f"not tested: no wheel is for Python {OURS}, which has what tests need")
 
 
 def found_pythons() -> dict[str, Path]:
@@ -118,6 +132,25 @@ def prove_wheel(python: Path, wheel: Path) -> str:
     return prove([str(made.parent / "lb")])
 
 
+def prove_compiled(python: Path, wheel: Path, *, tests: bool) -> str:
+    """Use a compiled wheel, and with `tests` run those of what is compiled against that file."""
+    said = prove_wheel(python, wheel)
+    if "(compiled)" not in said:
+        sys.exit(f"{wheel.name} is not compiled: {said}")
+    if tests:
+        said += "; " + run("make", "-s", "test-compiled", f"WHEEL={wheel}").splitlines()[-1]
+    return said
+
+
+def prove_source(python: Path, source: Path) -> str:
+    """Make a wheel of what the sdist holds, and use that."""
+    unpacked = unpack(source)
+    words = ("-m", "hatchling", "build", "-t", "wheel", "-d", "made")
+    run(WORK / "pure/bin/python", *words, cwd=unpacked, environ={"ACCORD_COMPILE": "0"})
+    [wheel] = (unpacked / "made").iterdir()
+    return prove_wheel(python, wheel)
+
+
 def debian(python: Path, wheel: Path, release: str) -> Path:
     """Make the package for a release of Debian."""
     words = ("packaging/debian/build.sh", sys.prefix, OUT)
@@ -140,12 +173,17 @@ def prove_debian(package: Path) -> str:
 
 def prove_folder(archive: Path) -> str:
     """Unpack the folder where it was not made, and use it."""
+    return prove([str(unpack(archive) / "lb")])
+
+
+def unpack(archive: Path) -> Path:
+    """Return the one folder that an archive holds, laid out anew."""
     elsewhere = WORK / "elsewhere"
     run("rm", "-rf", elsewhere)
     with tarfile.open(archive) as packed_folder:
         packed_folder.extractall(elsewhere, filter="tar")
     [laid_out] = elsewhere.iterdir()
-    return prove([str(laid_out / "lb")])
+    return laid_out
 
 
 def prove_within(root: Path, python: str) -> str:

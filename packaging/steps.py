@@ -38,8 +38,9 @@ def run(*words: str | Path, cwd: Path = ROOT, environ: dict[str, str] | None = N
 
 def install(python: Path, *requirements: str | Path) -> None:
     """Install into another environment, without ever compiling."""
-    pip = (sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check")
-    run(*pip, "install", "-qq", "--no-compile", "--only-binary", ":all:", *requirements)
+    uv = (Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", "--python", python)
+    how = ("--only-binary", ":all:", "--link-mode", "copy", "--no-installer-metadata")
+    run(*uv, *how, *requirements)
 
 
 @cache

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 import tomllib
+from fnmatch import fnmatch
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
+import uvloop
 
+from lb import __version__
 from lb.config.load import load
 from lb.config.schema import Config
 
@@ -55,23 +59,32 @@ def test_scripts_of_the_debian_package_can_be_run(name: str) -> None:
     assert (PACKAGING / "debian" / name).stat().st_mode & 0o111
 
 
-def test_the_image_copies_what_there_is() -> None:
+def test_the_image_takes_the_release_s_folder_and_compiles_nothing() -> None:
     text = (PACKAGING / "Containerfile").read_text()
+    [added] = re.findall(r"^(?:ADD|COPY) (.+) \S+$", text, re.MULTILINE)
 
-    for line in re.findall(r"^COPY (?!--from)(.+) \S+$", text, re.MULTILINE):
-        assert (ROOT / line).exists()
+    assert fnmatch(f"accord-lb-{__version__}-linux-x86_64.tar.gz", added)
+    assert not fnmatch(f"accord_lb-{__version__}.tar.gz", added), "that is the source"
+    assert not re.search("pip|gcc|apt", text)
+
+
+def test_the_bill_has_what_is_installed_and_what_is_named() -> None:
+    words = [sys.executable, str(PACKAGING / "bill.py"), "deb/debian/libc6@2.36-9"]
+    bill = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
+    versions = {each["name"]: each["version"] for each in bill["components"]}
+
+    assert (versions["libc6"], versions["uvloop"]) == ("2.36-9", uvloop.__version__)
 
 
 def test_packages_bring_the_libraries_that_a_config_may_ask_for() -> None:
-    words = ["awk", "-f", "packaging/extras.awk", "requirements/dev.txt"]
+    words = ["awk", "-f", "packaging/brought.awk", "requirements/run.txt", "requirements/dev.txt"]
     lines = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT).stdout
     brought = set(re.findall(r"^([\w-]+)==", lines, re.MULTILINE))
-    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
-        "optional-dependencies"
-    ]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
-    for extra in ("plugins", "redis", "zookeeper"):
-        assert {each.partition(">")[0] for each in extras[extra]} <= brought
+    for wanted in (project["dependencies"], *project["optional-dependencies"].values()):
+        assert {each.partition(">")[0] for each in wanted} <= brought
+    assert not {"hatchling", "pytest"} & brought
 
 
 def test_the_manual_has_every_command_and_troff_reads_it() -> None:

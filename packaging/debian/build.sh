@@ -1,7 +1,7 @@
 #!/bin/sh
 # Makes accord-lb_VERSION_ARCH.deb, for the Debian release that it is made on.
 # What Accord stands on comes along, as requirements/ pins it: Debian's own is too old.
-# `make deb` calls this; $1: a Python environment with pip and hatchling, $2: where to put it.
+# `make deb` calls this; $1: a Python environment with uv and hatchling, $2: where to put it.
 # WHEEL: one that was made already. RELEASE, PYTHON: for another release of Debian, an interpreter
 # of the same version as that one's.
 set -eu
@@ -27,32 +27,35 @@ fi
 
 # An environment of Debian's own Python, moved to where it will lie.
 "$python" -m venv --without-pip --symlinks "$root$home"
-install="$venv/bin/python -m pip --python $root$home/bin/python install --quiet --no-compile"
-$install --no-deps --require-hashes --requirement requirements/run.txt
-awk -f packaging/extras.awk requirements/dev.txt >"$stage/extras.txt"
-$install --no-deps --require-hashes --requirement "$stage/extras.txt"
-$install --no-deps --no-index "$WHEEL"
-"$venv/bin/python" -m pip --python "$root$home/bin/python" uninstall --quiet --yes \
-  editables hatchling packaging pathspec pluggy tomlkit trove-classifiers
+# By uv: pip takes half a minute to read the index. As copies, which may be stripped.
+install="$venv/bin/uv pip install --quiet --python $root$home/bin/python --no-deps"
+install="$install --link-mode copy --no-installer-metadata"
+awk -f packaging/brought.awk requirements/run.txt requirements/dev.txt >"$stage/brought.txt"
+$install --require-hashes --requirement "$stage/brought.txt"
+$install --no-index "$WHEEL"
 find "$root$home/bin" -type f ! -name lb -delete
-rm -rf "$root$home/include"
-find "$root$home" -name '*.so' -exec strip --strip-unneeded {} +  # As Debian's own tools do it.
+rm -rf "$root$home/include" "$root$home/.lock"
+# Nothing tells of the folder that it was made in, so two builds are alike.
+sed -i '\|^\.\./|d' "$root$home"/lib/*/site-packages/*.dist-info/RECORD
 sed -i "s|$root||g" "$root$home/bin/lb" "$root$home/pyvenv.cfg"
+find "$root$home" -name '*.so' -exec strip --strip-unneeded {} + &  # As Debian's own tools do it.
 "$root$home/bin/python" -m compileall -q -j 0 -s "$root" --invalidation-mode unchecked-hash \
   "$root$home/lib"
+wait $!
 
 mkdir -p "$root/usr/bin" "$root/usr/lib/systemd/system" "$root/etc/lb" "$root/etc/logrotate.d"
 ln -s "..${home#/usr}/bin/lb" "$root/usr/bin/lb"
 cp conf/lb.service conf/lb.socket "$root/usr/lib/systemd/system/"
 cp conf/lb.toml "$root/etc/lb/lb.toml"
 cp packaging/debian/logrotate "$root/etc/logrotate.d/accord-lb"
-lb="$root$home/bin/python -m lb.cli"
+lb="$root$home/bin/python -P -m lb.cli"
 completion() { mkdir -p "$root$(dirname "$2")" && $lb completion "$1" >"$root$2"; }
 completion bash /usr/share/bash-completion/completions/lb
 completion zsh /usr/share/zsh/vendor-completions/_lb
 completion fish /usr/share/fish/vendor_completions.d/lb.fish
 mkdir -p "$root/usr/share/man/man1" "$root/usr/share/doc/accord-lb"
 "$root$home/bin/python" packaging/manual.py | gzip -9n >"$root/usr/share/man/man1/lb.1.gz"
+"$root$home/bin/python" packaging/bill.py >"$root/usr/share/doc/accord-lb/sbom.cdx.json"
 cp -r README.md CHANGELOG.md docs conf "$root/usr/share/doc/accord-lb/"
 cp LICENSE "$root/usr/share/doc/accord-lb/copyright"
 
