@@ -39,8 +39,9 @@ def test_a_group_under_fire_keeps_its_word(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(2 * SECONDS_MAX)
-def test_so_does_one_with_a_member_of_the_version_before(tmp_path: Path) -> None:
-    before = unpacked(archives()[-1], tmp_path / "left") / "program"
+@pytest.mark.parametrize("version", archives(), ids=lambda path: path.name[:-7])
+def test_so_does_one_with_a_member_of_an_earlier_version(tmp_path: Path, version: Path) -> None:
+    before = unpacked(version, tmp_path / "left") / "program"
 
     check(run(tmp_path, SEED, GOAL, before))
 
