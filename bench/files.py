@@ -41,6 +41,7 @@ VISITS = {
     "known": "1 KiB, which the browser has: 304",
     "gzip": "1 KiB, as the .gz that lies beside it",
     "large": "1 MiB",
+    "download": "1 MiB, the same for all",
     "calm": "1 KiB, a thousand a second",
 }
 FILES = 60
@@ -64,6 +65,8 @@ BY_ACCORD = '\n[route.all]\nfiles = "{site}"\n'
 
 def paths_of(visit: str) -> list[str]:
     """Return where the files of a visit are."""
+    if visit == "download":
+        return paths_of("large")[:1]
     folder = visit if visit in ("gzip", "large") else "small"
     return [f"/{folder}/part-{at}.{kind}" for at in range(FILES // len(KINDS)) for kind in KINDS]
 
@@ -105,7 +108,7 @@ def request(proxy: Proxy, visit: str, path: str) -> str:
         with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{proxy.port}{path}") as answer:
             tag, date = answer.headers["ETag"], answer.headers["Last-Modified"]
         if visit == "changed":
-            tag, date = tag[:1] + "0" + tag[1:], "Sun, 06 Nov 2022 08:49:37 GMT"
+            tag, date = tag[:1] + "x" + tag[2:], "Sun, 06 Nov 2022 08:49:37 GMT"
         fields += [f"If-Modified-Since: {date}", f"If-None-Match: {tag}"]
     return "\r\n".join([f"GET {path} HTTP/1.1", f"Host: 127.0.0.1:{proxy.port}", *fields, "", ""])
 
@@ -120,7 +123,7 @@ def turn(proxy: Proxy, visit: str, seconds: int, folder: Path) -> Turn:
         f"local heads = {{ {heads} }}\n"
         f"function request() return heads[math.random(#heads)] end\n{RESULT}"
     )
-    at_once = LARGE_AT_ONCE if visit == "large" else CONNECTIONS
+    at_once = LARGE_AT_ONCE if visit in ("large", "download") else CONNECTIONS
     return press(proxy, proxy.port, script, at_once, seconds)
 
 
