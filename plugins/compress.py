@@ -233,7 +233,7 @@ def _say_weak_again(req: Request, res: Response) -> None:
 # --- Codings: a level gives what makes one stream, of a length if that is known ------------------
 
 
-class Stream:
+class CompressedBody:
     """A body on its way through a compressor."""
 
     __slots__ = ("_compress", "_end", "_flush")
@@ -264,7 +264,7 @@ def _gzip(level: int) -> Callable[[int | None, bool], Transform]:
         window = 16 + _window_bits(length, 9, 15)  # 16: with gzip's head and foot.
         made = zlib.compressobj(level, zlib.DEFLATED, window)
         flush = (lambda: made.flush(zlib.Z_SYNC_FLUSH)) if flushed else None
-        return Stream(made.compress, flush, made.flush)
+        return CompressedBody(made.compress, flush, made.flush)
 
     return make
 
@@ -275,7 +275,7 @@ def _brotli(level: int) -> Callable[[int | None, bool], Transform]:
     def make(length: int | None, flushed: bool) -> Transform:
         window = _window_bits(length, 10, WINDOW_BITS_MAX)
         made = brotli.Compressor(quality=level, lgwin=window)
-        return Stream(made.process, made.flush if flushed else None, made.finish)
+        return CompressedBody(made.process, made.flush if flushed else None, made.finish)
 
     return make
 
@@ -289,7 +289,9 @@ def _zstd(level: int) -> Callable[[int | None, bool], Transform]:
         parameters = zstandard.ZstdCompressionParameters.from_level(level, **limit)
         made = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
         block = zstandard.COMPRESSOBJ_FLUSH_BLOCK
-        return Stream(made.compress, (lambda: made.flush(block)) if flushed else None, made.flush)
+        return CompressedBody(
+            made.compress, (lambda: made.flush(block)) if flushed else None, made.flush
+        )
 
     return make
 

@@ -21,7 +21,7 @@ ANSWER_BYTES_MAX: Final = 256 * 1024  # Read of an answer; what has more loses i
 SAID_EVERY_S: Final = 10.0  # That a copy failed.
 
 
-class Stage(Enum):
+class CopyStage(Enum):
     """How far a copy has come."""
 
     COLLECTING = auto()
@@ -37,7 +37,7 @@ class Copy:
     url: str
     headers: list[tuple[str, str]]
     body: bytearray = field(default_factory=bytearray)
-    stage: Stage = Stage.COLLECTING
+    stage: CopyStage = CopyStage.COLLECTING
 
 
 class Mirror(Plugin["Mirror.Config"]):
@@ -119,14 +119,14 @@ class Mirror(Plugin["Mirror.Config"]):
 
     def launch(self, copy: Copy) -> None:
         """Send a copy that is whole."""
-        if copy.stage is Stage.COLLECTING:
-            copy.stage = Stage.SENT
+        if copy.stage is CopyStage.COLLECTING:
+            copy.stage = CopyStage.SENT
             self.ctx.spawn(self._send(copy))
 
     def drop(self, copy: Copy, *, too_large: bool = False) -> None:
         """Do without a copy, if it is not on its way."""
-        if copy.stage is Stage.COLLECTING:
-            copy.stage = Stage.DROPPED
+        if copy.stage is CopyStage.COLLECTING:
+            copy.stage = CopyStage.DROPPED
             copy.body.clear()
             self._running -= 1
             (self._too_large if too_large else self._dropped)()
@@ -189,7 +189,7 @@ class Collector:
     def chunk(self, data: bytes) -> None:
         """Keep a piece."""
         copy = self._copy
-        if copy.stage is not Stage.COLLECTING:
+        if copy.stage is not CopyStage.COLLECTING:
             return
         if len(copy.body) + len(data) > self._bytes_max:
             self._mirror.drop(copy, too_large=True)

@@ -19,7 +19,7 @@ import click
 from lb import __version__
 from lb.cli.options import QUERY, said
 from lb.cli.peek import DEFAULT_ADMIN, Named, named_by_config
-from lb.cli.plain_http import Connection, NotHttpError, connect
+from lb.cli.plain_http import HttpConnection, NotHttpError, connect
 from lb.errors import OperatorError, UsageError
 from lb.named_file import read_named
 from lb.printable import printable
@@ -202,8 +202,8 @@ class Admin:
         said.address = self.address
         return status, said
 
-    def _connection(self, seconds: float) -> closing[Connection]:
-        return closing(Connection(self._connected(seconds), self.address))
+    def _connection(self, seconds: float) -> closing[HttpConnection]:
+        return closing(HttpConnection(self._connected(seconds), self.address))
 
     def _connected(self, seconds: float) -> socket.socket:
         context = None
@@ -237,7 +237,7 @@ class Admin:
             "is it running? which one is meant: --admin, $LB_ADMIN or admin.address",
         )
 
-    def _knock(self, connection: Connection, headers: dict[str, str]) -> None:
+    def _knock(self, connection: HttpConnection, headers: dict[str, str]) -> None:
         """
         See that we are let in, before anything is written.
 

@@ -46,7 +46,7 @@ def connect(address: str, seconds: float, context: ssl.SSLContext | None) -> soc
         raise
 
 
-class Connection:
+class HttpConnection:
     """What was said over a socket so far."""
 
     def __init__(self, sock: socket.socket, address: str) -> None:

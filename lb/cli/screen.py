@@ -164,7 +164,7 @@ class Screen:
     def _backends(self, width: int) -> Iterator[Line]:
         upstreams = self.overview.get("upstreams", ())
         rows = [each for upstream in upstreams for each in upstream["backends"]]
-        table = _Table(COLUMNS, [(each["key"], _trouble(each)) for each in rows], width)
+        table = _Layout(COLUMNS, [(each["key"], _trouble(each)) for each in rows], width)
         yield table.titles("BACKEND")
         for upstream in upstreams:
             if self.find and not upstream["found"]:
@@ -246,7 +246,7 @@ class Screen:
         return "PATCH", path, {"state": state}, f"{name} {done}"
 
 
-class _Table:
+class _Layout:
     """Columns as there is room for them beside names and what is wrong."""
 
     def __init__(self, columns: Sequence[Column], rows: list[tuple[str, str]], width: int) -> None:
@@ -274,7 +274,7 @@ class _Table:
 
 def _clients(clients: list[Plain], width: int) -> Iterator[Line]:
     rows = [(each["client"], "blocked" if each["blocked"] else "") for each in clients]
-    table = _Table(CLIENT_COLUMNS, rows, width)
+    table = _Layout(CLIENT_COLUMNS, rows, width)
     yield table.titles("CLIENT")
     for each, (name, blocked) in zip(clients, rows, strict=True):
         yield Line(table.row(name, each, blocked), "warn" if blocked else "", ("", name))

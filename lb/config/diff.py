@@ -18,7 +18,7 @@ WRITTEN_MAX = 200  # Characters of a value that a line of changes repeats.
 
 
 @dataclass(frozen=True, slots=True)
-class Changes:
+class ConfigDiff:
     """
     `changed` acts at a reload; `needs_restart` is kept until one, or until `lb upgrade`.
 
@@ -37,9 +37,9 @@ class Changes:
         return {"changed": self.changed, "needs_restart": self.needs_restart}
 
 
-def diff(old: Config, new: Config) -> Changes:
+def diff(old: Config, new: Config) -> ConfigDiff:
     """Compare two configurations, key by key, in the order of the schema."""
-    changes = Changes()
+    changes = ConfigDiff()
     before, after = (each.model_dump(mode="json", context=MARKED) for each in (old, new))
     guarded = security_changes(old, new)
     for key, field_info in Config.model_fields.items():

@@ -118,7 +118,7 @@ class Draft(NamedTuple):
     file: str
 
 
-class Files:
+class ConfigFiles:
     """All files of one configuration, joined. `problems` says whether `tree` can be trusted."""
 
     def __init__(self, environ: Mapping[str, str], draft: Draft | None = None) -> None:

@@ -19,7 +19,7 @@ from pydantic_core import ErrorDetails
 
 from lb.config.checks import NOT_SERVED, Finding, check, dangling
 from lb.config.environment import names_variables
-from lb.config.files import Files, Order
+from lb.config.files import ConfigFiles, Order
 from lb.config.habits import KEYS, TABLES
 from lb.config.kinds import FileName, Kind, nearest, shown
 from lb.config.positions import Path
@@ -32,7 +32,7 @@ FINDINGS_MAX = 1000  # Of a file with more errors than these the rest is only co
 SALVAGE_ROUNDS_MAX = 4
 
 
-def judge(files: Files, folder: str) -> Config:
+def judge(files: ConfigFiles, folder: str) -> Config:
     """
     Make a `Config` of what was read, or raise all errors, those of the files included.
 
@@ -59,7 +59,7 @@ def judge(files: Files, folder: str) -> Config:
     return config
 
 
-def errors_of(files: Files, findings: list[Finding], unread: int = 0) -> ConfigErrors:
+def errors_of(files: ConfigFiles, findings: list[Finding], unread: int = 0) -> ConfigErrors:
     """Sort what was found as the files are read, and give the first ones their place."""
     found: dict[tuple[Order, str], Problem | Finding] = {
         (files.order_of(problem), problem.message): problem for problem in files.problems
@@ -138,7 +138,7 @@ def strays_of(tree: Any, path: Path = ()) -> Iterator[str]:
             yield ".".join(map(str, place))
 
 
-def leaks(files: Files, own: Set[str]) -> Iterator[Finding]:
+def leaks(files: ConfigFiles, own: Set[str]) -> Iterator[Finding]:
     """Name what of an instance's environment a rollout would give away; `own` are its secrets."""
     for path, values in files.rolled_variables.items():
         if _is(path, lambda kind: isinstance(kind, Kind) and kind.served):

@@ -11,7 +11,7 @@ from typing import Any
 from lb.config.certificates import check_certificates
 from lb.config.checks import warnings
 from lb.config.error_pages import read_pages
-from lb.config.files import Draft, Files
+from lb.config.files import ConfigFiles, Draft
 from lb.config.find import find_config
 from lb.config.judge import errors_of, files_in, judge, leaks, secrets_in
 from lb.config.plugins import judge_plugins
@@ -58,7 +58,7 @@ def load(
     `rolled_out` is asked, with the data_dir, for what takes the place of most of the file.
     `draft` is judged as part of it.
     """
-    files = Files(environ, draft)
+    files = ConfigFiles(environ, draft)
     files.read(path)
     if not files.tree and files.problems:
         raise ConfigErrors(files.problems)
@@ -119,12 +119,12 @@ def _nowhere(config: Config) -> Iterator[str]:
 
 def says_instead(path: str, environ: Mapping[str, str]) -> str:
     """Name what a file says that a rollout would replace; see `rollout.digest_of`."""
-    files = Files(environ)
+    files = ConfigFiles(environ)
     files.read(path)
     return digest_of(files.tree)
 
 
-def _replace_shared(files: Files, rolled: Rolled | None) -> InPlace | None:
+def _replace_shared(files: ConfigFiles, rolled: Rolled | None) -> InPlace | None:
     if rolled is None:
         return None
     says = digest_of(files.tree)

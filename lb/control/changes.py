@@ -65,7 +65,7 @@ class WatchedFacts(NamedTuple):
     forced: Mapping[str, Mapping[str, str]]
 
 
-class Changes:
+class ChangeHistory:
     """`changes.jsonl` in the data_dir, and what is in it."""
 
     def __init__(self, data_dir: str | Path, registry: Registry, wall: Callable[[], float]) -> None:

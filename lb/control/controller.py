@@ -37,7 +37,7 @@ from lb.control.backends.probe import ProbeClient
 from lb.control.backends.prober import Prober, Subjects
 from lb.control.backends.resolver import Resolver, names_of
 from lb.control.certificates import CertificateStore
-from lb.control.changes import BACK, Changes
+from lb.control.changes import BACK, ChangeHistory
 from lb.control.config_in_force import PART, ConfigInForce, kept_edition, via_of
 from lb.control.file_memory import FileMemory
 from lb.control.file_watcher import CHANGED, FileWatcher
@@ -233,7 +233,7 @@ class Controller:
         self._admins = KnownAdmins(lambda: (self.config, group.others.news, group.registry.members))
         self._closers.append(self._group.close)
         await self._group.open(DISK_FAILED if disk_failed else "", serving=serving)
-        self._changes = Changes(folder, self._group.registry, wall_time)
+        self._changes = ChangeHistory(folder, self._group.registry, wall_time)
         await asyncio.to_thread(self._changes.read)
         self._closers.append(self._changes.close)
         self._memory, self._names = FileMemory.open(folder), KeptNames(folder)

@@ -35,7 +35,7 @@ LASTING = ("control/config", "control/forced")
 class _Worker:
     """One attached worker: what it was sent and what it made live."""
 
-    send: Callable[..., None]  # Of its `link.Stream`: it keeps the order, and never blocks.
+    send: Callable[..., None]  # Of its `link.FrameStream`: it keeps the order, and never blocks.
     sent: dict[str, bytes]  # Parts that it holds once it has read all that was sent.
     sent_number: int = 0
     live_number: int = 0

@@ -19,7 +19,7 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
-from lb.config.diff import Changes, diff, security_changes
+from lb.config.diff import ConfigDiff, diff, security_changes
 from lb.config.live import live_differences
 from lb.config.load import Loaded, is_same
 from lb.config.schema import Config, Group
@@ -143,7 +143,7 @@ class Reloader:
             undone = self._in_force.loaded.digest if undo else ""
             return await self._go_live(loaded, changes, by, force=force, undone=undone)
 
-    async def _compared_with(self, wanted: Config) -> tuple[Changes, Config]:
+    async def _compared_with(self, wanted: Config) -> tuple[ConfigDiff, Config]:
         """
         Return what another config would change, and what of it can be in force.
 
@@ -151,9 +151,9 @@ class Reloader:
         """
         running = self._in_force.loaded.config
         if wanted is running:
-            return Changes(), running
+            return ConfigDiff(), running
         if self._last is not None and self._last[0] is wanted and self._last[1] is running:
-            return Changes(needs_restart=self._last[2]), running
+            return ConfigDiff(needs_restart=self._last[2]), running
         changes = await asyncio.to_thread(diff, running, wanted)
         config = keep_restart_keys(running, wanted)
         self._last = wanted, config, changes.needs_restart
@@ -247,7 +247,7 @@ class Reloader:
     # A reload
 
     async def _go_live(
-        self, loaded: Loaded, changes: Changes, by: By, *, force: bool, undone: str = ""
+        self, loaded: Loaded, changes: ConfigDiff, by: By, *, force: bool, undone: str = ""
     ) -> dict[str, Any]:
         loop, parts, before = asyncio.get_running_loop(), self._parts, self._in_force
         began = loop.time()
@@ -297,7 +297,7 @@ class Reloader:
         self._in_force = in_force
         self._parts.adopt(in_force)
 
-    def _reply(self, changes: Changes, outcome: FileOutcome, loaded: Loaded) -> dict[str, Any]:
+    def _reply(self, changes: ConfigDiff, outcome: FileOutcome, loaded: Loaded) -> dict[str, Any]:
         reply: dict[str, Any] = {
             "generation": self._in_force.generation,
             "changed": what_changed(changes, outcome),
@@ -311,7 +311,7 @@ class Reloader:
         return reply
 
     async def _foresee(
-        self, loaded: Loaded, changes: Changes, by: By, *, force: bool
+        self, loaded: Loaded, changes: ConfigDiff, by: By, *, force: bool
     ) -> dict[str, Any]:
         """Say what a reload would answer, as far as that can be known without doing it."""
         commands = self._plan(loaded, by, force=force)
@@ -405,7 +405,7 @@ def addresses_of(config: Config) -> list[str]:
     return list(dict.fromkeys(a for listener in config.listener.values() for a in listener.address))
 
 
-def what_changed(changes: Changes, outcome: FileOutcome) -> list[str]:
+def what_changed(changes: ConfigDiff, outcome: FileOutcome) -> list[str]:
     """
     Return a file's differences, in words; of backends those that the registry took up.
 

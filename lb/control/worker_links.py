@@ -13,7 +13,7 @@ import orjson
 from lb.control.backends.ejections import EjectionDecider
 from lb.control.publisher import Publisher
 from lb.ipc import link
-from lb.ipc.link import Frame, Stream
+from lb.ipc.link import Frame, FrameStream
 
 SILENT_SECONDS: Final = 1.0  # From the end of a worker's stream to its replacement, if it runs.
 ANSWER_SECONDS_MAX: Final = 1.0  # A worker that takes longer has more urgent things to do.
@@ -35,7 +35,7 @@ class WorkerLinks:
         self._publisher = publisher
         self._ejections = ejections
         self._replace = replace
-        self._linked: dict[int, Stream] = {}
+        self._linked: dict[int, FrameStream] = {}
         self._numbers = count(1)
         self._asked: dict[int, tuple[set[int], list[Plain], asyncio.Future[None]]] = {}
 
@@ -45,7 +45,7 @@ class WorkerLinks:
     async def open(self, slot: int, sock: socket.socket) -> None:
         """Open a stream to a worker that has just started, or that outlived a controller."""
 
-        def heard(stream: Stream, frame: Frame) -> None:
+        def heard(stream: FrameStream, frame: Frame) -> None:
             if frame.kind == "hello":
                 self._linked[slot] = stream
                 held, number = frame.fields["parts"], frame.fields["number"]
@@ -59,7 +59,7 @@ class WorkerLinks:
             elif frame.kind == "told":
                 self._answered(slot, frame.fields["number"], orjson.loads(frame.body))
 
-        def ended(stream: Stream) -> None:
+        def ended(stream: FrameStream) -> None:
             if self._linked.get(slot) is stream:
                 del self._linked[slot]
                 self._publisher.detach(slot)

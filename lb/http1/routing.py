@@ -101,7 +101,7 @@ class Router:
         only = next(iter(upstreams)) if len(upstreams) == 1 and not routes else None
         self._routes = tuple(routes)
         self._tables = {
-            listener.name: _Table(
+            listener.name: _HostTable(
                 [route for route in routes if _serves(route, listener.name)],
                 _default(listener.upstream or only),
             )
@@ -337,7 +337,7 @@ class _Paths:
         return self._any[0].match if self._any[0].open else None
 
 
-class _Table:
+class _HostTable:
     """The routes of one listener, by host."""
 
     __slots__ = (

@@ -1,7 +1,7 @@
 """What the processes of one instance say to each other, and how it travels.
 
 Supervisor and child share a `Channel`: a raw SEQPACKET pair, JSON and descriptors. Raw,
-because uvloop's transports silently drop SCM_RIGHTS. Controller and worker share a `Stream`:
+because uvloop's transports silently drop SCM_RIGHTS. Controller and worker share a `FrameStream`:
 a unix stream pair that the supervisor made, in frames, over which editions come in parts.
 
 A child says `hello` first and obeys nothing but its channel and that channel's end.
@@ -9,7 +9,7 @@ A child says `hello` first and obeys nothing but its channel and that channel's 
     supervisor -> child       unready   fail readiness, serve on for `grace`; answered by a beat
                               reopen    log files, now
                               stop      end now
-                              link      one end of a Stream (to the controller: slot)
+                              link      one end of a FrameStream (to the controller: slot)
     supervisor -> worker      welcome   slot, workers, drain, log, stopping; counters, edition
                               sockets   open: [[address, slot], ..], one descriptor each
                               return    slot: these queues have their own worker again
@@ -295,7 +295,7 @@ class Framer:
         del buffer[:start]
 
 
-class Stream(asyncio.Protocol):
+class FrameStream(asyncio.Protocol):
     """
     One end of the way between the controller and one worker; made by `open_stream`.
 
@@ -305,8 +305,8 @@ class Stream(asyncio.Protocol):
 
     def __init__(
         self,
-        on_frame: Callable[[Stream, Frame], None],
-        on_end: Callable[[Stream], None] | None = None,
+        on_frame: Callable[[FrameStream, Frame], None],
+        on_end: Callable[[FrameStream], None] | None = None,
     ) -> None:
         self._on_frame = on_frame
         self._on_end = on_end
@@ -347,9 +347,9 @@ class Stream(asyncio.Protocol):
 
 async def open_stream(
     sock: socket.socket,
-    on_frame: Callable[[Stream, Frame], None],
-    on_end: Callable[[Stream], None] | None = None,
-) -> Stream:
+    on_frame: Callable[[FrameStream, Frame], None],
+    on_end: Callable[[FrameStream], None] | None = None,
+) -> FrameStream:
     """
     Make a stream of one end of `make_stream`, on the running loop; it owns `sock` now.
 
@@ -357,5 +357,5 @@ async def open_stream(
     """
     sock.setblocking(False)
     loop = asyncio.get_running_loop()
-    _, stream = await loop.create_unix_connection(lambda: Stream(on_frame, on_end), sock=sock)
+    _, stream = await loop.create_unix_connection(lambda: FrameStream(on_frame, on_end), sock=sock)
     return stream

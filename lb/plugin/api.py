@@ -93,7 +93,7 @@ class _Watched:
         return b""
 
 
-class Origin(Protocol):
+class RequestSource(Protocol):
     """What a request is read from: the exchange."""
 
     @property

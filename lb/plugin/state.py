@@ -14,7 +14,7 @@ from lb.http1.headers import FRAMING_OF_RESPONSES, OF_REQUESTS, Headers
 
 if TYPE_CHECKING:
     from lb.http1.head import RequestHead
-    from lb.plugin.api import HeadSource, Origin, Transform
+    from lb.plugin.api import HeadSource, RequestSource, Transform
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -38,7 +38,7 @@ class RequestState:
     asked: int = -1  # The place of the last plugin that was asked.
     answering: int = 0  # The place of the plugin that looks at the response now.
 
-    def __init__(self, origin: Origin) -> None:
+    def __init__(self, origin: RequestSource) -> None:
         self._origin = origin
         self._head: RequestHead = origin.head  # An exchange lets go of it at its end.
 

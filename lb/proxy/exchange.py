@@ -77,7 +77,7 @@ if TYPE_CHECKING:
     from lb.proxy.backends.endpoint import LiveEndpoint
     from lb.proxy.backends.pool import Awaited
     from lb.proxy.backends.upstream import LiveUpstream, Waiting
-    from lb.proxy.bodies.stages import Stage
+    from lb.proxy.bodies.stages import ResponseStage
     from lb.proxy.plugins.plugin_hooks import PluginHooks
 
 # Who gives the other one up earlier has a reason of its own. Not Final, as tests set it.
@@ -154,7 +154,7 @@ class Exchange(RunningExchange):
         asks = fields.upgrade and fields.upgrade in route.upgrade and head.minor
         self.upgrade = fields.upgrade if asks else b""
         self.hooks: PluginHooks | None = None
-        self.inlet: Stage | None = None  # who sees what the client sends first
+        self.inlet: ResponseStage | None = None  # who sees what the client sends first
         self.stages = ()
         self.worker = worker
         self._route = route

@@ -20,7 +20,7 @@ from lb.proxy.accesslog import AccessLogWriter
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
-from lb.proxy.cache.cache import Cache
+from lb.proxy.cache.cache import WorkerCache
 from lb.proxy.clients.blocks import Blocks, cut_blocked
 from lb.proxy.files.folders import Folders
 from lb.proxy.plugins.plugin_host import PluginHost
@@ -90,7 +90,7 @@ class LiveConfig:
         self.ejections = EjectionReporter(worker.worker, worker.rng)
         self._folders = Folders(worker.loop, worker.meters)
         self.plugins = PluginHost(worker.loop, worker.meters, worker.rng, table)
-        self.cache = Cache(worker.meters, self.purges, table, workers)
+        self.cache = WorkerCache(worker.meters, self.purges, table, workers)
         self._worker = worker
         self._workers = workers
         self._clients = clients

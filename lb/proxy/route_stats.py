@@ -154,7 +154,7 @@ class RouteStats(Tally[tuple[bytes, int]]):
     ) -> None:
         self.files = files  # Answers an exchange by its target, where it can: `ServedFiles.answer`.
         self.looks = files is not None or cache is not None
-        self.cache = cache  # The same by what was kept: `RouteCache.answers`.
+        self.cache = cache  # The same by what was kept: `CacheView.answers`.
         self.chain = chain  # The plugins that requests pass, if any.
         self.name = route.name if route is not None else ""
         self.upstream = upstream

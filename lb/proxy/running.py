@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from lb.proxy.backends.backend import Backend
     from lb.proxy.backends.endpoint import LiveEndpoint
-    from lb.proxy.bodies.stages import Stage
+    from lb.proxy.bodies.stages import ResponseStage
     from lb.proxy.route_stats import WorkerState
 
 
@@ -39,7 +39,7 @@ class RunningExchange(Record, ABC):
     left: bool  # the client has, probably, and the backend knows
     upgrade: bytes  # the protocol to ask for
     barred: Sequence[LiveEndpoint]  # who may not have it
-    stages: tuple[Stage, ...]  # that its response passes
+    stages: tuple[ResponseStage, ...]  # that its response passes
 
     # The client's end: what comes of the request.
 
@@ -209,7 +209,7 @@ class RunningExchange(Record, ABC):
     def keep_login(self, connection: Backend, now: float) -> None:
         """Keep the connection over which the client has logged in for it alone."""
 
-    # What answers in a backend's place: see `Origin`.
+    # What answers in a backend's place: see `LocalOrigin`.
 
     @property
     @abstractmethod
@@ -252,22 +252,22 @@ class RunningExchange(Record, ABC):
     def alter(self, head: RequestHead) -> None:
         """Have another head sent on; the body has not been sent on yet, and follows it."""
 
-    # The stages that a response passes, and what stands after the last one: see `Stage`.
+    # The stages that a response passes, and what stands after the last one: see `ResponseStage`.
 
-    def arrange(self, *stages: Stage) -> None:
+    def arrange(self, *stages: ResponseStage) -> None:
         """Have the response pass these, in this order."""
-        after: Stage | RunningExchange = self
+        after: ResponseStage | RunningExchange = self
         for stage in reversed(stages):
             stage.after = after
             after = stage
         self.stages = stages
 
-    def precede(self, stage: Stage) -> None:
+    def precede(self, stage: ResponseStage) -> None:
         """Have the response pass this one before all others."""
         stage.after = self.stages[0] if self.stages else self
         self.stages = (stage, *self.stages)
 
-    def leave(self, stage: Stage) -> None:
+    def leave(self, stage: ResponseStage) -> None:
         """Have no more of the response pass there."""
         stages = self.stages
         if len(stages) == 1 and stages[0] is stage:  # As mostly.

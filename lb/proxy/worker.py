@@ -19,7 +19,7 @@ from lb.ipc import child, link
 from lb.ipc.child import SupervisorLink
 from lb.ipc.collector import no_collections
 from lb.ipc.edition import Assembly, EditionChange, unpack
-from lb.ipc.link import Frame, Message, Stream
+from lb.ipc.link import Frame, FrameStream, Message
 from lb.ipc.shared_table import SharedTables
 from lb.linux import keep_freed_memory
 from lb.proxy.listener import Listeners
@@ -55,7 +55,7 @@ class Worker:
         self._serving = False
         self._server: ProxyServer | None = None  # None until we are welcomed,
         self._meters: Meters | None = None  # as this is.
-        self._stream: Stream | None = None
+        self._stream: FrameStream | None = None
         self._drain = 0.0  # Seconds for what runs when nobody says how many.
         self._end: float | None = None  # The same, once this worker is to end.
         self._followed = False  # Then: whether another program's workers serve on.
@@ -264,12 +264,12 @@ class Worker:
         if self._server is not None:
             self._server.config.ejections.attach(self._stream.send)
 
-    def _stream_ended(self, stream: Stream) -> None:
+    def _stream_ended(self, stream: FrameStream) -> None:
         """Decide by ourselves until there is a controller again."""
         if stream is self._stream and self._server is not None:
             self._server.config.ejections.detach()
 
-    def _take_frame(self, stream: Stream, frame: Frame) -> None:
+    def _take_frame(self, stream: FrameStream, frame: Frame) -> None:
         if stream is not self._stream:
             return  # From a controller that another has followed.
         assert len(self._frames) < FRAMES_MAX, "a publisher waits until we are live"

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from lb.cli.plain_http import Connection, NotHttpError
+from lb.cli.plain_http import HttpConnection, NotHttpError
 
 
 def answered(octets: bytes, most: int = 100) -> tuple[int, bytes]:
@@ -15,7 +15,7 @@ def answered(octets: bytes, most: int = 100) -> tuple[int, bytes]:
     with theirs:
         theirs.sendall(octets)
         theirs.shutdown(socket.SHUT_WR)
-        connection = Connection(ours, "a.example:9900")
+        connection = HttpConnection(ours, "a.example:9900")
         try:
             status, body = connection.ask("POST", "/v1/x", {"Accept": "*/*"}, b"{}", most)
         finally:
@@ -65,7 +65,7 @@ def test_what_is_no_answer(octets: bytes) -> None:
 def test_no_line_end_gets_into_a_head() -> None:
     ours, theirs = socket.socketpair()
     with theirs:
-        connection = Connection(ours, "a")
+        connection = HttpConnection(ours, "a")
         with pytest.raises(ValueError, match="line's end"):
             connection.ask("GET", "/", {"If-Match": "1\r\nX: y"}, b"", 1)
         connection.close()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from lb.control import changes
-from lb.control.changes import CHANGES_FILE, Changes, WatchedFacts, differences
+from lb.control.changes import CHANGES_FILE, ChangeHistory, WatchedFacts, differences
 from lb.control.group.state_machine import Applied
 from lb.model import State
 from lb.registry import (
@@ -41,7 +41,7 @@ class Group:
     def __init__(self, folder: Path) -> None:
         self.now = AT
         self.registry = Registry(id="g", upstreams={"app": UpstreamEntry(0, {})})
-        self.history = Changes(folder, self.registry, lambda: self.now)
+        self.history = ChangeHistory(folder, self.registry, lambda: self.now)
 
     def do(self, command: Command, **more: Any) -> None:
         self.registry, reply = apply(self.registry, command)
@@ -151,7 +151,7 @@ def test_it_outlives_a_restart_but_not_a_month(group: Group, tmp_path: Path) -> 
     with open(tmp_path / CHANGES_FILE, "a") as file:
         file.write('{"no": "time"}\n{"cut off}\n{"cut off')
 
-    after = Changes(tmp_path, group.registry, lambda: AT)
+    after = ChangeHistory(tmp_path, group.registry, lambda: AT)
     after.read()
 
     assert [each["text"] for each in after.newest(0.0, 9)] == ["app: 10.0.0.2:80 added"]
@@ -164,11 +164,11 @@ def test_a_line_that_a_full_disk_has_cut_short_is_in_nobodys_way(
 ) -> None:
     """By versions before this one the next line was put behind it, into the same."""
     (tmp_path / CHANGES_FILE).write_text(f'{torn}{{"at":{AT},"text":"next","undo":null}}\n{torn}')
-    after = Changes(tmp_path, group.registry, lambda: AT)
+    after = ChangeHistory(tmp_path, group.registry, lambda: AT)
     after.read()
     after.note("note", "first")
     after.write()
-    again = Changes(tmp_path, group.registry, lambda: AT)
+    again = ChangeHistory(tmp_path, group.registry, lambda: AT)
     again.read()
     again.note("note", "second")
 
@@ -190,7 +190,7 @@ def test_what_found_no_room_leaves_the_next_line_whole(
     group.history.note("note", "kept")
     group.history.write()
 
-    after = Changes(tmp_path, group.registry, lambda: AT)
+    after = ChangeHistory(tmp_path, group.registry, lambda: AT)
     after.read()
     assert [each["text"] for each in after.newest(0.0, 9)] == ["kept"]
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from lb.errors import OurError
 from lb.ipc import link
-from lb.ipc.link import Channel, Frame, Framer, Message, Stream
+from lb.ipc.link import Channel, Frame, Framer, FrameStream, Message
 
 PATIENCE = 5.0
 
@@ -158,7 +158,7 @@ async def test_a_stream_carries_frames_and_tells_its_end() -> None:
     got: list[Frame] = []
     arrived, ended = asyncio.Event(), asyncio.Event()
 
-    def hear(_: Stream, frame: Frame) -> None:
+    def hear(_: FrameStream, frame: Frame) -> None:
         got.append(frame)
         if frame.kind == "commit":
             arrived.set()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from lb.http1.caching import Terms
 from lb.proxy.cache.kept import Kept
-from lb.proxy.cache.store import Store
+from lb.proxy.cache.store import CacheStore
 
 
-def keep(store: Store, path: bytes, size: int) -> bool:
+def keep(store: CacheStore, path: bytes, size: int) -> bool:
     key = ("r", "u", b"http", b"a", path, None, b"", False)
     what = 200, b"200 OK", b""
     return store.keep(Kept(store.place(key), what, b"x" * size, Terms(60.0), 0.0, 0))
@@ -15,7 +15,7 @@ def keep(store: Store, path: bytes, size: int) -> bool:
 
 def test_what_is_on_its_way_may_take_all_the_room() -> None:
     """Once all that was kept has gone, there is nothing more to let go of."""
-    store = Store()
+    store = CacheStore()
     store.limit(100_000)
     assert keep(store, b"/1", 10_000)
     assert store.hold(80_000)

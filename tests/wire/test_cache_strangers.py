@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from lb.model import RouteCache
-from lb.proxy.cache.store import PLACES_BYTES_MAX, Key, Store
+from lb.proxy.cache.store import PLACES_BYTES_MAX, CacheStore, Key
 from wire.cache_kit import MINUTE, ROUTE, ask, body, caching, grow_old
 from wire.kit import LISTENER, Connection, read_response, response
 from wire.plugin_kit import install
@@ -179,7 +179,7 @@ def test_long_urls_take_no_more_room_than_short_ones() -> None:
         target = b"/%d?" % number + b"x" * 50_000
         return "shop", "app", b"http", b"a", target, None, b"", False
 
-    store = Store()
+    store = CacheStore()
     for number in range(1000):
         store.settle(store.place(key(number)))
     assert sum(len(each[4]) for each in store.places) <= PLACES_BYTES_MAX

@@ -21,7 +21,7 @@ from aiohttp import web
 from lb.config.addresses import listen_address
 from lb.config.admin import Token
 from lb.config.schema import Config
-from lb.control.admin.connections import Connection
+from lb.control.admin.connections import AdminConnection
 from lb.control.admin.operations import Need, Operation, allows, need_of
 from lb.control.admin.problems import ApiProblem
 from lb.control.admin.registration import judge_place, not_allowed
@@ -67,7 +67,7 @@ class Access:
                 return await handler(request)
             caller = request[CALLER] = self._caller(request)
             connection = request.protocol
-            assert isinstance(connection, Connection), "it came in by our door"
+            assert isinstance(connection, AdminConnection), "it came in by our door"
             with connection.at_work():
                 if not allows(caller.role, need):
                     raise _not_covered(caller, need)

@@ -31,7 +31,7 @@ log = logging.getLogger("lb.audit")
 WHAT: Final = ("tag", "host", "path", "route")
 
 
-class Cache:
+class CacheHandlers:
     """Handlers."""
 
     def __init__(self, instance: Instance, writes: Writes) -> None:

@@ -59,7 +59,7 @@ class AdminListener:
         self._tls = tls
         self._sock: socket.socket | None = None
         self._arriving: set[asyncio.Task[None]] = set()  # Bounded with those who have come in.
-        self._door: Admission[Connection] = Admission(CONNECTIONS_MAX)
+        self._door: Admission[AdminConnection] = Admission(CONNECTIONS_MAX)
         self._known: Acquaintances[str] = Acquaintances(KNOWN_MAX, KNOWN_SECONDS)
         self._breather: asyncio.TimerHandle | None = None
 
@@ -98,7 +98,7 @@ class AdminListener:
                 return
             sock.setblocking(False)
             network = network_of(place[0]) if isinstance(place, tuple) else "unix"
-            connection = Connection(self, sock, network)
+            connection = AdminConnection(self, sock, network)
             known = self._known.knows(network, self._loop.time())
             gone = self._door.enter(connection, network, known=known)
             if gone is connection:
@@ -110,16 +110,16 @@ class AdminListener:
             self._arriving.add(task)
             task.add_done_callback(self._arriving.discard)
 
-    def leave(self, connection: Connection) -> None:
+    def leave(self, connection: AdminConnection) -> None:
         """It has ended."""
         self._door.leave(connection)
 
-    def work(self, connection: Connection) -> None:
+    def work(self, connection: AdminConnection) -> None:
         """It has proved that it may ask."""
         self._door.work(connection)
         self._known.greet(connection.network, self._loop.time())
 
-    def rest(self, connection: Connection) -> None:
+    def rest(self, connection: AdminConnection) -> None:
         """It has its answer."""
         self._door.rest(connection)
 
@@ -127,7 +127,7 @@ class AdminListener:
         if self._sock is not None:
             self._loop.add_reader(self._sock, self._accept)
 
-    async def _let_in(self, sock: socket.socket, connection: Connection) -> None:
+    async def _let_in(self, sock: socket.socket, connection: AdminConnection) -> None:
         context = self._tls()
         bounds = {} if context is None else HANDSHAKE
         try:
@@ -142,7 +142,7 @@ class AdminListener:
             connection.close()  # We have closed meanwhile: one answer, if a request is there.
 
 
-class Connection(web.RequestHandler):
+class AdminConnection(web.RequestHandler):
     """One connection."""
 
     __slots__ = ("_deadline", "_door", "_lost", "_sock", "_tail", "network")

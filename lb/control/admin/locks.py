@@ -18,7 +18,7 @@ from uuid import uuid4
 from aiohttp import web
 
 from lb.config.kinds import as_whole
-from lb.control.admin.connections import Connection
+from lb.control.admin.connections import AdminConnection
 from lb.control.admin.instance import Instance
 from lb.control.admin.operations import Need, Operation
 from lb.control.admin.problems import ApiProblem
@@ -209,7 +209,7 @@ class Locks:
     def _is_over(self, request: web.Request) -> bool:
         """Whether nobody waits any more, or may."""
         visit = request.protocol
-        assert isinstance(visit, Connection), "all come in by our own door"
+        assert isinstance(visit, AdminConnection), "all come in by our own door"
         return visit.lost.done() or self._stopping
 
     async def _comes(self, request: web.Request, command: TakeLock) -> bool:
@@ -219,7 +219,7 @@ class Locks:
         if sum(map(len, self._waits.values())) >= WAITS_MAX:
             raise ApiProblem("busy", f"{WAITS_MAX} requests wait for locks here", "try again later")
         visit = request.protocol
-        assert isinstance(visit, Connection), "all come in by our own door"
+        assert isinstance(visit, AdminConnection), "all come in by our own door"
         comes = asyncio.get_running_loop().create_future()
         waits = self._waits.setdefault(command.lock, {})
         waits[comes] = command.request

@@ -20,7 +20,7 @@ from aiohttp import web
 from lb.control.admin.access import Access
 from lb.control.admin.actions import Actions
 from lb.control.admin.alarms import Alarms
-from lb.control.admin.cache import Cache
+from lb.control.admin.cache import CacheHandlers
 from lb.control.admin.clients import Blocks, Clients
 from lb.control.admin.connections import AdminListener, Tls, plain
 from lb.control.admin.dashboard import Dashboard
@@ -123,7 +123,7 @@ class AdminServer(Server):
         parts = (
             *(self._access, self.overview, self.events, self._locks, self.clients, self.exchanges),
             *(reads, writes, Actions(instance), PluginReads(instance), Blocks(writes)),
-            Cache(instance, writes),
+            CacheHandlers(instance, writes),
             *(GroupActions(instance, writes), RolloutActs(instance), Splits(instance, writes)),
             *(Probes(instance, self.alarms), Description(), Dashboard()),
         )

@@ -49,7 +49,7 @@ from lb.control.peers.peers import (
     PeerUnreachable,
     Security,
 )
-from lb.control.peers.security import Files, security_of
+from lb.control.peers.security import TlsFiles, security_of
 from lb.control.storage.wal import DamagedLog
 from lb.errors import OperatorError, StartError
 from lb.ipc.build import BUILD
@@ -227,7 +227,7 @@ class Group:
         config, security = self.config(), self._security
         if security is None or config is None:
             return
-        files = config.tls and Files(config.tls.cert, config.tls.key, config.tls.ca)
+        files = config.tls and TlsFiles(config.tls.cert, config.tls.key, config.tls.ca)
         if config.security == "secret" or files != security.files:
             security.adopt(security_of(config))
         before, self._store = self._store, _store_of(config)

@@ -38,7 +38,7 @@ _WORDS: Final = {  # By OpenSSL's reasons.
 
 
 @dataclass(frozen=True, slots=True)
-class Files:
+class TlsFiles:
     """Where a member's certificate lies, its key, and the authority of its group."""
 
     cert: str
@@ -70,7 +70,7 @@ class Security:
     mode: Mode
     contexts: Contexts = field(repr=False)
     secrets: tuple[bytes, ...] = field(default=(b"",), repr=False)
-    files: Files | None = None
+    files: TlsFiles | None = None
     _read: tuple[Pair, Bundle] | None = field(default=None, repr=False)
 
     @classmethod
@@ -87,7 +87,7 @@ class Security:
     @classmethod
     def tls(cls, cert: str, key: str, ca: str) -> Security:
         """Certificates of the group's own authority. OperatorError: they cannot be used."""
-        files = Files(cert, key, ca)
+        files = TlsFiles(cert, key, ca)
         read = files.read()
         return cls(Mode.CERTIFICATES, _vouched_for(*read), files=files, _read=read)
 

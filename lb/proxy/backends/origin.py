@@ -14,7 +14,7 @@ from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.running import RunningExchange
 
 
-class Origin(Backend):
+class LocalOrigin(Backend):
     """
     Answers one exchange.
 

@@ -19,9 +19,9 @@ from lb.http1.replies import Reply
 from lb.http2 import grpc
 from lb.model import Buffer
 from lb.proxy.backends.backend import Backend
-from lb.proxy.bodies.buffer_store import Amount, Store
+from lb.proxy.bodies.buffer_store import Amount, BufferStore
 from lb.proxy.bodies.request_body import RequestBody
-from lb.proxy.bodies.stages import Stage
+from lb.proxy.bodies.stages import ResponseStage
 from lb.proxy.clients.client import Client
 from lb.proxy.route_stats import WRITE_HIGH
 
@@ -52,14 +52,14 @@ def open_store(
     go_on: Callable[[], None],
     *,
     kept: bool,
-) -> Store:
+) -> BufferStore:
     """Return room for one body."""
 
     def lost() -> None:
         detail = "the disk lost what upstream.buffer held there"
         exchange.end_early(Reply(500, "our_error", detail))
 
-    return Store(exchange.worker.buffers, Amount(memory, limits.disk), go_on, lost, kept=kept)
+    return BufferStore(exchange.worker.buffers, Amount(memory, limits.disk), go_on, lost, kept=kept)
 
 
 class BufferedBody(RequestBody):
@@ -69,7 +69,7 @@ class BufferedBody(RequestBody):
 
     until_whole = True
 
-    def __init__(self, exchange: RunningExchange, head: RequestHead, store: Store) -> None:
+    def __init__(self, exchange: RunningExchange, head: RequestHead, store: BufferStore) -> None:
         super().__init__(head.fields, exchange.worker)
         self.gathering = True
         self._exchange = exchange
@@ -131,7 +131,7 @@ class BufferedBody(RequestBody):
         return not store.left and not backend.clogged
 
 
-class BufferedResponse(Stage):
+class BufferedResponse(ResponseStage):
     """A response's body: what its client does not take at once waits here, not at its backend."""
 
     __slots__ = ("_client", "_ended", "_exchange", "_limits", "_paused", "_store")
@@ -140,7 +140,7 @@ class BufferedResponse(Stage):
         self._exchange = exchange
         self._client = client
         self._limits = limits
-        self._store: Store | None = None
+        self._store: BufferStore | None = None
         self._ended = False  # The backend has sent all of it.
         self._paused = True  # The backend may be: a plugin that waited has it so.
 
@@ -196,7 +196,7 @@ class BufferedResponse(Stage):
             if not any(each.resume() for each in self._before()):
                 self._exchange.resume_backend()
 
-    def _before(self) -> list[Stage]:
+    def _before(self) -> list[ResponseStage]:
         """Return who stands nearer to the backend, and may have room for more."""
         stages = self._exchange.stages
         return [*reversed(stages[: stages.index(self)])]

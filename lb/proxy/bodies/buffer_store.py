@@ -118,7 +118,7 @@ class BufferSpace:
             )
 
 
-class Store:
+class BufferStore:
     """
     Octets of one message, first in, first out.
 

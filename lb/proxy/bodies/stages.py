@@ -23,12 +23,14 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
 
-class Stage:
+class ResponseStage:
     """One of the row; as it stands here, it passes everything on."""
 
     __slots__ = ("after",)
 
-    after: Stage | RunningExchange  # nearer to the client; said by `RunningExchange.arrange`
+    after: (
+        ResponseStage | RunningExchange
+    )  # nearer to the client; said by `RunningExchange.arrange`
 
     # From the backend on.
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from lb.http1.framing import Octets
 from lb.http1.replies import Reply
 from lb.http1.websocket import GOING_AWAY, Frames
-from lb.proxy.bodies.stages import Stage
+from lb.proxy.bodies.stages import ResponseStage
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ KEEPALIVE_PROBES: Final = 6
 WEBSOCKET: Final = b"websocket"
 
 
-class Tunnel(Stage):
+class Tunnel(ResponseStage):
     """One tunnel; it ends once both sides have been silent for `tunnel_s`."""
 
     __slots__ = (

@@ -23,7 +23,7 @@ from lb.plugin import Table
 from lb.proxy.cache.flight import WAIT_S_MAX, Flight, Waiter
 from lb.proxy.cache.kept import PIECE, Kept, KeptPart, Teller
 from lb.proxy.cache.recorder import Recorder, WriteWatcher
-from lb.proxy.cache.store import Key, Place, Store
+from lb.proxy.cache.store import CacheStore, Key, Place
 from lb.proxy.purges import Purges
 from lb.telemetry.tally import Slots
 
@@ -66,13 +66,13 @@ class Writes:
         return self._table.get(host.lower() + target) >= asked
 
 
-class Cache:
+class WorkerCache:
     """What the routes of a worker share."""
 
     def __init__(
         self, meters: Meters, purges: Purges, table: Callable[[str], Table], workers: int
     ) -> None:
-        self.store = Store()
+        self.store = CacheStore()
         self._meters = meters
         self._bytes = meters.gauge("lb_cache_bytes")
         self._evicted = meters.counter("lb_cache_evicted_total")
@@ -98,7 +98,7 @@ class Cache:
         """Return what answers a route's requests, None where it has no cache."""
         if route.cache is None:
             return None
-        found = RouteCache(self, self._meters, route.name, upstream, route.cache)
+        found = CacheView(self, self._meters, route.name, upstream, route.cache)
         lives = chain.lives if chain is not None else ()
         found.sessions = [name.encode() for live in lives for name in live.plugin.sessions]
         return found.answers
@@ -147,11 +147,11 @@ class Cache:
         return orjson.dumps([{"worker": worker, "kept": kept, "because": reasons}])
 
 
-class RouteCache:
+class CacheView:
     """The cache as one route uses it, for one upstream."""
 
     def __init__(
-        self, cache: Cache, meters: Meters, route: str, upstream: str, settings: Settings
+        self, cache: WorkerCache, meters: Meters, route: str, upstream: str, settings: Settings
     ) -> None:
         self.all = cache
         self._view = meters.view

@@ -10,7 +10,7 @@ from __future__ import annotations
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.proxy.backends.origin import Origin
+from lb.proxy.backends.origin import LocalOrigin
 from lb.proxy.cache.kept import Kept, Teller
 from lb.proxy.sockets.deadlines import NEVER
 
@@ -43,7 +43,7 @@ class Flight:
             waiter.wake()
 
 
-class Waiter(Origin):
+class Waiter(LocalOrigin):
     """Stands in a backend's place for one who waits; `lines`: what a backend would be told."""
 
     __slots__ = ("_exchange", "_flight", "deadline", "lines", "teller")

@@ -14,11 +14,11 @@ from lb.http1.caching import Terms, conditions, variant
 from lb.http1.conditional import WHOLE, conditions_of, head_of_part, select
 from lb.http1.framing import LengthBody
 from lb.http1.head import RequestHead, ResponseHead, field_values, head_of
-from lb.proxy.backends.origin import Origin
+from lb.proxy.backends.origin import LocalOrigin
 
 if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
-    from lb.proxy.cache.store import Place, Store
+    from lb.proxy.cache.store import CacheStore, Place
     from lb.proxy.running import RunningExchange
 
 PIECE: Final = 64 * 1024  # octets of a body that a client is given at a time
@@ -33,7 +33,7 @@ Teller = bytes | None
 Part = tuple[ResponseHead, int, int]  # and which octets of the body
 
 
-class Kept(Origin):
+class Kept(LocalOrigin):
     """An answer, on its terms."""
 
     __slots__ = (
@@ -163,12 +163,12 @@ class Kept(Origin):
         exchange.response_ended(now, reusable=False)
 
 
-class KeptPart(Origin):
+class KeptPart(LocalOrigin):
     """A part of a kept answer, or a long one, for one client: piece by piece."""
 
     __slots__ = ("_at", "_end", "_exchange", "_kept", "_paused", "_store")
 
-    def __init__(self, kept: Kept, store: Store) -> None:
+    def __init__(self, kept: Kept, store: CacheStore) -> None:
         super().__init__()
         self._kept = kept
         self._store = store

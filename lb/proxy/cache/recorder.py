@@ -21,11 +21,11 @@ from lb.http1.framing import BodyReader, LengthBody, Octets
 from lb.http1.head import ResponseHead, field_values
 from lb.http1.quiet import brings_messages
 from lb.http1.replies import Reply
-from lb.proxy.bodies.stages import Stage
+from lb.proxy.bodies.stages import ResponseStage
 from lb.proxy.cache.kept import PIECE, Kept, Teller
 
 if TYPE_CHECKING:
-    from lb.proxy.cache.cache import RouteCache
+    from lb.proxy.cache.cache import CacheView
     from lb.proxy.cache.flight import Flight
     from lb.proxy.cache.store import Place
     from lb.proxy.running import RunningExchange
@@ -49,7 +49,7 @@ _PASSES: Final = Answer.PASSES
 _REPLACED: Final = Answer.REPLACED
 
 
-class Recorder(Stage):
+class Recorder(ResponseStage):
     """
     Judges an answer, and keeps it if that may be.
 
@@ -65,7 +65,7 @@ class Recorder(Stage):
 
     def __init__(
         self,
-        cache: RouteCache,
+        cache: CacheView,
         exchange: RunningExchange,
         place: Place,
         flight: Flight | None,
@@ -345,13 +345,13 @@ class Recorder(Stage):
         self._cache.land(self._place, flight)
 
 
-class WriteWatcher(Stage):
+class WriteWatcher(ResponseStage):
     """Voids what was kept of that which a request has changed (RFC 9111 4.4)."""
 
     __slots__ = ("_cache", "_exchange")
     __deletable__ = ("_exchange",)  # For mypyc.
 
-    def __init__(self, cache: RouteCache, exchange: RunningExchange) -> None:
+    def __init__(self, cache: CacheView, exchange: RunningExchange) -> None:
         self._cache = cache
         self._exchange = exchange
 

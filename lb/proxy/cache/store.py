@@ -52,7 +52,7 @@ class Place:
         return None
 
 
-class Store:
+class CacheStore:
     """Places, and the answers in them."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from lb.http1.framing import LengthBody
 from lb.http1.head import RequestHead, ResponseHead
 from lb.http1.replies import Reply
-from lb.proxy.backends.origin import Origin
+from lb.proxy.backends.origin import LocalOrigin
 from lb.proxy.bodies.passing import descriptor_of
 from lb.proxy.files.disk import DiskThreads, OpenFile, read_at_once
 
@@ -34,7 +34,7 @@ _NOT_SO: Final = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)  # of a file sys
 ROUNDS_MAX: Final = 2  # in one turn of the loop: others want theirs
 
 
-class FileOrigin(Origin):
+class FileOrigin(LocalOrigin):
     """One file, or a part of it, for one exchange."""
 
     __slots__ = (

@@ -26,7 +26,7 @@ from lb.http2.grpc import converses
 from lb.plugin import End, Request, Response, Transform, Try
 from lb.plugin.code import FAILURES, contained
 from lb.plugin.state import RequestState, ResponseState
-from lb.proxy.bodies.stages import Stage
+from lb.proxy.bodies.stages import ResponseStage
 from lb.proxy.exchange import Exchange
 from lb.proxy.plugins.plugin_chain import Chain, LivePlugin, Outcome
 
@@ -90,7 +90,7 @@ def _as_it_came(req: RequestState, exchange: Exchange) -> bool:
     return not (headers.claimed and (passes or converses(headers.kept)))
 
 
-class PluginHooks(Stage):
+class PluginHooks(ResponseStage):
     """
     Walks a chain with a request, then with its response, and tells it of the end.
 
