@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 
 import click
 
@@ -20,6 +21,7 @@ from lb.config.load import ConfigErrors, Loaded, find_config, load
 from lb.config.sample import sample
 from lb.config.schema import Config
 from lb.config.secrets import HIDDEN_TOO
+from lb.config.served import unreadable
 from lb.errors import OperatorError
 
 
@@ -65,7 +67,8 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
     try:
         loaded = load(path, os.environ, draft=Draft(place, file) if place and file else None)
         if os.geteuid() == 0 and not place:
-            _judge_as_service(path, loaded.config.node.data_dir)
+            more = _judge_as_service(path, loaded.config)
+            loaded = replace(loaded, warnings=tuple(dict.fromkeys((*loaded.warnings, *more))))
     except ConfigErrors as error:
         if wants_json():
             answer({"ok": False, **error.as_plain()}, status=error.exit_status)
@@ -77,22 +80,29 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
     )
 
 
-def _judge_as_service(path: str, data_dir: str) -> None:
-    """Have what root may read, and the service may not, be the error that it is going to be."""
+def _judge_as_service(path: str, config: Config) -> list[str]:
+    """
+    Have what root may read, and the service may not, be the error that it is going to be.
+
+    Files that routes serve are only warned of: return these warnings.
+    """
     from lb.cli.service_user import service_user  # noqa: PLC0415 - only root needs it
 
-    user = service_user(path, data_dir)
+    user = service_user(path, config.node.data_dir)
     if user is None:
-        return
+        return []
+    warnings: list[str] = []
     try:
         with user.in_our_place():
+            warnings += unreadable(config)
             load(path, os.environ)
     except ConfigErrors as error:
         lent = tuple(f"{each}: " for each in user.lent)
         if found := [each for each in error.problems if not each.message.startswith(lent)]:
             raise ConfigErrors(found) from None
     except PermissionError:
-        return  # Root of a container may not be allowed to be anybody else.
+        pass  # Root of a container may not be allowed to be anybody else.
+    return warnings
 
 
 @click.group(cls=CommandGroup)

@@ -28,6 +28,14 @@ tls = { cert = "keys/a.pem", key = "${CREDENTIALS_DIRECTORY:-keys}/a.key" }
 [upstream.app]
 backends = ["127.0.0.1:2"]
 """
+SITE = """\
+[node]
+data_dir = "data"
+[listener.web]
+address = "127.0.0.1:1"
+[route.site]
+files = "site"
+"""
 
 
 @pytest.fixture
@@ -80,6 +88,24 @@ def test_the_cure_for_a_key_that_the_service_may_not_read_cures(
     subprocess.run(command[1], shell=True, check=True)
     assert check(folder) == ""
     assert not (folder / "keys/a.key").stat().st_mode & 0o007
+
+
+@pytest.mark.parametrize("barred", ["site", "site/index.html"])
+def test_files_that_the_service_may_not_read_are_warned_of(folder: Path, barred: str) -> None:
+    unit(folder, f"User={USER}")
+    (folder / "lb.toml").write_text(SITE)
+    (folder / "site").mkdir()
+    (folder / "site/index.html").touch()
+    (folder / barred).chmod(0o700)
+
+    result = run("check", "-c", str(folder / "lb.toml"))
+    said = " ".join(result.output.split())
+    assert result.exit_code == 0, said
+    assert f"route.site.files: {folder / barred}: the user that runs lb may not read it" in said
+    command = re.search("`(chgrp [^`]+)`", said)
+    assert command, said
+    subprocess.run(command[1], shell=True, check=True)
+    assert "route.site.files" not in run("check", "-c", str(folder / "lb.toml")).output
 
 
 def test_a_group_that_has_a_folder_keeps_it(folder: Path) -> None:
