@@ -148,6 +148,17 @@ def test_run_without_a_file_serves_and_cleans_up(
     assert each.left_on_disk == []
 
 
+def test_run_serves_a_folder_without_a_file(start: list[Command], tmp_path: Path) -> None:
+    (tmp_path / "public").mkdir()
+    (tmp_path / "public/a.txt").write_text("from the folder")
+    port, admin = free_ports(2)
+    where = ("--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{admin}")
+    start.append(Command(tmp_path, "run", *where, "--files", "public"))
+
+    assert until(lambda: ask(port, "/a.txt").text, "the file") == "from the folder"
+    assert ask(port, "/b.txt").status == 404
+
+
 # --- The group's demo -------------------------------------------------------------------------
 
 
