@@ -11,6 +11,7 @@ import ast
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -29,6 +30,7 @@ FILE_LINES_MAX = 700  # A file is one idea; a bound on lines only asks whether i
 FUNCTION_LINES_MAX = 60
 BOOLS_MAX = 3
 CIRCLE_MAX = 6
+NAMESAKES_MAX = 2  # As a section of the config and its value in the model are.
 
 LONG_FILES: dict[str, str] = {
     "lb/proxy/clients/client_http1.py": "HTTP/1.1 with clients, both ways",
@@ -45,6 +47,7 @@ MANY_BOOLS: dict[str, str] = {
     "lb/proxy/clients/client_http2_stream.py Http2Stream": "both directions, which end apart",
     "lb/proxy/exchange.py Exchange": "its Step is an Enum; these are facts of the two messages",
 }
+COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
 AWAITED: dict[str, str] = {}  # Modules whose user comes with the next part.
 BROAD_EXCEPTS: dict[str, str] = {
     "lb/balance/guarded.py Guarded.follow": "a plugin's balancer that fails is followed by ours",
@@ -293,11 +296,12 @@ def test_no_two_modules_need_each_other() -> None:
         pytest.fail(" <- ".join(error.args[1]))
 
 
-def test_a_request_can_be_followed_without_a_step_back() -> None:
+@pytest.mark.parametrize("folder", ["lb/proxy", "lb/control/group"])
+def test_a_request_or_a_write_can_be_followed_without_a_step_back(folder: str) -> None:
     """So modules that know each other at all, if only by their types, are a handful."""
     graph = {
         source.module: {each.name for each in imports_of(source)} & set(modules())
-        for source in sources("lb/proxy")
+        for source in sources(folder)
     }
 
     def known(start: str) -> set[str]:
@@ -473,6 +477,20 @@ def test_names_say_what_is_inside() -> None:
                 if isinstance(name, str) and word in name.lower()
             ]
     assert not wrong, "\n".join(wrong)
+
+
+def test_a_name_stands_for_one_thing() -> None:
+    places = defaultdict(list)
+    for source in sources("lb") + sources("plugins"):
+        for node in nodes(source, ast.ClassDef):
+            places[node.name].append(source.where(node.lineno))
+    common = {
+        name: f"{name} is each of {', '.join(found)}"
+        for name, found in places.items()
+        if len(found) > NAMESAKES_MAX
+    }
+
+    agree(common, COMMON_NAMES)
 
 
 # --- Habits -----------------------------------------------------------------------------------
