@@ -32,6 +32,8 @@ from lb.http1.replies import BODILESS, Reply, body_of, has_body
 from lb.plugin.api import Count, End, Plugin, Request, Response, Table, Transform, Try
 from lb.plugin.code import configure, load, plugin_in
 
+__all__ = ["Bench", "Got", "Outcome", "Sent", "call", "call_async", "make"]
+
 P = ParamSpec("P")
 
 LINE_MAX = 64 * 1024

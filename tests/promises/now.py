@@ -6,6 +6,7 @@ The promises that the code makes as it is, one a line: a key, a path, a name, an
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import re
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from typing import Any
 import click
 
 import lb.plugin
+import lb.testing
 from lb.cli.tree import lb as command
 from lb.config.doc import describe, keys
 from lb.control.admin.problems import KINDS
@@ -32,7 +34,8 @@ RECORD = Path(__file__).with_name("recorded.txt")
 
 def promises() -> dict[str, str]:
     """Return each promise by its name."""
-    return dict(sorted([*_config(), *_api(), *_logs(), *_metrics(), *_commands(), *_plugins()]))
+    sorts = (_config, _api, _logs, _metrics, _commands, _plugins, _testing)
+    return dict(sorted(promise for sort in sorts for promise in sort()))
 
 
 def recorded() -> dict[str, str]:
@@ -136,6 +139,23 @@ def _plugins() -> Iterator[tuple[str, str]]:
             if inspect.isfunction(member):
                 shape = str(inspect.signature(member))
             yield f"plugin {name}.{attribute}", shape
+
+
+def _testing() -> Iterator[tuple[str, str]]:
+    for name in lb.testing.__all__:
+        value = getattr(lb.testing, name)
+        if dataclasses.is_dataclass(value):  # Tests read these, and make none: fields may come.
+            yield f"testing {name}", "a class"
+            for field in dataclasses.fields(value):
+                yield f"testing {name}.{field.name}", str(field.type)
+        else:
+            yield f"testing {name}", str(inspect.signature(value))
+    bench = lb.testing.Bench()
+    for attribute in dir(bench):
+        if not attribute.startswith("_"):
+            member = getattr(lb.testing.Bench, attribute, None)
+            shape = str(inspect.signature(member)) if inspect.isfunction(member) else "an attribute"
+            yield f"testing Bench.{attribute}", shape
 
 
 if __name__ == "__main__":

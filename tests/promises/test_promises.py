@@ -30,5 +30,5 @@ def test_what_was_promised_is_kept(now: dict[str, str]) -> None:
 def test_all_sorts_of_promises_are_written_down() -> None:
     sorts = {name.split()[0] for name in recorded()}
 
-    assert sorts == {"config", "api", "access", "metric", "command", "plugin"}
+    assert sorts == {"config", "api", "access", "metric", "command", "plugin", "testing"}
     assert len(recorded()) > 500
