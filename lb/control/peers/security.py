@@ -25,15 +25,15 @@ from lb.pem import load_pair, new_context
 
 SECRETS_MAX: Final = 2
 _UNVOUCHED: Final = (18, 19)  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT and .._IN_CHAIN.
-_OLDER: Final = "it does not speak TLS 1.3: no member, or one of an older version"
+_NO_MEMBER: Final = "it does not speak TLS 1.3: it is no member"
 _WORDS: Final = {  # By OpenSSL's reasons.
     "UNVOUCHED": "nobody vouches for its certificate: has it the same `group.tls`?",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate: has it `group.tls`?",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate of its group: it has `group.tls`",
     "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "what it sent was changed on the way",
-    "WRONG_VERSION_NUMBER": _OLDER,
-    "UNSUPPORTED_PROTOCOL": _OLDER,
-    "TLSV1_ALERT_PROTOCOL_VERSION": _OLDER,
+    "WRONG_VERSION_NUMBER": _NO_MEMBER,
+    "UNSUPPORTED_PROTOCOL": _NO_MEMBER,
+    "TLSV1_ALERT_PROTOCOL_VERSION": _NO_MEMBER,
 }
 
 
