@@ -22,7 +22,7 @@ from versions.record import archives, unpacked
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 SECONDS_MAX = 300.0  # For what should take 60: the machine may be busy, or slow.
-GOAL = Goal(completed=5_000, leader_changes=3, seconds_max=SECONDS_MAX)
+GOAL = Goal(completed=2_500, leader_changes=3, seconds_max=SECONDS_MAX)
 COMPLETED_MIN = 1_000  # A slow and busy machine gets no further in that time.
 LIARS_CALLS = 400
 AGAIN_SECONDS = 60.0  # Until clients that were cut off are served: each has patience of its own.

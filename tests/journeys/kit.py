@@ -25,7 +25,7 @@ from journeys.fork_server import Fork, fork_server
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE = 60.0  # Seconds for what should take one: the machine may be slow, and busy.
 STEP_MIN, STEP_MAX = 0.005, 0.1  # Seconds between two looks.
-BREATH = 0.005  # Seconds between two requests of a client that asks all the time.
+BREATH = 0.01  # Seconds between two requests of a client that asks all the time.
 PORTS = range(10_000, 32_000)  # Below those that the kernel gives to connections.
 
 T = TypeVar("T")

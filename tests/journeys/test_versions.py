@@ -15,7 +15,14 @@ from journeys.kit import ROOT, Backend, loaded, until
 from journeys.programs import lb
 from versions.record import archives, seen_by, unpacked
 
-pytestmark = pytest.mark.parametrize("version", archives(), ids=lambda path: path.name[:-7])
+# The oldest is furthest from today's; `make soak` tries the others.
+pytestmark = pytest.mark.parametrize(
+    "version",
+    [
+        pytest.param(path, id=path.name[:-7], marks=[pytest.mark.long] if number else [])
+        for number, path in enumerate(archives())
+    ],
+)
 
 
 def read(path: Path) -> object:

@@ -32,8 +32,9 @@ SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # At most, each tim
 # Every fault has fired by seed 132, but for one. What is compiled takes more in the same time.
 SEEDS = 150 if node.__file__.endswith(".py") else 300
 ONCE_IN_A_THOUSAND = "torn write cut off"  # `raft.test_wal` tries that at every octet.
-LONG_SEEDS = range(1_000_000, 1_000_010)
 SOAK = "SIMULATOR_SECONDS" in os.environ
+LONG_SEEDS = range(1_000_000, 1_000_010 if SOAK else 1_000_004)
+OF_A_KIND = 40 if SOAK else 20  # seeds
 TESTS = Path(__file__).resolve().parent.parent
 
 
@@ -58,7 +59,7 @@ def test_nothing_goes_wrong_and_every_fault_fires() -> None:
 
 
 def test_locks_last_while_members_are_upgraded() -> None:
-    total, failures = explore(LOCK_SEEDS[:40], False, time.monotonic() + SECONDS, 1)
+    total, failures = explore(LOCK_SEEDS[:OF_A_KIND], False, time.monotonic() + SECONDS, 1)
 
     assert not failures, explain(failures[0], False, shrinks=True)
     assert total.seen["locks held"]
@@ -66,7 +67,7 @@ def test_locks_last_while_members_are_upgraded() -> None:
 
 
 def test_nothing_goes_wrong_where_only_who_lags_can_lead() -> None:
-    _, failures = explore(LAGGING_SEEDS[:40], False, time.monotonic() + SECONDS, 1)
+    _, failures = explore(LAGGING_SEEDS[:OF_A_KIND], False, time.monotonic() + SECONDS, 1)
 
     assert not failures, explain(failures[0], False, shrinks=True)
 
