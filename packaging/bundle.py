@@ -53,7 +53,7 @@ for file in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt 
   /etc/ssl/ca-bundle.pem /etc/ssl/cert.pem "$here/python/ssl/cacert.pem"; do
   if [ -z "$SSL_CERT_FILE" ] && [ -r "$file" ]; then export SSL_CERT_FILE="$file"; fi
 done
-exec "$here/python/bin/python3" -m lb.cli "$@"
+exec "$here/python/bin/python3" -P -m lb.cli "$@"
 """
 COMMAND = f"""\
 #!/{HOME}/python/bin/python3
@@ -80,6 +80,8 @@ def folder(wheel: Path) -> Path:
     install(program, "--no-deps", wheel)
     of_conda = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
     remove(python, UNUSED)
+    # Those of scripts, which are gone, tell of the folder that all is made in.
+    run("sed", "-i", r"\|^\.\./|d", *python.glob("lib/python*/site-packages/*.dist-info/RECORD"))
     # What only debuggers read is two thirds of some libraries.
     libraries = [each for each in python.rglob("*.so*") if each.is_file() and is_elf(each)]
     run("strip", "--strip-unneeded", *libraries, program.resolve())

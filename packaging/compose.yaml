@@ -1,10 +1,11 @@
 # docker compose -f packaging/compose.yaml up
+# In out/release lies accord-lb-VERSION-linux-MACHINE.tar.gz, of a release or by `make release`.
 # Two backends and one instance; http://127.0.0.1:8080 asks them in turn.
 
 services:
   lb:
     build:
-      context: ../out/release  # Wherever the folder of a release lies, still packed.
+      context: ../out/release
       dockerfile: ../../packaging/Containerfile
     ports: ["8080:8080"]
     volumes: ["state:/var/lib/lb"]

@@ -66,6 +66,7 @@ def prove(command: Sequence[str]) -> str:
         bare.mkdir()
         for name in ("sh", "env", "dirname", "readlink"):
             (bare / name).symlink_to(f"/usr/bin/{name}")
+        Path(folder, "click.py").write_text("raise SystemExit('it runs what lies where it is')")
         environ = {"PATH": str(bare), "HOME": folder, "LANG": "C.UTF-8"}
 
         def lb(*words: str) -> str:

@@ -10,6 +10,9 @@ cd "$(dirname "$0")/../.."
 venv=$1 out=$2
 python=${PYTHON:-/usr/bin/python3} home=/usr/lib/accord-lb
 release=${RELEASE:-$(. /etc/os-release && echo "$VERSION_ID")}
+# The time of all files: the commit's, where this is a checkout.
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
+export SOURCE_DATE_EPOCH
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 root=$stage/root
