@@ -103,7 +103,8 @@ def judge_request_begun(octets: bytes, seen: int) -> None:
     line_end = octets.find(b"\r")  # Which is found in no time, unlike two octets.
     if octets[line_end + 1 : line_end + 2] != b"\n" or line_end < 0:
         # A long target may come in small pieces: what has passed is not looked at again.
-        within = seen and octets.count(b" ", 0, seen) == 1 and _IN_TARGET.fullmatch(octets, seen)
+        space = octets.find(b" ", 0, seen)
+        within = 0 <= space == octets.rfind(b" ", 0, seen) and _IN_TARGET.fullmatch(octets, seen)
         if not within and _REQUEST_LINE_BEGUN.fullmatch(octets) is None:
             raise ClientError(400, _instead_of_request(octets))
     elif line_end + 2 > seen:
