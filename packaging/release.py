@@ -12,7 +12,6 @@ import os
 import re
 import shutil
 import sys
-import tarfile
 from pathlib import Path
 
 import bundle
@@ -180,8 +179,8 @@ def unpack(archive: Path) -> Path:
     """Return the one folder that an archive holds, laid out anew."""
     elsewhere = WORK / "elsewhere"
     run("rm", "-rf", elsewhere)
-    with tarfile.open(archive) as packed_folder:
-        packed_folder.extractall(elsewhere, filter="tar")
+    elsewhere.mkdir()
+    run("tar", "--extract", "--file", archive, "--directory", elsewhere)
     [laid_out] = elsewhere.iterdir()
     return laid_out
 

@@ -14,6 +14,7 @@ import lzma
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import tarfile
 import tempfile
@@ -56,8 +57,10 @@ def archives() -> list[Path]:
 
 def unpacked(archive: Path, folder: Path) -> Path:
     """Return a folder with what a version left behind."""
-    with tarfile.open(fileobj=io.BytesIO(lzma.decompress(archive.read_bytes()))) as packed:
-        packed.extractall(folder, filter="data")
+    folder.mkdir(parents=True)
+    # Debian 12's tarfile has no filters, and newer ones warn without.
+    words = ["tar", "--extract", "--no-same-owner", "--directory", str(folder)]
+    subprocess.run(words, input=lzma.decompress(archive.read_bytes()), check=True)
     return folder
 
 
