@@ -45,7 +45,7 @@ LEFT_BEHIND = "left behind"
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 # No test believes the system's authorities, and to read them costs a tenth of a second each time.
-os.environ["SSL_CERT_FILE"] = os.devnull
+os.environ["SSL_CERT_FILE"] = str(HERE / "nobody.pem")
 
 
 # Others may want the machine, too: that an example takes its time is no mistake.
@@ -159,6 +159,7 @@ class FileOfTests:
 
     def begin(self, path: Path) -> None:
         self.path = path
+        gc.freeze()  # What files before have left stays, and no collection looks through it again.
         self._before = belongings()
         self._brought: dict[str, str] = {}  # And by which test.
 
@@ -169,12 +170,11 @@ class FileOfTests:
 
     def left(self) -> dict[str, str]:
         """Return what is still there of each test's, once what was closed had time to end."""
+        gc.collect()  # What only waits for the collector is no worry in tests.
         deadline = monotonic() + SETTLED_SECONDS
         while (left := belongings() - self._before) and monotonic() < deadline:
             threading.Event().wait(0.01)
-        if left:
-            gc.collect()  # What only waits for the collector is no worry in tests.
-            left = belongings() - self._before
+            gc.collect()
         found: dict[str, str] = {}
         for each in sorted(left & self._brought.keys()):
             test = self._brought[each]

@@ -29,8 +29,8 @@ from simulator.tally import FAULTS
 from simulator.world import run
 
 SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # At most, each time.
-# Every fault has fired by seed 132, but for one. What is compiled takes more in the same time.
-SEEDS = 150 if node.__file__.endswith(".py") else 300
+ALL_FIRED = 150  # Every fault has by seed 132, but for one.
+SEEDS = 50 if node.__file__.endswith(".py") else 300  # `make test-compiled` gets that far.
 ONCE_IN_A_THOUSAND = "torn write cut off"  # `raft.test_wal` tries that at every octet.
 SOAK = "SIMULATOR_SECONDS" in os.environ
 LONG_SEEDS = range(1_000_000, 1_000_010 if SOAK else 1_000_004)
@@ -54,7 +54,7 @@ def test_nothing_goes_wrong_and_every_fault_fires() -> None:
 
     assert not failures, explain(failures[0], False, shrinks=True)
     print(f"{total.runs} runs, {total.events} events")
-    if total.runs >= SEEDS:  # Fewer on a machine that is very busy: some faults are rare.
+    if total.runs >= ALL_FIRED:  # Fewer on a machine that is very busy: some faults are rare.
         assert {fault for fault in FAULTS if not total.fired[fault]} <= {ONCE_IN_A_THOUSAND}
 
 

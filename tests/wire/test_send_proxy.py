@@ -129,7 +129,8 @@ def test_a_stale_connection_is_replaced_by_one_that_says_the_same() -> None:
         proxy.connect() as sock,
     ):
         ask(sock)
-        origin.connections[0].close()
+        # Its thread closes it: else that may go on reading at the next one's descriptor.
+        origin.connections[0].sock.shutdown(socket.SHUT_RDWR)
         ask(sock)
         assert origin.told == [ends_of(sock)] * 2
 
