@@ -10,11 +10,11 @@ import subprocess
 import sys
 import tomllib
 from fnmatch import fnmatch
+from importlib.metadata import version
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
-import uvloop
 
 from lb import __version__
 from lb.config.load import load
@@ -73,7 +73,7 @@ def test_the_bill_has_what_is_installed_and_what_is_named() -> None:
     bill = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
     versions = {each["name"]: each["version"] for each in bill["components"]}
 
-    assert (versions["libc6"], versions["uvloop"]) == ("2.36-9", uvloop.__version__)
+    assert (versions["libc6"], versions["uvloop"]) == ("2.36-9", version("uvloop"))
 
 
 def test_packages_bring_the_libraries_that_a_config_may_ask_for() -> None:
