@@ -1,4 +1,4 @@
-"""A folder with all that Accord needs but the C library, and an image made of it."""
+"""A folder with all that Accord needs but the libraries of C and C++, and an image made of it."""
 
 from __future__ import annotations
 
@@ -26,6 +26,9 @@ from steps import (
 PYTHON = "3.13"
 MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}  # As Linux and as images call them.
 HOME = "opt/accord-lb"
+GLIBC = "2_28"  # The oldest that all has wheels for; else they would be for this machine's.
+# Of Debian, for the image. Without the last one, checksums of the log are made in plain Python.
+LIBRARIES = ("libc6", "libgcc-s1", "libstdc++6")
 # What Python brings that no daemon needs: two thirds of it.
 UNUSED = (
     *(
@@ -43,7 +46,7 @@ UNUSED = (
     *("lib/terminfo", "lib/python*/config-*", "lib/python*/ensurepip", "lib/python*/idlelib"),
     *("lib/python*/lib-dynload/_t[ek]*", "lib/python*/test", "lib/python*/tkinter"),
     *("lib/python*/turtledemo", "lib/python*/site-packages/pip*", "lib/**/__pycache__"),
-    ".lock",
+    *(".lock", "lib/python*/pydoc_data", "lib/python*/site-packages/pygments/lexers/[a-z]*"),
 )
 START = """\
 #!/bin/sh
@@ -76,7 +79,8 @@ def folder(wheel: Path) -> Path:
     brought = WORK / "brought.txt"
     locks = ("requirements/run.txt", "requirements/dev.txt")
     brought.write_text(run("awk", "-f", "packaging/brought.awk", *locks))
-    install(program, "--require-hashes", "--no-deps", "--requirement", brought)
+    platform = ("--python-platform", f"{os.uname().machine}-manylinux_{GLIBC}")
+    install(program, *platform, "--require-hashes", "--no-deps", "--requirement", brought)
     install(program, "--no-deps", wheel)
     of_conda = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
     remove(python, UNUSED)
@@ -85,17 +89,9 @@ def folder(wheel: Path) -> Path:
     # What only debuggers read is two thirds of some libraries.
     libraries = [each for each in python.rglob("*.so*") if each.is_file() and is_elf(each)]
     run("strip", "--strip-unneeded", *libraries, program.resolve())
-    run(
-        program,
-        "-m",
-        "compileall",
-        "-q",
-        "-s",
-        top,
-        "--invalidation-mode",
-        "unchecked-hash",
-        python,
-    )
+    # Bytecode of what it imports itself would be one that holds for its file's date only.
+    how = ("-q", "-j", "0", "-s", top, "--invalidation-mode", "unchecked-hash")
+    run(program, "-m", "compileall", *how, python, environ={"PYTHONDONTWRITEBYTECODE": "1"})
     write_bill(top, [f"conda/{each['name']}@{each['version']}" for each in of_conda])
     (top / "lb").write_text(START)
     (top / "lb").chmod(0o755)
@@ -121,12 +117,12 @@ def image(laid_out: Path) -> Path:
     """
     Write an image that podman, docker and skopeo load, without any of them; return its file.
 
-    In it: Debian's C library, the folder, and a user for the service. There is no shell.
+    In it: Debian's libraries of C and C++, the folder, and a user for the service. There is no shell.
     """
     root = WORK / "image"
     shutil.rmtree(root, ignore_errors=True)
     root.mkdir()
-    run("apt-get", "download", "libc6", "libgcc-s1", cwd=root)
+    run("apt-get", "download", *LIBRARIES, cwd=root)
     of_debian = []
     for package in [*root.glob("*.deb")]:
         named = ("--show", "--showformat=deb/debian/${Package}@${Version}")

@@ -104,7 +104,9 @@ def prove(command: Sequence[str]) -> str:
             wait_for(port, "/new", 204, running, Path(log.name))
             running.terminate()
             ended = running.wait(STOP_SECONDS_MAX)
-            assert ended == 0, f"ended with {ended}:\n{Path(log.name).read_text()}"
+            said = Path(log.name).read_text()
+            assert ended == 0, f"ended with {ended}:\n{said}"
+            assert "Warning: " not in said, f"a library lacks something:\n{said}"
         finally:
             if running.poll() is None:
                 running.kill()

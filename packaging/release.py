@@ -137,7 +137,8 @@ def prove_compiled(python: Path, wheel: Path, *, tests: bool) -> str:
     if "(compiled)" not in said:
         sys.exit(f"{wheel.name} is not compiled: {said}")
     if tests:
-        said += "; " + run("make", "-s", "test-compiled", f"WHEEL={wheel}").splitlines()[-1]
+        print(run("make", "test-compiled", f"WHEEL={wheel}"), file=sys.stderr)
+        said += "; passes the tests of what is compiled"
     return said
 
 
