@@ -162,7 +162,9 @@ class CompiledWheel(BuildHookInterface[Any]):
     """Adds the compiled modules to a wheel, beside their source."""
 
     def dependencies(self) -> list[str]:
-        return list(COMPILERS) if wanted() else []
+        # And what we run with: of a value whose library it does not see, mypyc knows no type, and
+        # makes slower code. That was a tenth of a request.
+        return [*COMPILERS, *self.metadata.core.dependencies] if wanted() else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version == "editable" or not wanted():

@@ -112,8 +112,9 @@ def pinned(name: str) -> list[str]:
 
 
 def builders() -> list[str]:
-    """Return what builds a wheel, in the versions of the tests."""
-    return [line for line in pinned("dev.txt") if re.match("(hatchling|mypy|setuptools)=", line)]
+    """Return what builds a wheel, in the versions of the tests; mypyc reads what we run with."""
+    compilers = [line for line in pinned("dev.txt") if re.match("(mypy|setuptools)=", line)]
+    return [*compilers, *pinned("run.txt")]
 
 
 def build(kind: str, python: Path, *, compiled: bool) -> Path:

@@ -15,6 +15,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from hatchling.build import get_requires_for_build_wheel
 from packaging.requirements import Requirement
 
 from journeys.kit import PATIENCE, ask, free_ports, until
@@ -149,6 +150,16 @@ def test_only_compilers_that_were_tried_make_a_wheel() -> None:
     assert mypy.name == "mypy"
     assert mypy.specifier.contains(tried[0])
     assert not mypy.specifier.contains("99.0")
+
+
+def test_the_compiler_sees_what_we_run_with(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else a wheel that pip builds apart is slower than the one that was measured."""
+    monkeypatch.setenv("ACCORD_COMPILE", "1")
+    monkeypatch.chdir(ROOT)
+
+    asked = {Requirement(each).name for each in get_requires_for_build_wheel()}
+
+    assert {"mypy", "orjson", "uvloop"} <= asked
 
 
 def test_the_sdist_is_enough_to_build_from(built: Path, tmp_path: Path) -> None:
