@@ -109,7 +109,7 @@ def test_commands_that_pages_name_are_there(page: Path) -> None:
     assert {" ".join(words): unknown for words in lines if (unknown := unknown_in(words))} == {}
 
 
-@pytest.mark.parametrize("script", ["compare", "group", "scale"])
+@pytest.mark.parametrize("script", ["compare", "files", "first_answer", "group", "scale"])
 def test_benches_have_the_options_that_their_page_names(script: str) -> None:
     page = (ROOT / "bench/README.md").read_text()
     lines = re.findall(rf"^\.venv/bin/python bench/{script}\.py ([^#\n]*)", page, re.MULTILINE)
