@@ -117,7 +117,7 @@ def image(laid_out: Path) -> Path:
     """
     Write an image that podman, docker and skopeo load, without any of them; return its file.
 
-    In it: Debian's libraries of C and C++, the folder, and a user for the service. There is no shell.
+    In it: Debian's libraries of C and C++, the folder, and a user for the service; no shell.
     """
     root = WORK / "image"
     shutil.rmtree(root, ignore_errors=True)
