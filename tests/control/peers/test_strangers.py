@@ -206,12 +206,11 @@ async def test_another_secret(caplog: pytest.LogCaptureFixture) -> None:
                 assert refused.value.code == "wrong-secret"
         assert not a.peers.connected
         assert not a.peers.refusals, "what nobody proved is not to be believed"
+        said = warnings_in(caplog)  # Now: who stops first is then one that can't be reached.
 
     # Each side: it refused 127.0.0.1, and the address that it dialled refused it.
-    assert len(warnings_in(caplog)) == 4
-    assert (
-        sum("127.0.0.1, which says it is b is refused" in text for text in warnings_in(caplog)) == 1
-    )
+    assert len(said) == 4
+    assert sum("127.0.0.1, which says it is b is refused" in text for text in said) == 1
 
 
 @pytest.mark.parametrize("theirs", [Security.none, lambda: Security.secret((b"x",))])
