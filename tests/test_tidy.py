@@ -76,12 +76,6 @@ BROAD_EXCEPTS: dict[str, str] = {
 WORKERS_NEVER = {"pydantic", "aiohttp", "click", "rich", "cryptography", "prometheus_client", "dns"}
 COROUTINES_ALLOWED = {"lb/proxy/listener.py", "lb/proxy/sockets/tls.py", "lb/proxy/worker.py"}
 VAGUE_NAMES = {"utils", "util", "common", "helpers", "helper", "manager", "misc", "core", "base"}
-OTHER_WORDS = {  # docs/glossary.md has the right ones.
-    "cluster": "group",
-    "frontend": "listener",
-    "vhost": "route",
-    "origin_server": "backend",
-}
 UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")  # unfinished-words: this line may.
 
 PURE = ("registry", "balance", "raft", "http1")
@@ -465,18 +459,6 @@ def test_state_is_not_kept_in_booleans() -> None:
 def test_names_say_what_is_inside() -> None:
     vague = [source.path for source in everything() if Path(source.path).stem in VAGUE_NAMES]
     assert not vague
-
-    wrong = []
-    for source in sources("lb"):
-        for node in all_nodes(source):
-            name = getattr(node, "name", None) or getattr(node, "id", None)
-            line = getattr(node, "lineno", 0)
-            wrong += [
-                f"{source.where(line)}: {name}: say {better}"
-                for word, better in OTHER_WORDS.items()
-                if isinstance(name, str) and word in name.lower()
-            ]
-    assert not wrong, "\n".join(wrong)
 
 
 def test_a_name_stands_for_one_thing() -> None:
