@@ -294,7 +294,7 @@ def _matches(hash_: str, password: bytes) -> bool:
         return matches(hash_, password)
     if hash_.startswith("$2"):
         return bool(library("bcrypt").checkpw(password[:BCRYPT_BYTES], hash_.encode()))
-    argon2 = library("argon2")
+    argon2 = library("argon2", "argon2-cffi")
     try:
         return bool(argon2.PasswordHasher().verify(hash_, password))
     except argon2.exceptions.VerifyMismatchError:
@@ -331,7 +331,7 @@ def _judge(name: str, hash_: str, where: str) -> None:
         return
     if _ARGON2.match(hash_) is None:
         raise ValueError(f"{where}: neither bcrypt nor argon2; `htpasswd -B` writes bcrypt")
-    argon2 = library("argon2")
+    argon2 = library("argon2", "argon2-cffi")
     try:
         cost = argon2.extract_parameters(hash_)
     except (argon2.exceptions.InvalidHash, ValueError):

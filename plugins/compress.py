@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from lb.plugin import End, Plugin, Request, Response, Size, Transform, option
+from lb.plugin.outside import absent
 
 KNOWN_MAX: Final = 512  # Accept-Encoding and Content-Type fields whose meaning is remembered.
 KNOWN_CHARS_MAX: Final = 256
@@ -78,8 +79,7 @@ class Compress(Plugin["Compress.Config"]):
                 raise ValueError("codings names at least one of zstd, br, gzip")
             for coding in self.codings or ():
                 if importlib.util.find_spec(MODULES[coding]) is None:
-                    what = MODULES[coding]
-                    raise ValueError(f"{what} is not there: pip install 'accord-lb[plugins]'")
+                    raise absent(MODULES[coding])
             for each in self.types:
                 if _TYPE.fullmatch(each) is None:
                     raise ValueError(f'{each} is no type: like "text/css", "text/*" or "*+json"')

@@ -128,6 +128,14 @@ def test_the_readme_is_short_and_says_how_to_start() -> None:
     assert "make test" in text
 
 
+def test_nothing_installs_accord_by_name_from_an_index() -> None:
+    """Accord is not published, so a name or a placeholder would install somebody else's package."""
+    by_name = re.compile(r"(install|uvx|--from) +['\"]?(accord[-_]lb|FILE)\b")
+    sources = [path for name in ("lb", "plugins") for path in (ROOT / name).rglob("*.py")]
+
+    assert [named(path) for path in PAGES + sources if by_name.search(path.read_text())] == []
+
+
 def test_fragments_are_named_for_their_section() -> None:
     names = [path.name for path in (ROOT / "changelog.d").iterdir() if path.name != "README.md"]
 

@@ -182,8 +182,11 @@ def library(module: str, package: str = "") -> Any:
 
 
 def absent(package: str) -> ValueError:
-    """Say how to install what a plugin needs."""
-    return ValueError(f"{package} is not there: pip install 'accord-lb[plugins]'")
+    """Return the error for a missing optional library. `package` is its name on PyPI."""
+    return ValueError(
+        f"the Python package {package} is not installed, so the plugin cannot be loaded;"
+        f" run `pip install {package}` in Accord's Python environment"
+    )
 
 
 def read_file(file: str, bytes_max: int) -> bytes:

@@ -35,7 +35,9 @@ def test_it_is_said_how_to_get_it(
 ) -> None:
     monkeypatch.setitem(sys.modules, library, None)
 
-    with pytest.raises(OperatorError, match=r"pip install 'accord-lb\[plugins\]'"):
+    package = {"argon2": "argon2-cffi", "jwt": "PyJWT"}.get(library, library)
+
+    with pytest.raises(OperatorError, match=f"`pip install {package}`"):
         make(FOLDER / f"{plugin}.py", config)
 
 

@@ -31,9 +31,10 @@ def journal_of(config: Group) -> Journal:
 
         return ZooKeeperJournal(place, password, tls)
     except ImportError as error:
+        package = "redis" if place.kind == "redis" else "kazoo"
         raise StoreError(
-            f"{place.kind} can't be spoken to: {error}",
-            f"pip install 'accord-lb[{place.kind}]', then `lb upgrade`",
+            f"cannot connect to {place.kind} because its client library is missing: {error}",
+            f"run `pip install {package}` in Accord's Python environment, then `lb upgrade`",
         ) from error
 
 
