@@ -3,6 +3,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+TOOLS := $(VENV)/tools
 REQUIREMENTS := requirements
 APT := apt-get install -y --no-install-recommends
 # What the tests of the whole daemon, the comparison and the load run stand beside, as Debian names it.
@@ -30,7 +31,7 @@ RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
-.PHONY: help run demo demo-group test compiled test-compiled deb release tag lint types fmt transcripts docs promises lock newest bench bench-group instructions instructions-own load pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-group-packages instructions-packages
+.PHONY: help run demo demo-group test compiled test-compiled deb release tag lint types fmt transcripts docs promises lock newest bench bench-group instructions instructions-own load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-group-packages instructions-packages
 
 help: ## This list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 20
@@ -115,8 +116,9 @@ promises: $(VENV)/.installed-dev ## Write down what stays compatible: config, AP
 	PYTHONPATH=tests $(BIN)/python -m registry.recorded
 
 lock: $(BIN)/uv ## Write the newest releases of what we stand on into requirements/
-	$(LOCK) --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
-	$(LOCK) --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
+	$(LOCK) pyproject.toml --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
+	$(LOCK) pyproject.toml --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
+	$(LOCK) --group bench --group site --output-file $(REQUIREMENTS)/tools.txt
 
 newest: ## Run all tests with the newest releases, in an environment of its own
 	rm -rf out/newest && mkdir -p out/newest
@@ -140,8 +142,12 @@ instructions: compiled instructions-packages ## What a request costs a whole com
 instructions-own: $(VENV)/.installed instructions-packages ## What it costs a worker's own code, uncompiled; under a minute
 	$(BIN)/python bench/instructions.py
 
-load: $(VENV)/.installed-bench ## Locust against the demo; leaves out/load.html
-	$(BIN)/python bench/load.py
+load: $(VENV)/.installed $(TOOLS)/.installed ## Load-test the demo with locust; writes out/load.html
+	LOCUST=$(TOOLS)/bin/locust $(BIN)/python bench/load.py
+
+# This checks that the load test works. Its latency limit allows for a slow, shared machine.
+load-short: ## Run a 15-second version of the load test
+	LOAD_SHAPE=soak LOAD_SECONDS=15 LOAD_USERS=28 LOAD_P99_MS_MAX=2000 $(MAKE) load
 
 pictures: $(VENV)/.installed-dev ## Draw the pictures of the dashboard in docs/pictures anew
 	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/control/admin/test_dashboard_views.py -k fits
@@ -161,10 +167,11 @@ $(VENV)/.installed-dev: $(VENV)/.installed $(REQUIREMENTS)/dev.txt
 	@$(BIN)/pip install --quiet --requirement $(REQUIREMENTS)/dev.txt
 	@touch $@
 
-$(VENV)/.installed-bench: $(VENV)/.installed
-	@echo "Installing what the load run needs (once)" >&2
-	@$(BIN)/pip install --quiet --upgrade 'pip>=25.1'
-	@$(BIN)/pip install --quiet --group bench
+# Tools have their own environment, so that their dependencies cannot affect Accord or its tests.
+$(TOOLS)/.installed: $(REQUIREMENTS)/tools.txt $(VENV)/pyvenv.cfg
+	@echo "Installing locust and the documentation site generator (once)" >&2
+	@$(PYTHON) -m venv --clear $(TOOLS)
+	@$(TOOLS)/bin/pip install --quiet --requirement $(REQUIREMENTS)/tools.txt
 	@touch $@
 
 $(BIN)/uv: | $(VENV)/pyvenv.cfg
@@ -172,7 +179,7 @@ $(BIN)/uv: | $(VENV)/pyvenv.cfg
 
 # One lock for every Python and processor that we run on, with the digest of each file.
 LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
-  --no-annotate --custom-compile-command "make lock" pyproject.toml
+  --no-annotate --custom-compile-command "make lock"
 
 # Once the system has another Python, an environment finds its packages no more: it is made anew.
 LOST := $(shell [ ! -d $(VENV) ] || $(BIN)/python -c 'import pip' 2>/dev/null || echo lost)

@@ -3,6 +3,7 @@
 Beside it stands an instance before `applications.py`, whose answers some of the users ask for.
 
 The report is out/load.html, the figures out/load_stats.csv. Shapes and limits: locustfile.py.
+The environment variable LOCUST names the locust program; by default it is looked up in PATH.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def applications() -> Iterator[int]:
 def locust(port: int, applications: int) -> int:
     """Run locust to its end; return its status, which is 1 over a limit."""
     command = [
-        *(sys.executable, "-m", "locust", "-f", str(ROOT / "bench" / "locustfile.py")),
+        *(os.environ.get("LOCUST", "locust"), "-f", str(ROOT / "bench" / "locustfile.py")),
         *("--headless", "--only-summary", "--host", f"http://127.0.0.1:{port}"),
         *("--html", str(OUT / "load.html"), "--csv", str(OUT / "load")),
     ]

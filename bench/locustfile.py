@@ -10,10 +10,10 @@ The environment decides, since a shape leaves no room for options:
     LOAD_SHAPE      steps (the default) | spike | soak
     LOAD_SECONDS    how long in all; 60
     LOAD_USERS      how many at the height; 50
-    LOAD_FAIL_MAX   the share of requests that may fail; 0.001
-    LOAD_P99_MS_MAX 99 of 100 requests are quicker than this; 500
+    LOAD_FAIL_MAX   maximum fraction of failed requests; 0.001
+    LOAD_P99_MS_MAX maximum 99th percentile of the response time, in milliseconds; 500
 
-The run ends with status 1 where either limit was passed, and says which.
+Both limits apply to each request type separately. If one is exceeded, the exit status is 1.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import time
 from typing import Any
 
 from locust import FastHttpUser, LoadTestShape, constant_throughput, events, task
@@ -35,6 +36,7 @@ P99_MS_MAX = float(os.environ.get("LOAD_P99_MS_MAX", "500"))
 UPLOAD_BYTES = 256 * 1024
 STREAM_BYTES = 1024 * 1024
 STREAM_PIECE_BYTES = 64 * 1024
+EVENT_PIECE_BYTES = 32  # Less than one event, so that a read never waits for the second.
 PAGES = ("/", "/catalogue/chairs?page=3", "/catalogue/tables", "/about")
 BROWSER = {
     "accept": "text/html,application/xhtml+xml;q=0.9,*/*;q=0.8",
@@ -105,10 +107,19 @@ class Visit(Person):
 
     @task(1)
     def follow(self) -> None:
+        """Read an event stream to its end, and report the time until its first event.
+
+        The backend spreads its events over 2.6 s, so the total time says nothing about the proxy.
+        """
+        started = time.perf_counter()
         with self.client.get(
-            f"{APPLICATIONS}/events", name="events", catch_response=True
+            f"{APPLICATIONS}/events", name="first event", stream=True, catch_response=True
         ) as response:
-            expect(response, response.content.count(b"event: price") > 1, "no events")
+            pieces = response.iter_content(EVENT_PIECE_BYTES, decode_content=False)
+            body = next(pieces, b"")
+            response.request_meta["response_time"] = (time.perf_counter() - started) * 1000
+            body += b"".join(pieces)
+            expect(response, body.count(b"event: price") > 1, "no events")
 
 
 class Upload(Person):
@@ -186,19 +197,25 @@ class Shape(LoadTestShape):
 
 
 @events.quitting.add_listener
-def judge(environment: Any, **_: Any) -> None:
-    """Fail the run over the limits."""
-    total = environment.stats.total
-    p99 = total.get_response_time_percentile(0.99) or 0
-    faults = []
-    if not total.num_requests:
-        faults.append("no request was answered")
+def check_limits(environment: Any, **_: Any) -> None:
+    """Fail the run if any request type exceeds a limit.
+
+    Each type is evaluated separately, so that frequent requests cannot hide a rare, broken type.
+    """
+    problems = []
+    if not environment.stats.total.num_requests:
+        problems.append("no request received a response")
     if environment.runner.exceptions:
-        faults.append("a user of ours raised; see the report's exceptions")
-    if total.fail_ratio > FAIL_MAX:
-        faults.append(f"{total.fail_ratio:.2%} failed, at most {FAIL_MAX:.2%} may")
-    if p99 > P99_MS_MAX:
-        faults.append(f"p99 is {p99:.0f} ms, at most {P99_MS_MAX:.0f} is allowed")
-    for fault in faults:
-        print(f"load: {fault}")
-    environment.process_exit_code = 1 if faults else 0
+        problems.append("a simulated user raised an exception; see the report")
+    for entry in environment.stats.entries.values():
+        p99 = entry.get_response_time_percentile(0.99) or 0
+        if entry.fail_ratio > FAIL_MAX:
+            problems.append(
+                f"{entry.name}: {entry.fail_ratio:.2%} of requests failed;"
+                f" the limit is {FAIL_MAX:.2%}"
+            )
+        if p99 > P99_MS_MAX:
+            problems.append(f"{entry.name}: p99 is {p99:.0f} ms; the limit is {P99_MS_MAX:.0f} ms")
+    for problem in problems:
+        print(f"load: {problem}")
+    environment.process_exit_code = 1 if problems else 0
