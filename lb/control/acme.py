@@ -17,7 +17,7 @@ import sys
 from asyncio.subprocess import PIPE
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
@@ -54,6 +54,11 @@ ALONE_S: Final = 300.0  # or, where there is no certificate at all, before so lo
 # After failures in a row. Let's Encrypt takes five an hour for a name, and 300 orders within
 # three hours for all: where hundreds lead elsewhere for good, they must leave room for the others.
 PAUSES_S: Final = (60.0, 300.0, 1200.0, 3600.0, 3 * 3600.0, 9 * 3600.0, 86_400.0)
+TRANSIENT_PAUSES_S: Final = (5.0, 15.0, 30.0, 60.0)  # CAs do not count their own outages.
+EXPIRING_PAUSE_S_MIN: Final = 60.0  # Before an expiry, a pause is at most half of the time left.
+# After an expiry, a pause is at most a quarter of the time since then. Names that have moved
+# elsewhere expire too, so it has to grow again and stay within five failures an hour.
+EXPIRED_PAUSE_S_MIN: Final = 900.0
 HURRIED_TIMES: Final = 4  # After a reload no more failures count: an hour's pause.
 
 ROOM_BYTES: Final = 16_384  # A chain has a third of it.
@@ -71,15 +76,27 @@ class Failure:
     at: float
     why: str
     refused: bool  # By the authority, and not for want of a disk or a way to it, which is ours.
+    transient: int = 0  # Transient errors in a row since then. `times` does not count them.
 
-    @property
-    def pause(self) -> float:
-        """Seconds until the next try."""
-        return PAUSES_S[min(self.times, len(PAUSES_S)) - 1]
+    def pause(self, pair: Pair | None = None) -> float:
+        """Return the seconds until the next attempt; `pair` is the certificate to be renewed."""
+        if self.transient:
+            return TRANSIENT_PAUSES_S[min(self.transient, len(TRANSIENT_PAUSES_S)) - 1]
+        pause = PAUSES_S[min(self.times, len(PAUSES_S)) - 1]
+        if pair is None:
+            return pause
+        left = pair.ends - self.at
+        if left > 0:
+            return min(pause, max(left / 2, EXPIRING_PAUSE_S_MIN))
+        return min(pause, max(-left / 4, EXPIRED_PAUSE_S_MIN))
 
-    def holds(self, now: float) -> bool:
+    def holds(self, now: float, pair: Pair | None) -> bool:
         """Whether it is too early to try again; clocks may have been set, or differ."""
-        return abs(now - self.at) < self.pause
+        return abs(now - self.at) < self.pause(pair)
+
+    def to_plain(self) -> tuple[str, int, float, str, bool]:
+        """Return one that is not transient in the form that older versions read too."""
+        return self.authority, self.times, self.at, self.why, self.refused
 
 
 def is_due(pair: Pair | None, now: float, share: float = LEFT_SHARE) -> bool:
@@ -100,7 +117,9 @@ def most_urgent(
     def turn(name: str) -> tuple[bool, int, float]:
         failure, pair = failures.get(name), pairs[name]
         ends = pair.ends if pair else 0.0
-        return (failure.holds(now), failure.times, ends) if failure else (False, 0, ends)
+        if failure is None:
+            return False, 0, ends
+        return failure.holds(now, pair), failure.times + failure.transient, ends
 
     return min((name for name, pair in pairs.items() if is_due(pair, now)), key=turn, default=None)
 
@@ -112,6 +131,10 @@ def is_ordering(lock: Lock | None, now: float) -> bool:
 
 class RefusedByAuthorityError(OperatorError):
     """What the authority itself has against an order."""
+
+
+class TransientError(OperatorError):
+    """The CA was unreachable or failed by itself, so the same order may soon succeed."""
 
 
 class Acme:
@@ -139,7 +162,8 @@ class Acme:
 
     def to_part(self) -> bytes:
         """What the next controller should know, or it would try at once what has just failed."""
-        return orjson.dumps({name: astuple(each) for name, each in self._failures.items()})
+        failures = self._failures.items()
+        return orjson.dumps({name: one.to_plain() for name, one in failures if not one.transient})
 
     def restore(self, part: bytes) -> None:
         """Undo `to_part`."""
@@ -160,7 +184,7 @@ class Acme:
         return {
             "ends": pair.ends if pair else 0.0,
             "pair": account.encrypt(pair.pem, name) if pair else "",
-            "failure": astuple(failure) if failure and failure.refused else None,
+            "failure": failure.to_plain() if failure and failure.refused else None,
         }
 
     async def run(self) -> None:
@@ -173,7 +197,7 @@ class Acme:
             failures = {name: known for name in pairs if (known := self._failure(name))}
             name = most_urgent(pairs, failures, self._wall())
             if name is not None and self._certificates.account is not None:
-                self._rests[name] = now + (PAUSED_S if self._is_paused(name) else AGAIN_S)
+                self._rests[name] = now + self._rest(name)
                 authority = self._config().acme.directory
                 try:
                     await self._see_to(name, self._certificates.account)
@@ -234,7 +258,16 @@ class Acme:
 
     def _is_paused(self, name: str) -> bool:
         """Whether an order has just failed, so that the authority is left alone."""
-        return (failure := self._failure(name)) is not None and failure.holds(self._wall())
+        failure = self._failure(name)
+        return failure is not None and failure.holds(self._wall(), self._pair(name))
+
+    def _rest(self, name: str) -> float:
+        """Return the seconds until a name is looked at again: not later than its pause ends."""
+        failure = self._failure(name)
+        if failure is None or not self._is_paused(name):
+            return AGAIN_S
+        left = failure.at + failure.pause(self._pair(name)) - self._wall()
+        return min(left, AGAIN_S if failure.transient else PAUSED_S)
 
     async def _others_settle(self, name: str, account: Account) -> bool:
         """Take another member's newer certificate, or see why none is to be ordered now."""
@@ -286,14 +319,22 @@ class Acme:
         """Say that there is no certificate, and let the authority rest for a while."""
         if not self._is_wanted(name, authority):
             return
-        times = 1 + (known.times if (known := self._failure(name)) else 0)
+        known = self._failure(name)
+        times, transient = (known.times, known.transient) if known else (0, 0)
+        if isinstance(error, TransientError):
+            transient += 1
+        else:
+            times, transient = times + 1, 0
         words = reason_of(error)
         if isinstance(error, NOT_KEPT):
             words = f"{os.path.dirname(self._files()[name][0])} cannot be written to: {words}"
         why = f"{name}: no certificate from {authority}: {words}"
         refused = isinstance(error, RefusedByAuthorityError)
-        self._note(name, failure := Failure(authority, times, self._wall(), why, refused))
-        log.error("%s; tried again at %s", why, day_of(failure.at + failure.pause))
+        failure = Failure(authority, times, self._wall(), why, refused, transient)
+        self._note(name, failure)
+        log.error(
+            "%s; tried again at %s", why, day_of(failure.at + failure.pause(self._pair(name)))
+        )
 
     def _is_wanted(self, name: str, authority: str) -> bool:
         """Whether no reload has changed that a certificate is ordered, and there."""
@@ -359,7 +400,7 @@ async def _ask_authority(question: Plain) -> str:
         async with asyncio.timeout(ORDER_S_MAX):
             answer, said = await process.communicate(orjson.dumps(question))
     except TimeoutError:
-        raise OperatorError(f"it did not answer within {ORDER_S_MAX:.0f} s") from None
+        raise TransientError(f"it did not answer within {ORDER_S_MAX:.0f} s") from None
     finally:
         if process.returncode is None:
             process.kill()
@@ -370,6 +411,8 @@ async def _ask_authority(question: Plain) -> str:
     found: dict[str, str] = orjson.loads(answer)
     if "refused" in found:
         raise RefusedByAuthorityError(found["refused"])
+    if "transient" in found:
+        raise TransientError(found["transient"])
     if "error" in found:
         raise OperatorError(found["error"])
     return found["pem"]

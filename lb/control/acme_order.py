@@ -10,8 +10,13 @@ from __future__ import annotations
 
 import json
 import signal
+import ssl
 import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import datetime, timedelta
+from http import HTTPStatus
 from typing import Any, Final
 
 from acme import challenges, client, errors, messages
@@ -24,9 +29,10 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     load_pem_private_key,
 )
+from josepy.errors import DeserializationError
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
-from requests import PreparedRequest, RequestException, Response
+from requests import PreparedRequest, RequestException, Response, exceptions
 from requests.adapters import HTTPAdapter
 
 from lb import __version__
@@ -34,6 +40,13 @@ from lb.errors import reason_of
 
 ORDER_SECONDS_MAX: Final = 150
 ANSWER_BYTES_MAX: Final = 1 << 20  # Of one answer: the longest is a chain of certificates.
+REQUEST_SECONDS_MAX: Final = 15  # Of silence; then the request is sent again.
+POLL_SECONDS_MAX: Final = 3  # Between two polls of an order, whatever Retry-After says.
+RETRY_PAUSES_S: Final = (0.5, 1.0, 2.0)  # Before each repetition of one request.
+# Once a certificate may have been issued, a new order would count against the CA's rate limits.
+FINAL_PAUSES_S: Final = (*RETRY_PAUSES_S, *[4.0] * 7)
+BAD_NONCES_MAX: Final = 20  # Of one request. It is repeated at once (RFC 8555, section 6.5).
+TRANSIENT_CODES: Final = ("badNonce", "serverInternal")
 
 
 class Bounded(HTTPAdapter):
@@ -52,19 +65,120 @@ class Bounded(HTTPAdapter):
         return answer
 
 
+class UnavailableError(errors.Error):
+    """A response that reports a fault of the CA or of a proxy before it, and not of the order."""
+
+
+class Retrying(client.ClientNetwork):
+    """Repeats a request after a transient error. `repeated` says whether the last one was."""
+
+    pauses: tuple[float, ...] = RETRY_PAUSES_S
+    repeated = False
+
+    def get(self, *args: Any, **more: Any) -> Response:
+        """Send a GET request."""
+        send = super().get
+        return self._retry(lambda: send(*args, **more))
+
+    def post(self, *args: Any, **more: Any) -> Response:
+        """Send a POST request; each attempt is signed with a new nonce."""
+        send = super().post
+        return self._retry(lambda: send(*args, **more))
+
+    def _retry(self, send: Callable[[], Response]) -> Response:
+        pauses, nonces = list(self.pauses), BAD_NONCES_MAX
+        self.repeated = False
+        while True:
+            try:
+                return send()
+            except (errors.Error, RequestException) as error:
+                if isinstance(error, messages.Error) and error.code == "badNonce" and nonces:
+                    nonces -= 1
+                    continue
+                if not pauses or not is_transient(error) or isinstance(error, errors.TimeoutError):
+                    raise
+            self.repeated = True
+            time.sleep(pauses.pop(0))
+
+    @classmethod
+    def _check_response(cls, response: Response, content_type: str | None = None) -> Response:
+        # The status decides: Let's Encrypt sheds load with a 503 of the type `rateLimited`, and
+        # returns 404 for a new order or authorization that has not reached its replicas yet.
+        status = response.status_code
+        transient = (
+            status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            or status == HTTPStatus.REQUEST_TIMEOUT
+            or (status == HTTPStatus.NOT_FOUND and response.request.method == "POST")
+        )
+        try:
+            checked = super()._check_response(response, content_type)
+        except errors.Error as error:
+            if transient or response.ok:
+                raise UnavailableError(in_words(error)) from None
+            raise
+        except (AttributeError, TypeError):  # The body is JSON, but no problem document.
+            kind = UnavailableError if transient else errors.Error
+            raise kind(in_words(errors.ClientError(response))) from None
+        is_page = response.headers.get("Content-Type", "").startswith("text/html")
+        if is_page and response.content.lstrip().startswith(b"<"):
+            raise UnavailableError("it returned a web page instead of an ACME response")
+        return checked
+
+
+class Polling(client.ClientV2):
+    """Keeps polling an order: the library would sleep for as long as Retry-After says."""
+
+    @classmethod
+    def retry_after(cls, response: Response, default: int) -> datetime:
+        """Return when to poll next."""
+        latest = datetime.now() + timedelta(seconds=POLL_SECONDS_MAX)
+        try:
+            return min(super().retry_after(response, default), latest)
+        except OverflowError:
+            return latest
+
+
+def is_transient(error: Exception) -> bool:
+    """Whether an error is a fault of the CA or the network that may be over in a moment."""
+    match error:
+        case errors.IssuanceError():
+            return is_transient(error.error)
+        case errors.ValidationError():
+            return all(map(is_transient, _problems(error)))
+        case messages.Error():
+            return error.code in TRANSIENT_CODES
+        case exceptions.ConnectionError():
+            return not isinstance(_root(error), ssl.SSLCertVerificationError)
+        case _:
+            return isinstance(error, _TRANSIENT)
+
+
+_TRANSIENT: Final = (
+    UnavailableError,
+    errors.NonceError,
+    errors.TimeoutError,
+    exceptions.Timeout,
+    exceptions.ChunkedEncodingError,
+    exceptions.ContentDecodingError,
+    exceptions.JSONDecodeError,
+    DeserializationError,
+)
+
+
 def order(question: dict[str, Any]) -> dict[str, str]:
     """Return a certificate, its chain, and its key."""
     signer = JWKEC(key=load_pem_private_key(question["account"].encode(), None))
-    net = client.ClientNetwork(
+    net = Retrying(
         signer,
         alg=ES256,
         verify_ssl=question["ca"] or True,
         user_agent=f"accord-lb/{__version__}",
+        timeout=REQUEST_SECONDS_MAX,
     )
     # What it names may be anywhere, our own network included: only who proves its name is asked.
     del net.session.adapters["http://"]
     net.session.mount("https://", Bounded())
-    authority = client.ClientV2(client.ClientV2.get_directory(question["directory"], net), net)
+    authority = Polling(Polling.get_directory(question["directory"], net), net)
     _enter(authority, signer, question)
     key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
@@ -75,10 +189,26 @@ def order(question: dict[str, Any]) -> dict[str, str]:
             ways = [one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)]
             if not ways:
                 raise errors.Error("it will not ask over HTTP, and no other way is known here")
-            authority.answer_challenge(ways[0], ways[0].response(signer))
+            with _ignoring_out_of_turn(net):
+                authority.answer_challenge(ways[0], ways[0].response(signer))
     until = datetime.now() + timedelta(seconds=ORDER_SECONDS_MAX)
-    done = authority.poll_and_finalize(placed, until)
+    placed = authority.poll_authorizations(placed, until)
+    net.pauses = FINAL_PAUSES_S
+    with _ignoring_out_of_turn(net):
+        authority.begin_finalization(placed)
+    done = authority.poll_finalization(placed, until)
     return {"pem": f"{_judged(done.fullchain_pem, key, question['name'])}{key.decode()}"}
+
+
+@contextmanager
+def _ignoring_out_of_turn(net: Retrying) -> Iterator[None]:
+    """Ignore a CA's complaint that a step is out of turn; the poll that follows shows the state."""
+    try:
+        yield
+    except messages.Error as error:
+        # If only the response was lost, the CA has already acted on the first attempt.
+        if error.code != "orderNotReady" and not (net.repeated and error.code == "malformed"):
+            raise
 
 
 def _judged(chain: str, key: bytes, name: str) -> str:
@@ -118,22 +248,38 @@ def in_words(error: Exception) -> str:
         error = error.error
     match error:
         case errors.ValidationError():
-            bodies = [each.body for each in error.failed_authzrs]
-            found = [one.error for body in bodies for one in body.challenges if one.error]
-            return "; ".join(map(in_words, found))
+            return "; ".join(map(in_words, _problems(error)))
         case messages.Error():
             return f"{error.detail or error.description} ({error.code or error.typ})"
         case RequestException():
-            root: BaseException = error
-            while root.__context__ is not None:  # Who wraps it says it with the names of classes.
-                root = root.__context__
-            return f"it cannot be asked: {reason_of(root)}"
+            return f"it cannot be asked: {reason_of(_root(error))}"
         case errors.ClientError(args=[Response() as answer, *_]):
             return f"it answered {answer.status_code} {answer.reason}".rstrip()
         case errors.TimeoutError():
             return f"it did not decide within {ORDER_SECONDS_MAX} s"
         case _:
             return str(error) or type(error).__name__
+
+
+def _problems(error: errors.ValidationError) -> list[messages.Error]:
+    bodies = [each.body for each in error.failed_authzrs]
+    return [one.error for body in bodies for one in body.challenges if one.error]
+
+
+def _root(error: BaseException) -> BaseException:
+    """Return the first cause: the wrappers describe it by the names of classes."""
+    while error.__context__ is not None:
+        error = error.__context__
+    return error
+
+
+def outcome(question: dict[str, Any]) -> dict[str, str]:
+    """Order; return `pem`, or the reason for the failure as `transient`, `refused` or `error`."""
+    try:
+        return order(question)
+    except (errors.Error, DeserializationError, ValueError, OSError) as error:
+        kind = "refused" if isinstance(error, errors.Error) else "error"
+        return {"transient" if is_transient(error) else kind: in_words(error)}
 
 
 def _too_late(*_: object) -> None:
@@ -144,13 +290,7 @@ def main() -> int:
     """Answer the one question."""
     signal.signal(signal.SIGALRM, _too_late)
     signal.alarm(ORDER_SECONDS_MAX + 10)  # Some let us wait for hours, and nobody may end us.
-    try:
-        answer = order(json.load(sys.stdin))
-    except (errors.Error, messages.Error) as error:
-        answer = {"refused": in_words(error)}
-    except (RequestException, ValueError, OSError) as error:
-        answer = {"error": in_words(error)}
-    print(json.dumps(answer))  # noqa: T201  # For who asked.
+    print(json.dumps(outcome(json.load(sys.stdin))))  # noqa: T201  # For who asked.
     return 0
 
 

@@ -18,7 +18,14 @@ from control.group.test_replica import until
 from journeys.kit import PATIENCE
 from lb.config.certificates import Pair
 from lb.config.schema import Config
-from lb.control.acme import Acme, Failure, is_due, most_urgent
+from lb.control.acme import (
+    Acme,
+    Failure,
+    RefusedByAuthorityError,
+    TransientError,
+    is_due,
+    most_urgent,
+)
 from lb.control.acme_account import Account, account_of
 from lb.control.acme_order import in_words
 from lb.control.admin.requests import wall_time
@@ -84,7 +91,7 @@ def test_hundreds_of_dead_names_hold_up_no_good_one() -> None:
 def tries(seconds: float) -> Sequence[float]:
     """Return when a name is tried that always fails."""
     at, times = [0.0], 1
-    while (then := at[-1] + Failure("", times, 0.0, "", refused=True).pause) < seconds:
+    while (then := at[-1] + Failure("", times, 0.0, "", refused=True).pause()) < seconds:
         at.append(then)
         times += 1
     return at
@@ -209,3 +216,33 @@ def test_an_instance_alone_keeps_a_secret_of_its_own(tmp_path: Path) -> None:
     account_of.__globals__["_own_seed"].cache_clear()
     assert account_of(config("one")) == one
     assert account_of(Config()) is None
+
+
+@pytest.mark.parametrize("life", [1, 6, 90])
+def test_no_pause_outlasts_the_certificate(life: int) -> None:
+    pair = lasts(life / 3, whole=life)
+    at, times = [NOW], 1
+    while at[-1] < pair.ends + 30 * DAY:
+        at.append(at[-1] + Failure("", times, at[-1], "", refused=True).pause(pair))
+        times += 1
+
+    assert any(pair.ends - 120 <= each < pair.ends for each in at)
+    assert 3 <= sum(pair.ends + 60 < each <= pair.ends + 3660 for each in at) <= 5
+    assert at[-1] - at[-2] == DAY, "a name that is gone for good leaves room for the others"
+
+
+async def test_transient_errors_neither_lengthen_nor_reset_the_backoff() -> None:
+    name, certificates = "a.example", cast(Any, SimpleNamespace(is_lost=lambda _: True))
+    config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
+    one = Acme(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
+    one._named_by, one._named = config, {name: ("a.pem", "a.key")}
+
+    def pause_after(error: Exception) -> float:
+        one._fail(name, "d", error)
+        return one._failures[name].pause()
+
+    assert pause_after(RefusedByAuthorityError("no")) == 60
+    assert [pause_after(TransientError("503")) for _ in range(6)] == [5, 15, 30, 60, 60, 60]
+    assert not one._failures[name].refused, "other members need not wait"
+    assert pause_after(RefusedByAuthorityError("no")) == 300
+    assert len(orjson.loads(one.to_part())[name]) == 5, "older versions read it"

@@ -131,8 +131,8 @@ def liar(tmp_path: Path) -> Iterator[Liar]:
         thread.join()
 
 
-def ordered(liar: Liar) -> str:
-    question = {
+def question_for(liar: Liar) -> dict[str, Any]:
+    return {
         "name": NAME,
         "account": Account(b"a secret of the tests, 0123456789").pem,
         "directory": f"{liar.url}/dir",
@@ -141,7 +141,10 @@ def ordered(liar: Liar) -> str:
         "eab_id": None,
         "eab_key": "",
     }
-    return order(question)["pem"]
+
+
+def ordered(liar: Liar) -> str:
+    return order(question_for(liar))["pem"]
 
 
 def test_what_was_ordered_is_kept(liar: Liar) -> None:

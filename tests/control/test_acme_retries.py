@@ -1,0 +1,149 @@
+"""A transient CA error costs a prompt retry at any step; a refusal is not retried."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from control.test_acme_lies import NAME, Liar, Said, answer, liar, question_for
+from lb.control import acme_order
+from lb.control.acme_order import Retrying, outcome
+
+__all__ = ["liar"]
+
+STEPS = ("/dir", "/nonce", "/account", "/order", "/authz", "/challenge", "/finalize", "/cert")
+
+
+def problem(code: str) -> dict[str, str]:
+    return {"type": f"urn:ietf:params:acme:error:{code}", "detail": "because"}
+
+
+def dropped() -> Said:
+    raise ConnectionAbortedError
+
+
+FAULTS: dict[str, Callable[[], Said]] = {
+    "500": lambda: answer(problem("serverInternal"), 500),
+    "502 from a proxy": lambda: (502, {}, b"Bad Gateway"),
+    "503 with other JSON": lambda: answer(["down"], 503),
+    "overloaded": lambda: answer(problem("rateLimited"), 503, **{"Retry-After": "86400"}),
+    "maintenance page": lambda: (200, {"Content-Type": "text/html", "Replay-Nonce": "!"}, b"<p>"),
+    "dropped": dropped,
+    "truncated": lambda: (200, {"Content-Length": "9", "Connection": "close"}, b"{"),
+}
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Retrying, "pauses", (0.0,) * len(Retrying.pauses))
+    monkeypatch.setattr(acme_order, "FINAL_PAUSES_S", (0.0,) * len(acme_order.FINAL_PAUSES_S))
+
+
+def require_a_challenge(ca: Liar, error: str = "") -> None:
+    """Have the authorization pending at first, then valid, or invalid with `error`."""
+    challenge = {"type": "http-01", "url": f"{ca.url}/challenge", "token": "A" * 43}
+
+    def authorization() -> Said:
+        status = "pending" if "/challenge" not in ca.asked else "invalid" if error else "valid"
+        failed = {"error": problem(error)} if status == "invalid" else {}
+        name = {"type": "dns", "value": NAME}
+        return answer({"status": status, "identifier": name, "challenges": [challenge | failed]})
+
+    ca.lies["/authz"] = authorization
+    ca.lies["/challenge"] = lambda: answer(challenge, Link=f'<{ca.url}/authz>;rel="up"')
+
+
+def fail_first(ca: Liar, path: str, *faults: Callable[[], Said]) -> None:
+    """Respond to the first requests for `path` with `faults`, then as before."""
+    left, usual = list(faults), ca.lies.get(path)
+
+    def respond() -> Said:
+        if len(left) == 1:
+            del ca.lies[path]
+            ca.lies |= {path: usual} if usual else {}
+        return left.pop(0)()
+
+    ca.lies[path] = respond
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_at_every_step_costs_no_order(liar: Liar, fault: str) -> None:
+    require_a_challenge(liar)
+    for path in STEPS:
+        fail_first(liar, path, FAULTS[fault])
+
+    assert "pem" in outcome(question_for(liar))
+
+
+def test_many_bad_nonces_in_a_row(liar: Liar) -> None:
+    require_a_challenge(liar)
+    for path in STEPS[2:]:
+        fail_first(liar, path, *[partial(answer, problem("badNonce"), 400)] * 5)
+
+    assert "pem" in outcome(question_for(liar))
+
+
+def test_a_request_without_a_response_is_repeated(
+    liar: Liar, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(acme_order, "REQUEST_SECONDS_MAX", 1)
+    over = threading.Event()
+
+    def silent() -> Said:
+        over.wait()
+        return dropped()
+
+    fail_first(liar, "/order", silent)
+    try:
+        assert "pem" in outcome(question_for(liar))
+    finally:
+        over.set()
+
+
+def test_a_step_whose_response_was_lost_has_been_done(liar: Liar) -> None:
+    require_a_challenge(liar)
+    fail_first(liar, "/challenge", dropped, lambda: answer(problem("malformed"), 400))
+
+    assert "pem" in outcome(question_for(liar))
+
+
+@pytest.mark.parametrize("wait", ["31536000", "9" * 30, "Fri, 31 Dec 9999 23:59:59 GMT"])
+def test_a_huge_retry_after_does_not_stop_the_polling(
+    liar: Liar, monkeypatch: pytest.MonkeyPatch, wait: str
+) -> None:
+    monkeypatch.setattr(acme_order, "POLL_SECONDS_MAX", 0)
+    monkeypatch.setattr(acme_order, "ORDER_SECONDS_MAX", 20)
+    processing = json.loads(liar.say("/order", b"")[2]) | {"status": "processing"}
+    headers = {"Location": f"{liar.url}/order", "Retry-After": wait}
+    fail_first(liar, "/order", *[lambda: answer(processing, 201, **headers)] * 2)
+
+    assert "pem" in outcome(question_for(liar))
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "kind", "requests"),
+    [
+        (503, "serverInternal", "transient", 4),
+        (404, "malformed", "transient", 4),
+        (429, "rateLimited", "refused", 1),
+        (400, "rejectedIdentifier", "refused", 1),
+    ],
+)
+def test_an_error_that_lasts(liar: Liar, status: int, code: str, kind: str, requests: int) -> None:
+    liar.lies["/order"] = lambda: answer(problem(code), status)
+
+    assert outcome(question_for(liar)) == {kind: f"because ({code})"}
+    assert liar.asked.count("/order") == requests
+
+
+@pytest.mark.parametrize(
+    ("code", "kind"), [("connection", "refused"), ("serverInternal", "transient")]
+)
+def test_a_failed_validation(liar: Liar, code: str, kind: str) -> None:
+    require_a_challenge(liar, code)
+
+    assert outcome(question_for(liar)) == {kind: f"because ({code})"}
