@@ -84,6 +84,11 @@ class Command:
     def __init_subclass__(cls) -> None:
         COMMANDS[cls.kind] = cls
 
+    @property
+    def answer_key(self) -> str:
+        """Where its result is recorded. Each token has its own keys, so none can read another's."""
+        return f"{self.by.token}/{self.idempotency_key}"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PutBackend(Command):

@@ -75,8 +75,7 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
         return registry, refuse_moved(registry)  # And not remembered: it may be repeated there.
     if command.idempotency_key is None:
         return _apply_once(registry, command, term)
-    # Each token has its own keys: nobody can take another's answer, or spoil it.
-    key = f"{command.by.token}/{command.idempotency_key}"
+    key = command.answer_key
     answer = registry.answers.get(key)
     if answer is not None:
         return registry, _answer_again(registry, command, answer)

@@ -7,6 +7,7 @@ import logging
 import secrets
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from typing import Any
 
@@ -22,6 +23,7 @@ from lb.control.admin.problems import ApiProblem
 from lb.control.admin.reads import (
     backend_as_plain,
     canonical_key,
+    confirm,
     entry_of,
     known_upstream,
     upstream_as_plain,
@@ -54,6 +56,7 @@ from lb.registry import (
     Restore,
     needed_of,
 )
+from lb.registry.deregistration import as_deregistration, removed_by
 from lb.telemetry.metrics import Reading
 
 log = logging.getLogger("lb.admin")
@@ -179,7 +182,7 @@ class Writes:
         if wait not in (None, "all"):
             raise ApiProblem("bad-request", f'"{wait}" is not a value of ?wait', "it takes all")
         await self._until_known(command.upstream)
-        reply = await decide(instance, command)
+        reply = await decide(instance, await self._deregistering(command))
         refuse(reply)
         routed = await instance.wait_routed(reply.revision, ROUTED_SECONDS_MAX)
         plain: dict[str, Any] = {"revision": reply.revision, "routed": routed}
@@ -205,6 +208,16 @@ class Writes:
             ETag=f'"{reply.etag or reply.revision}"',
             X_Revision=str(instance.routed_revision()),
         )
+
+    async def _deregistering(self, command: Command) -> Command:
+        """Return the command to propose: removing leased backends may empty an upstream."""
+        store = self._instance.store
+        entry = store.registry.upstreams.get(command.upstream)
+        if entry is not None and any(key not in entry.backends for key in removed_by(command)):
+            # It may just have been registered through another member.
+            with suppress(ApiProblem):  # Without a quorum, the proposal reports that.
+                await confirm(self._instance)
+        return as_deregistration(store.registry, command)
 
     async def _counters(self) -> Reading:
         """Return counters for an answer; the longer adding up takes, the older they may be."""

@@ -76,3 +76,12 @@ def test_it_hears_what_it_said_and_until_when_and_nothing_else(office: Office) -
         "why": None,
     }
     assert renewed.keys() <= {"ttl", "suspect"}
+
+
+def test_it_can_remove_its_backend_though_that_is_the_last(office: Office) -> None:
+    others = dict.fromkeys(office.instance.store.registry.upstreams["app"].backends)
+    office.ask("PUT", BACKEND, {"ttl": "15s"}, **MINE)
+    office.ask("PATCH", "/v1/upstreams/app", {"backends": others}, **bearer("write"))
+
+    assert office.ask("DELETE", BACKEND, **MINE).status == 200
+    assert not office.instance.store.registry.upstreams["app"].backends

@@ -300,3 +300,49 @@ def test_who_writes_a_lot_gets_older_counters_where_they_are_many(
         assert office.ask("PATCH", FIRST, {"weight": 2}).status == 200
 
     assert asked == pytest.approx([100.0, 100.2 + writes.READING_AGE + 16.0])
+
+
+LEASED = f"{APP}/backends/127.0.0.1:9009"
+
+
+def leave_only_a_lease(office: Office) -> None:
+    office.ask("PUT", LEASED, {"ttl": "30s"})
+    assert office.ask("DELETE", FIRST).status == office.ask("DELETE", SECOND).status == 200
+
+
+@pytest.mark.parametrize(
+    "removal", [("DELETE", LEASED, None), ("PATCH", APP, {"backends": {"127.0.0.1:9009": None}})]
+)
+def test_the_last_leased_backend_can_be_removed_and_the_removal_retried(
+    office: Office, removal: tuple[str, str, Any]
+) -> None:
+    leave_only_a_lease(office)
+    key = {"Idempotency-Key": "once"}
+
+    first, again = office.ask(*removal, **key), office.ask(*removal, **key)
+
+    assert (first.status, again.status) == (200, 200)
+    assert not office.instance.store.registry.upstreams["app"].backends
+
+
+def test_a_lease_does_not_help_to_remove_a_permanent_backend(office: Office) -> None:
+    office.ask("PUT", LEASED, {"ttl": "30s"})
+    everything = dict.fromkeys(f"127.0.0.1:{port}" for port in (9001, 9002, 9009))
+
+    assert office.ask("PATCH", APP, {"backends": everything}).code == "would-empty"
+
+
+def test_a_lease_that_this_member_has_not_applied_yet_can_be_removed(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = office.instance.memory_store
+    behind = store.registry
+    leave_only_a_lease(office)
+    current, store.registry = store.registry, behind
+
+    async def catch_up(_: object) -> None:
+        store.registry = current
+
+    monkeypatch.setattr(writes, "confirm", catch_up)
+
+    assert office.ask("DELETE", LEASED).status == 200

@@ -1,0 +1,37 @@
+"""
+Lets an explicit removal of leased backends pass the `would-empty` and `active_min` guards.
+
+The address of a deregistered backend may soon belong to another application, so it must go even if
+it is the last one. The member that proposes the command decides this and sets `force`. The state
+machine is unchanged, so existing logs replay as before and older members reach the same result.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from lb.registry.commands import Command, PatchUpstream, RemoveBackend, digest_of_command
+from lb.registry.state import Registry
+
+
+def removed_by(command: Command) -> tuple[str, ...]:
+    """Return the keys of the backends that a command removes, if it does nothing else."""
+    if isinstance(command, RemoveBackend):
+        return (command.key,)
+    if isinstance(command, PatchUpstream) and all(fields is None for _, fields in command.edits):
+        return tuple(key for key, _ in command.edits)
+    return ()
+
+
+def as_deregistration(registry: Registry, command: Command) -> Command:
+    """Return the command with `force` set if it only removes leased backends, else unchanged."""
+    keys = removed_by(command)
+    if not keys:
+        return command
+    forced = replace(command, force=True)
+    answer = registry.answers.get(command.answer_key)
+    if answer is not None:  # A retry must equal the first attempt, though the backends are gone.
+        return forced if answer.digest == digest_of_command(forced) else command
+    upstream = registry.upstreams.get(command.upstream)
+    entries = [upstream.backends.get(key) if upstream else None for key in keys]
+    return forced if all(entry is not None and entry.ttl for entry in entries) else command
