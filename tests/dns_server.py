@@ -25,13 +25,14 @@ class DnsServer:
     `cut`: how many records it names over UDP at most, and three without EDNS, as Consul does;
     `says_so`: it marks what it cut, as others do. `generous`: addresses of a service's hosts come
     with its records. `aliases`: by name, whom that stands for, and for how long. `place`: where it
-    listens; port 0 is any.
+    listens; port 0 is any. `silent`: the queries, by name and type, that get no response.
     """
 
     def __init__(self, ttl: int = 1, place: tuple[str, int] = ("127.0.0.1", 0)) -> None:
         self.ttl = ttl
         self.records: dict[tuple[str, str], list[str]] = {}
         self.trouble = ""
+        self.silent: set[tuple[str, str]] = set()
         self.old = False
         self.cut = 0
         self.says_so = False
@@ -88,7 +89,7 @@ class DnsServer:
         question = query.question[0]
         name, kind = question.name.to_text().lower(), question.rdtype.name
         self.asked[name, kind] += 1
-        if self.trouble == "silence":
+        if self.trouble == "silence" or (name, kind) in self.silent:
             return None
         reply = dns.message.make_response(query)
         reply.flags |= dns.flags.RA

@@ -272,7 +272,7 @@ class Controller:
         self._group.subscribe(self._registry_changed)
         self._group.subscribe_applied(write_down)
         self._group.subscribe_applied(self._changes.take)
-        self._closers += [probes.close, self._prober.close, self._resolver.close]
+        self._closers += [probes.close, self._prober.close, self._resolver.close, self._dns.close]
         parts = Parts(
             parse=self._watcher.read,
             prepare=self._certificates.prepare,

@@ -13,9 +13,10 @@ import logging
 import math
 import os
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import dns.asyncresolver
@@ -38,12 +39,23 @@ ASK_ALL_S: Final = 5.0
 ASK_TCP_S: Final = 1.0  # for the rest: some networks let nothing through, and a start waits for 2 s
 TARGETS_MAX: Final = 1_000  # of one service,
 ASKED_MAX: Final = 32  # and of those, which are asked for at once
+QUERIES_MAX: Final = 256  # of one record type in flight, over all names
+PRIORITIES_MAX: Final = 4  # of one service, tried in turn until one has an address
+GRACE_S: Final = 0.1  # without any response, before a lookup returns the addresses it has
+LATE_TTL_S: Final = 1.0  # of such a result: the next lookup collects the late responses
+TTL_MAX: Final = 60.0  # for which a response is reused
+EARLY_S: Final = 0.5  # before its expiry a response is no longer reused: timers may fire early
+UNUSED_S: Final = 600.0  # after which the response to a query that nobody repeats is forgotten
+VERSIONS: Final = {"A": 4, "AAAA": 6}
+NXDOMAIN: Final = "there is no such name (NXDOMAIN)"
 EDNS: Final = 0  # the version of it, and dnspython's word for none
 NO_EDNS: Final = -1
 DATAGRAM_BYTES: Final = 1232  # what passes everywhere in one piece
 SHORT_ANSWER_MAX: Final = 8  # records that fit into one, whatever their names
 DNS_PORT: Final = 53
 FAR_AWAY: Final = ("2001:4860:4860::8888", 53)  # Nothing is sent there: is there a way at all?
+
+Slots = defaultdict[str, asyncio.Semaphore]  # By record type.
 
 
 class LookupFailedError(OSError):
@@ -60,13 +72,54 @@ class DnsAnswer:
     Addresses of a host (`ip`), or endpoints of a service (`ip:port`), and for how long.
 
     `without` are the service's hosts that gave none, `weights` what its records say of each
-    endpoint: nothing where they say the same of all.
+    endpoint: nothing where they say the same of all. `unanswered` has the IP versions (4, 6) of
+    which addresses may be missing, because a query has had no response yet.
     """
 
     answers: tuple[str, ...]
     ttl: float
     without: tuple[str, ...] = ()
     weights: Mapping[str, float] = field(default_factory=dict)
+    unanswered: frozenset[int] = frozenset()
+
+
+@dataclass(slots=True)
+class _Query:
+    """
+    One record type of one name. It outlives a lookup, so that no lookup has to wait for it.
+
+    `records` is the last response. It stays after a failure, unless the name or type is gone.
+    """
+
+    name: str
+    kind: str
+    task: asyncio.Task[None] | None = None
+    records: Any = None
+    error: Exception | None = None  # Of the last attempt.
+    answered_at: float = -math.inf
+    used_at: float = 0.0
+
+    @property
+    def running(self) -> bool:
+        return self.task is not None and not self.task.done()
+
+    @property
+    def current(self) -> bool:
+        """Whether it has records that are not merely left over from an earlier attempt."""
+        return self.records is not None and self.error is None and not self.running
+
+    @property
+    def unanswered(self) -> bool:
+        """Whether nothing is known, not even that there are no records."""
+        return self.records is None and not isinstance(self.error, NoSuchNameError)
+
+    def ttl(self, now: float) -> float:
+        """Return the seconds until it should be looked at again."""
+        if self.error is not None:
+            return math.inf  # It is repeated whenever the others are.
+        if self.running:
+            return LATE_TTL_S
+        return min(_ttl(self.records), TTL_MAX) - int(now - self.answered_at)
 
 
 class DnsClient:
@@ -82,12 +135,22 @@ class DnsClient:
         self._hosts_read: tuple[float, dict[str, list[str]]] = (-1.0, {})
         self._resolver: dns.asyncresolver.Resolver | None = None
         self._conf_at = -1.0
+        self._queries: dict[tuple[str, str], _Query] = {}
+        self._running: set[asyncio.Task[None]] = set()
+        self._swept_at = 0.0
+        self._slots = _slots(QUERIES_MAX)
 
     def use(self, servers: Sequence[str]) -> None:
         """Ask these from the next question on."""
         if tuple(servers) != self._servers:
             self._servers = tuple(servers)
             self._conf_at = -1.0
+
+    async def close(self) -> None:
+        """Cancel the queries that are still waiting for a response."""
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
 
     async def __call__(self, question: str) -> DnsAnswer:
         """Look up; LookupFailedError if that came to nothing."""
@@ -96,78 +159,112 @@ class DnsClient:
         return await self._host(question)
 
     async def _host(self, host: str) -> DnsAnswer:
-        listed = self._in_hosts_file().get(host.rstrip("."))
-        if listed:
-            return DnsAnswer(tuple(listed), FILE_TTL_S)
+        if listed := self._listed(host):
+            return listed
         resolver = self._ready()
         if resolver is None:
             return await _ask_the_system(host)
-        kinds = ["A", "AAAA"] if _has_ipv6() else ["A"]
-        said = await asyncio.gather(
-            *(self._ask(resolver, host, kind) for kind in kinds), return_exceptions=True
-        )
-        found: list[Any] = []
-        failures: list[LookupFailedError] = []
-        for each in said:
-            if isinstance(each, LookupFailedError):
-                failures.append(each)
-            elif isinstance(each, BaseException):
-                raise each
-            else:
-                found.append(each)
-        # Many a server fails on AAAA; one that fails on A alone may hide half of the addresses.
-        if not found or (
-            isinstance(said[0], LookupFailedError) and not isinstance(said[0], NoSuchNameError)
-        ):
-            doubtful = [each for each in failures if not isinstance(each, NoSuchNameError)]
-            raise (doubtful or failures)[0]
-        # In one order always: servers turn theirs, and a turn alone would be a new edition.
-        answers = tuple(ip for each in found for ip in sorted(record.address for record in each))
-        return DnsAnswer(answers, min(map(_ttl, found)))
+        slots = _slots(ASKED_MAX)
+        queries = [self._query(resolver, host, kind, slots) for kind in _kinds()]
+        await _wait_for(queries, lambda: any(each.current for each in queries))
+        if not any(each.current for each in queries):
+            raise _failure(queries)
+        return _addresses(queries)
 
     async def _service(self, name: str) -> DnsAnswer:
         resolver = self._ready()
         if resolver is None:
             raise LookupFailedError(0, "no DNS server is known to ask for a service")
-        said = await self._ask(resolver, name, "SRV")
-        best = min(record.priority for record in said)
-        targets = [record for record in said if record.priority == best]
-        targets = [record for record in targets if record.target != dns.name.root]
-        without = [str(record.target).rstrip(".") for record in targets[TARGETS_MAX:]]
-        targets = targets[:TARGETS_MAX]
-        if not targets:
-            raise NoSuchNameError(0, "the service is not offered there")
+        query = self._query(resolver, name, "SRV", _slots(1))
+        await _wait_for([query], lambda: False)
+        if not query.current:
+            raise _failure([query])
+        said, ttl = query.records, query.ttl(_now())
+        offered = [record for record in said if record.target != dns.name.root and record.port]
         brought = _brought_along(said.response)
-        slots = asyncio.Semaphore(ASKED_MAX)
+        failures: list[LookupFailedError] = []
+        for priority in sorted({record.priority for record in offered})[:PRIORITIES_MAX]:
+            targets = [record for record in offered if record.priority == priority]
+            found = await self._targets(resolver, targets, brought)
+            if isinstance(found, DnsAnswer):
+                return replace(found, ttl=min(ttl, found.ttl))
+            failures.append(found)
+        raise failures[0] if failures else NoSuchNameError(0, "the service is not offered there")
 
-        async def addresses_of(host: str) -> DnsAnswer:
-            if known := brought.get(host.lower()):
-                return known
-            async with slots:
-                return await self._host(host.rstrip("."))
-
-        hosts = await asyncio.gather(
-            *(addresses_of(str(record.target)) for record in targets), return_exceptions=True
-        )
-        weights: dict[str, float] = {}
-        ttl = _ttl(said)
-        for record, host in zip(targets, hosts, strict=True):
-            if isinstance(host, DnsAnswer):
-                # RFC 2782: where others have a weight, none is a very small one.
-                share = max(record.weight, 0.1) / len(host.answers)
-                weights |= {f"{in_brackets(ip)}:{record.port}": share for ip in host.answers}
-                ttl = min(ttl, host.ttl)
-            elif isinstance(host, LookupFailedError):
-                without.append(str(record.target).rstrip("."))
+    async def _targets(
+        self,
+        resolver: dns.asyncresolver.Resolver,
+        records: Sequence[Any],
+        brought: Mapping[str, DnsAnswer],
+    ) -> DnsAnswer | LookupFailedError:
+        """Return the endpoints of SRV records of one priority, or why there are none."""
+        without = [_target(record) for record in records[TARGETS_MAX:]]
+        records = records[:TARGETS_MAX]
+        kinds, slots = _kinds(), _slots(ASKED_MAX)
+        hosts: dict[str, DnsAnswer] = {}
+        asked: dict[str, list[_Query]] = {}
+        for host in map(_target, records):
+            if known := brought.get(f"{host}.") or self._listed(host):
+                hosts[host] = known
             else:
-                raise host
-        failures = [each for each in hosts if isinstance(each, LookupFailedError)]
-        if not weights:
-            raise failures[0]
-        answers = tuple(sorted(weights))
-        if len({record.weight for record in targets}) == 1:
-            weights = {}
-        return DnsAnswer(answers, ttl, tuple(without), weights)
+                asked[host] = [self._query(resolver, host, kind, slots) for kind in kinds]
+        queries = [query for each in asked.values() for query in each]
+        await _wait_for(queries, lambda: bool(hosts) or any(each.records for each in queries))
+        if not hosts and not any(each.records for each in queries):
+            return _failure(queries)
+        hosts |= {host: _addresses(each) for host, each in asked.items()}
+        weights: dict[str, float] = {}
+        for record in records:
+            host = _target(record)
+            if ips := hosts[host].answers:
+                # RFC 2782: where others have a weight, none is a very small one.
+                share = max(record.weight, 0.1) / len(ips)
+                weights |= {f"{in_brackets(ip)}:{record.port}": share for ip in ips}
+            elif any(each.error is not None for each in asked[host]):
+                without.append(host)
+        return DnsAnswer(
+            tuple(sorted(weights)),
+            min(each.ttl for each in hosts.values()),
+            tuple(without),
+            weights if len({record.weight for record in records}) > 1 else {},
+            # Only until the first failure, or one dead target would keep removed ones in use.
+            frozenset(VERSIONS[q.kind] for q in queries if q.unanswered and q.error is None),
+        )
+
+    def _listed(self, host: str) -> DnsAnswer | None:
+        listed = self._in_hosts_file().get(host.rstrip("."))
+        return DnsAnswer(tuple(listed), FILE_TTL_S) if listed else None
+
+    def _query(
+        self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots
+    ) -> _Query:
+        """Return a query, and start it unless it is running or its last response still holds."""
+        now = _now()
+        if now - self._swept_at > UNUSED_S:
+            self._swept_at = now
+            known = self._queries.items()
+            self._queries = {key: each for key, each in known if now - each.used_at < UNUSED_S}
+        query = self._queries.setdefault((name, kind), _Query(name, kind))
+        query.used_at = now
+        expired = not query.current or (
+            now - query.answered_at > min(_ttl(query.records), TTL_MAX) - EARLY_S
+        )
+        if expired and not query.running:
+            query.task = asyncio.get_running_loop().create_task(self._run(resolver, query, slots))
+            self._running.add(query.task)
+            query.task.add_done_callback(self._running.discard)
+        return query
+
+    async def _run(self, resolver: dns.asyncresolver.Resolver, query: _Query, slots: Slots) -> None:
+        try:
+            async with slots[query.kind], self._slots[query.kind]:
+                query.records = await self._ask(resolver, query.name, query.kind)
+        except Exception as error:  # `_wait_for` raises what was unforeseen.
+            query.error = error
+            if isinstance(error, NoSuchNameError):
+                query.records = None
+        else:
+            query.error, query.answered_at = None, _now()
 
     async def _ask(self, resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> Any:
         """
@@ -192,7 +289,7 @@ class DnsClient:
                 name, kind, search=not self._servers, tcp=tcp, lifetime=seconds
             )
         except dns.resolver.NXDOMAIN:
-            raise NoSuchNameError(0, "there is no such name (NXDOMAIN)") from None
+            raise NoSuchNameError(0, NXDOMAIN) from None
         except dns.resolver.NoAnswer:
             raise NoSuchNameError(0, f"the name has no {kind} record") from None
         except dns.exception.Timeout:
@@ -212,6 +309,7 @@ class DnsClient:
         if conf_at == self._conf_at:
             return self._resolver
         self._conf_at = conf_at
+        self._queries = {}  # What other servers said no longer holds.
         try:
             resolver = dns.asyncresolver.Resolver(RESOLV_CONF, configure=not self._servers)
         except (dns.exception.DNSException, ValueError) as error:
@@ -243,6 +341,56 @@ class DnsClient:
         return self._hosts_read[1]
 
 
+def _kinds() -> tuple[str, ...]:
+    return ("A", "AAAA") if _has_ipv6() else ("A",)
+
+
+def _target(record: Any) -> str:
+    return str(record.target).rstrip(".").lower()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _slots(count: int) -> Slots:
+    """Return a limit for each record type: a type that gets no responses blocks no other."""
+    return defaultdict(lambda: asyncio.Semaphore(count))
+
+
+async def _wait_for(queries: Sequence[_Query], usable: Callable[[], bool]) -> None:
+    """Wait until all have ended, or until the result is `usable` and the rest has stalled."""
+    running = {each.task for each in queries if each.task is not None and each.running}
+    while running:
+        done, running = await asyncio.wait(running, timeout=GRACE_S)
+        if not done and usable():
+            break
+    for each in queries:
+        if each.error is not None and not isinstance(each.error, LookupFailedError):
+            raise each.error
+
+
+def _addresses(queries: Sequence[_Query]) -> DnsAnswer:
+    """Return what is known of one host by its queries for A and AAAA; it may be nothing."""
+    # In one order always: servers turn theirs, and a turn alone would be a new edition.
+    ips = (ip for each in queries for ip in sorted(one.address for one in each.records or ()))
+    unanswered = frozenset(VERSIONS[each.kind] for each in queries if each.unanswered)
+    return DnsAnswer(tuple(ips), min(each.ttl(_now()) for each in queries), unanswered=unanswered)
+
+
+def _failure(queries: Sequence[_Query]) -> LookupFailedError:
+    """Return why queries gave no current records; NoSuchNameError only if that is certain."""
+    # NXDOMAIN holds for all types, but broken servers also return it for AAAA alone (RFC 4074).
+    errors = [(each, each.error) for each in queries if isinstance(each.error, LookupFailedError)]
+    gone = {each.name for each, error in errors if each.kind == "A" and error.strerror == NXDOMAIN}
+    for each, error in errors:
+        if not isinstance(error, NoSuchNameError) and each.name not in gone:
+            return LookupFailedError(0, error.strerror)
+    if not errors:  # Another lookup has restarted a query that it shares with this one.
+        return LookupFailedError(0, "no DNS server has answered yet")
+    return NoSuchNameError(0, errors[0][1].strerror)
+
+
 def _ttl(said: Any) -> float:
     """Return for how long an answer holds: names on the way there may change first."""
     return float(said.chaining_result.minimum_ttl)
@@ -250,7 +398,7 @@ def _ttl(said: Any) -> float:
 
 def _brought_along(response: dns.message.Message) -> dict[str, DnsAnswer]:
     """Return the addresses that came with an answer: a large service would be as many questions."""
-    kinds = {"A", "AAAA"} if _has_ipv6() else {"A"}
+    kinds = _kinds()
     found: dict[str, DnsAnswer] = {}
     for each in response.additional:
         if each.rdtype.name in kinds:

@@ -11,8 +11,9 @@ Not here: a client library; zones and hints; several clusters.
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import os
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +39,8 @@ REASON_MAX: Final = 300
 UNASKED: Final = "the API server can't be asked"
 NO_API: Final = "what answers as the API server is none"
 EVENT_BYTES_MAX: Final = 4 << 20  # One changed slice: 100 endpoints are 26 KB, 1,000 may be in one.
+PORT_MAX: Final = 65_535
+MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
 
 Slice = Mapping[str, Any]  # An EndpointSlice, discovery.k8s.io/v1.
 
@@ -57,37 +60,66 @@ class Service(NamedTuple):
         return cls(namespace, name, port)
 
 
-def endpoints(slices: Iterable[Slice], port: str) -> tuple[str, ...]:
+def endpoints(slices: Iterable[Slice], port: str, bad: list[str] | None = None) -> tuple[str, ...]:
     """
     Return the endpoints (`ip:port`) of a service that take requests.
 
     Those that are ready; while none is, those that end and still serve, as kube-proxy has it. Of a
     service with two families the one that has any, IPv4 first: both are the same pods.
+
+    A malformed slice or endpoint is skipped, and described in `bad`.
     """
+    bad = [] if bad is None else bad
     found: dict[tuple[bool, str], dict[str, None]] = {}  # By whether it ends, and family.
     for each in slices:
-        numbers = [
-            row["port"]
-            for row in each.get("ports") or ()
-            if (row.get("name") or "") == port and row.get("protocol", "TCP") == "TCP"
-        ]
-        family = each.get("addressType", "")
-        if not numbers or family not in ("IPv4", "IPv6"):
-            continue
-        for endpoint in each.get("endpoints") or ():
+        try:
+            for ends, family, address in _serving(each, port, bad):
+                found.setdefault((ends, family), {})[address] = None
+        except MALFORMED:
+            bad.append(f"the malformed EndpointSlice {_name_of(each)}")
+    for ends in (False, True):
+        for family in ("IPv4", "IPv6"):
+            if some := found.get((ends, family)):
+                return tuple(sorted(some))
+    return ()
+
+
+def _serving(one: Slice, port: str, bad: list[str]) -> Iterator[tuple[bool, str, str]]:
+    """Yield, for each endpoint that serves, whether it is terminating, its family and address."""
+    numbers = [
+        row.get("port")
+        for row in one.get("ports") or ()
+        if isinstance(row, dict)
+        and (row.get("name") or "") == port
+        and (row.get("protocol") or "TCP") == "TCP"
+    ]
+    family = one.get("addressType", "")
+    if not numbers or family not in ("IPv4", "IPv6"):
+        return
+    number = numbers[0]
+    if type(number) is not int or not 0 < number <= PORT_MAX:
+        raise ValueError(f"{number!r} is not a port")
+    parse = ipaddress.IPv4Address if family == "IPv4" else ipaddress.IPv6Address
+    for endpoint in one.get("endpoints") or ():
+        try:
             conditions = endpoint.get("conditions") or {}
             ready = conditions.get("ready") is not False  # Nothing said is a yes, says the API.
             ends = conditions.get("terminating") is True
             serves = conditions.get("serving", ready) is not False
             if (ready and not ends) or (serves and ends):
                 # All addresses of one endpoint are the same pod: the first will do.
-                address = f"{in_brackets(endpoint['addresses'][0])}:{numbers[0]}"
-                found.setdefault((ends, family), {})[address] = None
-    for ends in (False, True):
-        for family in ("IPv4", "IPv6"):
-            if some := found.get((ends, family)):
-                return tuple(sorted(some))
-    return ()
+                ip = parse(str(endpoint["addresses"][0]))
+                yield ends, family, f"{in_brackets(str(ip))}:{number}"
+        except MALFORMED:
+            bad.append(f"a malformed endpoint in {_name_of(one)}")
+
+
+def _name_of(one: Any) -> str:
+    """Return a slice's name, or "" if it has none."""
+    try:
+        return str(one["metadata"]["name"])
+    except MALFORMED:
+        return ""
 
 
 class KubernetesClient:
@@ -109,7 +141,7 @@ class KubernetesClient:
         service = Service.of(address)
         while True:
             # Each list is told, changed or not: who hears knows by that when all was last well.
-            told: tuple[str, ...] | None = None
+            told: DnsAnswer | None = None
             async with self._session() as session:
                 slices, version = await self._list(session, service)
                 if not slices:
@@ -120,9 +152,11 @@ class KubernetesClient:
                 try:
                     while slices and not watching.done():
                         news.clear()
-                        if (now := endpoints(slices.values(), service.port)) != told:
+                        bad: list[str] = []
+                        found = endpoints(slices.values(), service.port, bad)
+                        if (now := DnsAnswer(found, 0.0, tuple(bad))) != told:
                             told = now
-                            yield DnsAnswer(now, 0.0)
+                            yield now
                             await asyncio.sleep(NEWS_EVERY_S)
                         await news.wait()
                     if watching.done():
@@ -173,7 +207,7 @@ class KubernetesClient:
         if response.status != HTTPStatus.OK:
             raise LookupFailedError(0, _refusal(response.status, service, body))
         try:
-            slices = {each["metadata"]["name"]: each for each in said["items"] or ()}
+            slices = {name: each for each in said["items"] or () if (name := _name_of(each))}
             return slices, said["metadata"]["resourceVersion"]
         except (KeyError, TypeError):
             raise LookupFailedError(0, NO_API) from None
@@ -223,14 +257,17 @@ def _url_of(settings: Kubernetes) -> str:
     return f"https://{in_brackets(host)}:{os.environ.get('KUBERNETES_SERVICE_PORT', '443')}"
 
 
-def apply(event: Mapping[str, Any], slices: dict[str, Slice]) -> bool:
-    """Carry out one event of a watch; return whether the watch goes on."""
-    changed = event.get("object") or {}
+def apply(event: Any, slices: dict[str, Slice]) -> bool:
+    """Carry out one event of a watch, unless it is malformed; return whether the watch goes on."""
+    if not isinstance(event, dict):
+        return True
+    name = _name_of(event.get("object"))
     match event.get("type"):
         case "ADDED" | "MODIFIED":
-            slices[changed["metadata"]["name"]] = changed
+            if name:
+                slices[name] = event["object"]
         case "DELETED":
-            slices.pop(changed["metadata"]["name"], None)
+            slices.pop(name, None)
         case _:  # ERROR, such as 410 in a 200: that revision is over.
             return False
     return True

@@ -25,7 +25,13 @@ from contextlib import aclosing, contextmanager
 from random import Random
 
 from lb.config.schema import Config
-from lb.control.backends.dns import DnsAnswer, LookupFailedError, NoSuchNameError, in_brackets
+from lb.control.backends.dns import (
+    TTL_MAX,
+    DnsAnswer,
+    LookupFailedError,
+    NoSuchNameError,
+    in_brackets,
+)
 from lb.errors import OperatorError
 from lb.http1.ip import unmapped
 from lb.ipc.endpoints import KUBERNETES, SRV, Resolved, Weights, addresses_of, is_name
@@ -35,7 +41,6 @@ from lb.registry import Registry
 log = logging.getLogger(__name__)
 
 TTL_MIN = 1.0
-TTL_MAX = 60.0
 FIRST_S = 60.0  # From a start, for which somebody who has never had an address keeps us unready.
 RETRY = 5.0  # Seconds from a failure to the next question.
 GONE_ANSWERS = 3  # That there is no such name, in a row,
@@ -83,6 +88,8 @@ class Resolver:
         self._held: frozenset[str] = frozenset()
         self._answers: dict[str, tuple[str, ...]] = {}
         self._restored: dict[str, tuple[str, ...]] = {}
+        # By host: restored addresses of an IP version for which DNS has not answered since.
+        self._unconfirmed: dict[str, tuple[str, ...]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         self._untried: set[str] = set()
@@ -169,7 +176,7 @@ class Resolver:
         for host in sorted(hosts - self._tasks.keys()):
             self._untried.add(host)
             if (answer := self._restored.pop(host, None)) is not None:
-                self._answers[host] = answer
+                self._answers[host] = self._unconfirmed[host] = answer
             self._begin(host)
         self._note_tried()
         self._show()
@@ -201,6 +208,7 @@ class Resolver:
         task.add_done_callback(self._leaving.discard)
         task.cancel()
         self._answers.pop(host, None)
+        self._unconfirmed.pop(host, None)
         self._gone.pop(host, None)
         self.errors.pop(host, None)
         self._unused.pop(host, None)
@@ -235,7 +243,15 @@ class Resolver:
     def _note_answer(self, host: str, found: DnsAnswer) -> None:
         if self.errors.pop(host, None) is not None:
             log.info("%s is resolved again", host)
-        self._answers[host], unused = _tidy(host, found.answers)
+        kept = tuple(
+            each
+            for each in self._unconfirmed.pop(host, ())
+            # Weights are not restored, so those endpoints would have none.
+            if (6 if each.startswith("[") else 4) in found.unanswered and not found.weights
+        )
+        if kept:
+            self._unconfirmed[host] = kept
+        self._answers[host], unused = _tidy(host, (*found.answers, *kept))
         self._note_unused(host, (*found.without, *unused))
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
@@ -277,6 +293,7 @@ class Resolver:
         else:
             self._gone.pop(host, None)
         if over and self._answers.pop(host, ()):
+            self._unconfirmed.pop(host, None)
             log.warning("%s: its last addresses are given up: %s", host, reason)
         elif self.errors.get(host) != reason:
             kept = "its last addresses stay" if self._answers.get(host) else "it has no address"

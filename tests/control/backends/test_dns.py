@@ -21,6 +21,7 @@ def ask(server: DnsServer, question: str, hosts: str = "/nowhere") -> DnsAnswer:
 @pytest.fixture(autouse=True)
 def _ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: True)
+    monkeypatch.setattr(naming, "GRACE_S", 60)  # Or a busy machine would get partial results.
 
 
 def test_all_addresses_and_the_shortest_time() -> None:

@@ -187,3 +187,47 @@ async def test_a_service_that_is_not_there_and_a_server_that_is_not(
     client.use(Kubernetes())
     with pytest.raises(LookupFailedError, match="this is no pod"):
         await anext(client.follow(WEB))
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        None,
+        {},
+        {"addresses": []},
+        {"addresses": [7]},
+        {"addresses": ["pod.example"]},
+        {"addresses": ["010.0.0.1"]},
+        {"addresses": ["10.0.0.9"], "conditions": "ready"},
+    ],
+)
+def test_a_malformed_endpoint_is_skipped(bad: object) -> None:
+    one, skipped = slice_of("a", "10.0.0.1", "10.0.0.2"), list[str]()
+    one["endpoints"].insert(1, bad)
+
+    assert endpoints([one], "http", skipped) == ("10.0.0.1:80", "10.0.0.2:80")
+    assert skipped == ["a malformed endpoint in a"]
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        {"ports": [{"name": "http"}]},
+        {"ports": [{"name": "http", "port": 70_000}]},
+        {"ports": [None]},
+        {"ports": 80},
+        {"endpoints": 1},
+        {"metadata": None},
+    ],
+)
+async def test_a_malformed_slice_is_skipped_in_a_list_and_in_a_watch(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, bad: dict[str, Any]
+) -> None:
+    async with cluster(monkeypatch, tmp_path) as (api, answers):
+        api.slices.insert(0, slice_of("b", "10.0.0.9") | bad)
+        assert (await anext(answers)).answers == ("10.0.0.1:80",)
+        api.tell("MODIFIED", api.slices[0])
+        api.events.put_nowait(b"[]\n")
+        api.tell("MODIFIED", slice_of("a", "10.0.0.2"))
+        assert (await anext(answers)).answers == ("10.0.0.2:80",)
+        assert api.lists == 1
