@@ -38,6 +38,13 @@ class Health(StrEnum):
     UNHEALTHY = "unhealthy"
     CHECKING = "checking"
     UNCHECKED = "unchecked"
+    # Unhealthy, and has not been healthy since it entered service. Only panic mode tells the two
+    # apart, so operators see it as `unhealthy`.
+    STARTING = "starting"
+
+
+FAILING: Final = frozenset({Health.UNHEALTHY, Health.STARTING})
+REPORTED_HEALTHS: Final = tuple(each for each in Health if each is not Health.STARTING)
 
 
 @frozen.dataclass(frozen=True, slots=True)

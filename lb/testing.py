@@ -148,7 +148,15 @@ class Origin:
     backends: tuple[str, ...]
 
     def backend_keys(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(map(_key_of, self.backends)))
+
+    def endpoint_names(self) -> tuple[str, ...]:
         return self.backends
+
+
+def _key_of(endpoint: str) -> str:
+    """Return the key of the backend that an endpoint belongs to."""
+    return endpoint.rpartition(" ")[0] or endpoint
 
 
 def make(
@@ -192,6 +200,7 @@ async def call_async(  # noqa: PLR0913 - a test names the few that it needs
     `request` is a head: "GET /x" or several lines, "POST /x\\nContent-Length: 3"; Host and
     version come by themselves. `response` likewise: "404 Not Found\\nX-A: b". Bodies may come in
     pieces. The backend that answers is the preferred one, else the first that is not forbidden.
+    An entry of `backends` like "app.example:80 10.0.0.1:80" is one endpoint of a DNS name.
 
     `call` does the same where no loop is running; this one is for plugins that keep connections
     from call to call.
@@ -227,14 +236,16 @@ async def _call(
     body, response, response_body = rest
     asked = await _waited(_hook(plugin, "on_request", req))
     sent = None
-    backend = ""
+    endpoint = ""
     if asked is None:
         sent = _sent(req, _through(req.transforms, body))
-        usable = [key for key in origin.backends if key not in req.forbidden]
-        backend = req.preferred if req.preferred in usable else next(iter(usable), "")
-        if not backend:
+        usable = [each for each in origin.backends if not {each, _key_of(each)} & req.forbidden]
+        preferred = [each for each in usable if req.preferred in (each, _key_of(each))]
+        endpoint = next(iter(preferred or usable), "")
+        if not endpoint:
             asked = Reply(503, "no_backend")
-    res, data = _response(asked, response, response_body, backend, req.method)
+    backend = _key_of(endpoint)
+    res, data = _response(asked, response, response_body, endpoint, req.method)
     changed = await _waited(_hook(plugin, "on_response", req, res))
     if changed is not None:
         asked = changed
@@ -295,7 +306,7 @@ def request_head(text: str, body: bytes | list[bytes] = b"") -> RequestHead:
 
 
 def _response(
-    reply: Reply | None, text: str, body: Any, backend: str, method: str
+    reply: Reply | None, text: str, body: Any, endpoint: str, method: str
 ) -> tuple[Response, Any]:
     if reply is not None:
         data = body_of(reply)
@@ -307,7 +318,8 @@ def _response(
     known = head.fields
     if known.length < 0 and isinstance(body, bytes) and not known.chunked:
         known.length = len(body)
-    return Response(head, backend, method != "HEAD" and head.status not in BODILESS), body
+    with_body = method != "HEAD" and head.status not in BODILESS
+    return Response(head, _key_of(endpoint), with_body, endpoint), body
 
 
 def _class_in(path: Path) -> type[Plugin[Any]]:

@@ -1,8 +1,8 @@
 """
-Keeps a client with the backend that it met first, by a signed cookie.
+Keeps a client with the endpoint that it met first, by a signed cookie.
 
-The cookie does not name the backend: it holds a keyed digest of its key, which only who has the
-secret can make, so nobody can choose a backend by writing one, nor read our network from it.
+The cookie holds a keyed digest of the endpoint's name. Without the secret, nobody can read an
+address from it or choose an endpoint by writing one.
 
 Clients without cookies may have a session in a header, which a backend's answer names and all their
 later requests repeat. There the digest stands behind the session's name, and backends never see it.
@@ -15,6 +15,7 @@ import re
 from base64 import urlsafe_b64encode
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import islice
 from math import ceil
 from typing import Final, Literal
 
@@ -33,7 +34,7 @@ from lb.plugin import (
 
 TOKEN_BYTES: Final = 18
 MARK: Final = ".lb-"  # Between a session's name and our token.
-TOKENS_KEPT_MAX: Final = 65_536  # Of backends, each with each secret.
+TOKENS_KEPT_MAX: Final = 65_536  # Of endpoints, each with each secret.
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
@@ -78,7 +79,7 @@ class Sticky(Plugin["Sticky.Config"]):
         self._keys = [each.encode() for each in config.secret]
         self._tokens: dict[tuple[int, str, str], str] = {}
         # Looked up by a hash that is salted in each process: its time says nothing of a token.
-        self._known: dict[tuple[str, str], tuple[int, str]] = {}
+        self._known: dict[tuple[str, str], tuple[bool, str]] = {}
         self._learned_of: dict[str, tuple[str, ...]] = {}
         age = f"; Max-Age={ceil(config.max_age)}" if config.max_age else ""
         rest = f"; Path={config.path}{age}; HttpOnly; SameSite={config.same_site}"
@@ -96,9 +97,9 @@ class Sticky(Plugin["Sticky.Config"]):
             return
         found = self._known.get((req.upstream, token)) or self._learned(req, token)
         if found is not None:
-            number, key = found
+            current, key = found
             req.prefer(key)
-            if number == 0:  # By an older secret: the next answer brings a newer cookie.
+            if current:  # Otherwise the response replaces the cookie.
                 req.state[self._state] = key
 
     def on_response(self, req: Request, res: Response) -> None:
@@ -107,10 +108,10 @@ class Sticky(Plugin["Sticky.Config"]):
             return
         session = res.headers.get(self._header)
         if session:
-            token = self._token(0, req.upstream, res.backend)
+            token = self._token(0, req.upstream, res.endpoint)
             res.headers.set(self._header, f"{session}{MARK}{token}")
-        if req.state.get(self._state) != res.backend:
-            token = self._token(0, req.upstream, res.backend)
+        if req.state.get(self._state) != res.endpoint:
+            token = self._token(0, req.upstream, res.endpoint)
             value = f"{self.config.cookie}={token}{self._rest[req.scheme]}"
             res.headers.append("Set-Cookie", value)
             _keep_private(res.headers)
@@ -123,18 +124,27 @@ class Sticky(Plugin["Sticky.Config"]):
         req.headers.set(self._header, name)
         return token
 
-    def _learned(self, req: Request, token: str) -> tuple[int, str] | None:
-        """Work out the tokens of all backends there are, unless that was done for these."""
-        backends = req.backends
-        if backends == self._learned_of.get(req.upstream):
+    def _learned(self, req: Request, token: str) -> tuple[bool, str] | None:
+        """
+        Compute the tokens of all endpoints, unless that was done for these.
+
+        Returns whether `token` is the one we would issue now, and its endpoint; None if unknown.
+        """
+        endpoints = req.endpoints
+        if endpoints == self._learned_of.get(req.upstream):
             return None  # Whoever makes cookies up is not to cost much.
-        if len(self._known) + len(backends) * len(self._keys) > TOKENS_KEPT_MAX:
+        names = {each: each for each in endpoints}
+        for each in endpoints:
+            # Earlier versions signed the backend's key and sent such clients to its first endpoint.
+            names.setdefault(each.rpartition(" ")[0] or each, each)
+        if len(self._known) + len(names) * len(self._keys) > TOKENS_KEPT_MAX:
             self._known.clear()
             self._learned_of.clear()
-        self._learned_of[req.upstream] = backends
-        for key in backends[: TOKENS_KEPT_MAX >> 1]:
+        self._learned_of[req.upstream] = endpoints
+        for name, endpoint in islice(names.items(), TOKENS_KEPT_MAX >> 1):
             for number in range(len(self._keys)):
-                self._known[req.upstream, self._token(number, req.upstream, key)] = (number, key)
+                found = number == 0 and name == endpoint, endpoint
+                self._known[req.upstream, self._token(number, req.upstream, name)] = found
         return self._known.get((req.upstream, token))
 
     def _token(self, number: int, upstream: str, key: str) -> str:

@@ -59,6 +59,10 @@ class Exchange:
         """Nobody asks."""
         return ()
 
+    def endpoint_names(self) -> tuple[str, ...]:
+        """Return no endpoints."""
+        return ()
+
 
 class Clocked(Bench):
     """A context with the clock and the tables of a worker."""

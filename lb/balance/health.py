@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from lb.model import Health, State
+from lb.model import FAILING, Health, State
 
 if TYPE_CHECKING:
     import random
@@ -32,6 +32,7 @@ class Checkup:
         "down_s",
         "fall",
         "last_ok",
+        "proven",
         "reason",
         "rise",
         "state",
@@ -42,6 +43,7 @@ class Checkup:
         self.rise = rise
         self.fall = fall
         self.state = state
+        self.proven = state is Health.HEALTHY  # It has been healthy since it entered service.
         self.streak = 0  # checks in a row that contradict the verdict
         self.last_ok: bool | None = None
         self.reason = ""  # of the last check
@@ -61,9 +63,21 @@ class Checkup:
         if self.state is Health.UNHEALTHY and self.changed_at is not None:
             self.down_s += max(0.0, now - self.changed_at)
         self.state = Health.HEALTHY if ok else Health.UNHEALTHY
+        self.proven = self.proven or ok
         self.streak = 0
         self.changed_at = now
         return True
+
+    def note_out_of_service(self) -> None:
+        """Treat a failing endpoint as new: it takes no traffic, so no capacity was lost with it."""
+        if self.state is Health.UNHEALTHY:
+            self.proven = False
+
+    @property
+    def verdict(self) -> Health:
+        """The health status that workers use: `state`, with new endpoints told apart."""
+        starting = self.state is Health.UNHEALTHY and not self.proven
+        return Health.STARTING if starting else self.state
 
     @property
     def decided(self) -> bool:
@@ -86,6 +100,7 @@ class Checkup:
             "checked_at": self.checked_at,
             "changed_at": self.changed_at,
             "down_s": self.down_s,
+            "proven": self.proven,
         }
 
     @classmethod
@@ -98,6 +113,7 @@ class Checkup:
         checkup.checked_at = plain["checked_at"]
         checkup.changed_at = plain["changed_at"]
         checkup.down_s = plain.get("down_s", 0.0)  # An older controller kept none.
+        checkup.proven = plain.get("proven", checkup.decided)
         return checkup
 
 
@@ -140,6 +156,9 @@ def eligible(
 
     Who took traffic `before` goes on while it is `checking`: after a start, or with a new check,
     the first to pass would have to carry everything alone, were it a backup.
+
+    An endpoint that has never been healthy is not lost capacity. While there is anyone else to
+    choose, it does not count towards `panic` and gets no traffic in panic mode.
     """
     ejected = frozenset(ejected)  # There may be thousands of either.
     active = [(endpoint, health) for endpoint, health in endpoints if _takes(endpoint)]
@@ -156,12 +175,19 @@ def eligible(
             if health is Health.CHECKING and endpoint not in ejected
         ]
     chosen = chosen or well
+    if chosen:
+        in_use = {*chosen, *well}
+        active = [
+            (endpoint, health)
+            for endpoint, health in active
+            if health is Health.UNHEALTHY or endpoint in in_use
+        ]
     only_backups = all(endpoint.backup for endpoint in chosen or [one for one, _ in active])
     total = usable = 0
     for endpoint, health in active:
         if endpoint.backup is only_backups:
             total += endpoint.weight
-            if health is not Health.UNHEALTHY and endpoint not in ejected:
+            if health not in FAILING and endpoint not in ejected:
                 usable += endpoint.weight
     if usable < panic * total:
         if only_backups:

@@ -52,6 +52,7 @@ PREFACE = struct.Struct(">4sHI")  # Magic, format, bytes of the table that follo
 
 CONFIG = "config"
 VERDICTS = "verdicts"
+STARTING = "/starting"  # Appended to an upstream's name within `verdicts`.
 EJECTIONS = "ejections"
 BLOCKS = "blocks"
 PURGES = "purges"
@@ -192,7 +193,7 @@ class Composer:
     def _verdicts_part(self, verdicts: Verdicts) -> bytes:
         last, body = self._verdicts
         if last is not verdicts:
-            body = orjson.dumps({name: dict(each) for name, each in verdicts.items()})
+            body = _encode_verdicts(verdicts)
             self._verdicts = (verdicts, body)
         return body
 
@@ -401,12 +402,30 @@ def decode_upstream(body: bytes) -> UpstreamPart:
     return UpstreamPart(plain["upstream"], plain["index"], endpoints)
 
 
+def _encode_verdicts(verdicts: Verdicts) -> bytes:
+    """
+    Write the `verdicts` part.
+
+    After a downgrade, older workers start from this part, and they do not know the status
+    `starting`. Such endpoints are therefore written as unhealthy and listed a second time.
+    """
+    plain: dict[str, dict[str, Health]] = {}
+    for name, each in verdicts.items():
+        starting = {at: Health.UNHEALTHY for at, one in each.items() if one is Health.STARTING}
+        plain[name] = {**each, **starting}
+        if starting:
+            plain[name + STARTING] = starting
+    return orjson.dumps(plain)
+
+
 def decode_verdicts(body: bytes) -> dict[str, dict[str, Health]]:
     """Read the `verdicts` part: of every checked endpoint, by upstream and id."""
     plain: dict[str, dict[str, str]] = orjson.loads(body)
     return {
         upstream: {address: _HEALTHS[value] for address, value in verdicts.items()}
+        | dict.fromkeys(plain.get(upstream + STARTING, ()), Health.STARTING)
         for upstream, verdicts in plain.items()
+        if not upstream.endswith(STARTING)
     }
 
 

@@ -106,6 +106,7 @@ class RequestSource(Protocol):
     def request_id(self) -> bytes: ...
 
     def backend_keys(self) -> tuple[str, ...]: ...
+    def endpoint_names(self) -> tuple[str, ...]: ...
 
 
 class Request(RequestState):
@@ -195,6 +196,16 @@ class Request(RequestState):
         return self._origin.backend_keys()
 
     @property
+    def endpoints(self) -> tuple[str, ...]:
+        """
+        The names of the endpoints that it may prefer now. They are the same on every instance.
+
+        If a backend is a DNS name or a service, each of its endpoints is named by the backend's
+        key, a space and its address. Any other backend has one endpoint, named by the key alone.
+        """
+        return self._origin.endpoint_names()
+
+    @property
     def headers(self) -> Headers:
         """Its fields."""
         return self._open_headers()
@@ -272,14 +283,14 @@ class Request(RequestState):
         self.touched = True
 
     def prefer(self, key: str) -> None:
-        """Have it go to this backend if that may take it, else to another, as usual."""
+        """Send it to this backend or endpoint if that may take it; otherwise balance as usual."""
         if key and not isinstance(key, str):
             raise TypeError(f"a backend's key is text, not {type(key).__name__}")
         self.preferred = key or ""
         self.touched = True
 
     def forbid(self, *keys: str) -> None:
-        """Have it not go to these backends, come what may."""
+        """Never send it to these backends or endpoints."""
         self.forbidden |= set(keys)
         self.touched = True
 

@@ -60,9 +60,12 @@ class ResponseState:
     resized: bool = False  # One of them may change the body's length.
     new_status: int = 0
 
-    def __init__(self, source: HeadSource, backend: str, has_body: bool) -> None:
+    def __init__(
+        self, source: HeadSource, backend: str, has_body: bool, endpoint: str = ""
+    ) -> None:
         self._source = source
         self.backend = backend  # Its key, "" where we answer ourselves.
+        self.endpoint = backend and (endpoint or backend)  # As in `Request.endpoints`.
         self.has_body = has_body  # Not where the method or the status forbids it.
 
     def _open_headers(self) -> Headers:

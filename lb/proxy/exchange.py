@@ -120,9 +120,29 @@ class Exchange(RunningExchange):
     verdict: int  # by an answer: see `ResponseHead`
 
     __slots__ = (
-        "_backend", "_body", "_client", "_connecting", "_counted", "_endpoint", "_invited", "_key",
-        "_outgoing", "_preferred", "_retrying", "_route", "_step", "_tried", "_try_started",
-        "_upstream", "_waiting", "_written", "deadline", "hooks", "inlet", "upstream",
+        "_backend",
+        "_body",
+        "_client",
+        "_connecting",
+        "_counted",
+        "_endpoint",
+        "_invited",
+        "_key",
+        "_outgoing",
+        "_preferred",
+        "_retrying",
+        "_route",
+        "_step",
+        "_tried",
+        "_try_started",
+        "_upstream",
+        "_waiting",
+        "_written",
+        "deadline",
+        "endpoint_name",
+        "hooks",
+        "inlet",
+        "upstream",
         "verdict",
     )  # fmt: skip
     __deletable__ = ("_outgoing", "_route", "_upstream")  # For mypyc.
@@ -182,7 +202,7 @@ class Exchange(RunningExchange):
         self.bytes_in = 0
         self.bytes_out = 0
         self.body_out = 0
-        self.backend_key = ""
+        self.backend_key = self.endpoint_name = ""
         self.connect_s = None
         self.first_byte_s = None
         self.cache = ""
@@ -422,6 +442,7 @@ class Exchange(RunningExchange):
         self._step = _CONNECTING
         self._endpoint = endpoint
         self.backend_key = endpoint.key
+        self.endpoint_name = endpoint.name
         self._try_started = now
         pool, opening = endpoint.pool, ANY
         if pool.particular:
@@ -1016,6 +1037,10 @@ class Exchange(RunningExchange):
     def backend_keys(self) -> tuple[str, ...]:
         """The backends that may take it."""
         return () if self.upstream is None else self.upstream.usable_keys()
+
+    def endpoint_names(self) -> tuple[str, ...]:
+        """The endpoints that may take it."""
+        return () if self.upstream is None else self.upstream.usable_names()
 
     @property
     def queued(self) -> bool:

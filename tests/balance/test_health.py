@@ -126,6 +126,7 @@ HEALTHS = {
     "bad": Health.UNHEALTHY,
     "new": Health.CHECKING,
     "any": Health.UNCHECKED,
+    "cold": Health.STARTING,
 }
 
 
@@ -186,6 +187,18 @@ PANIC = " PANIC"
         ("a=bad b+=bad", "a b" + PANIC),
         ("a+=bad", "a" + PANIC),
         ("a+=up b+=bad", "a"),
+        # An endpoint that has never been healthy neither causes panic mode nor takes part in it.
+        ("a=up b=cold c=cold d=cold", "a"),
+        ("a=up b*100=cold", "a"),
+        ("a=up b=bad c=cold d=cold", "a"),
+        ("a=new b=cold c=cold d=cold", "a"),
+        ("a=up b=bad c=bad d=bad e=cold f+=cold", "a b c d" + PANIC),
+        ("a=up b=bad c=bad d=bad e=new f=new", "a b c d" + PANIC),
+        ("a=bad b+=up c+=cold d+=cold e+=cold", "b"),
+        ("a=cold b+=up", "b"),
+        # If nobody is healthy, the check itself may be wrong.
+        ("a=cold b=cold", "a b" + PANIC),
+        ("a=bad b=cold", "a b" + PANIC),
     ],
 )
 def test_who_takes_traffic(endpoints: str, taking: str) -> None:
@@ -280,5 +293,5 @@ def test_what_holds_for_all_pools(
     assert up & {*chosen} == up or (panicking and all(one.backup for one in chosen))
     if not panicking:
         healths = {health_of[one] for one in chosen}
-        assert Health.UNHEALTHY not in healths
+        assert not healths & {Health.UNHEALTHY, Health.STARTING}
         assert Health.CHECKING not in healths or not up

@@ -12,7 +12,17 @@ from lb.config.schema import Config
 from lb.errors import OurError
 from lb.ipc import edition as editions
 from lb.ipc import endpoints
-from lb.ipc.edition import Assembly, Composer, Edition, FormatError, Sources, pack, unpack
+from lb.ipc.edition import (
+    Assembly,
+    Composer,
+    Edition,
+    FormatError,
+    Sources,
+    _encode_verdicts,
+    decode_verdicts,
+    pack,
+    unpack,
+)
 from lb.model import Endpoint, Health, Respond, State, WorkerConfig, authority_of
 from lb.registry import BackendEntry, By, Changed, Registry, UpstreamEntry
 
@@ -399,3 +409,12 @@ def test_a_thousand_backends_are_two_parts_and_take_no_time() -> None:
     assert time.process_time() - started < 0.02
     assert after.parts["upstream/app/0"] is edition.parts["upstream/app/0"]
     assert after.parts["upstream/app/1"] != edition.parts["upstream/app/1"]
+
+
+def test_a_starting_endpoint_is_written_so_that_older_workers_can_read_it() -> None:
+    verdicts = {"app": {"10.0.0.1:80": Health.STARTING, "10.0.0.2:80": Health.UNHEALTHY}}
+
+    body = _encode_verdicts(verdicts)
+
+    assert decode_verdicts(body) == verdicts
+    assert b'"starting"' not in body

@@ -105,3 +105,32 @@ def test_services_say_their_ports(dns: DnsServer, daemon: Make, backends: list[B
     assert answers(one) == {"a", "b"}
     dns.records[service] = [f"1 1 {backends[1].port} here.test."]
     until(lambda: answers(one) == {"b"}, "the change is followed")
+
+
+def test_a_session_stays_with_one_address_of_a_name(dns: DnsServer, daemon: Make) -> None:
+    backends = same_port("127.0.0.2 127.0.0.3 127.0.0.4")
+    names, port = [backend.name for backend in backends], backends[0].port
+    dns.records = {("app.test.", "A"): names}
+    sticky = '[plugins]\nuse = [{ use = "sticky", secret = "a secret of some length" }]\n'
+    try:
+        config = sticky + config_of(f"app.test:{port}")
+        one = daemon(config, node=f'resolver = ["{dns.address}"]').start()
+        cookies: dict[str, str] = {}
+
+        def all_visited() -> bool:
+            got = one.ask()
+            cookies[got.text] = got.headers["Set-Cookie"].partition(";")[0]
+            return len(cookies) == len(names)
+
+        until(all_visited, "every address has a visitor")
+        for name, cookie in [*cookies.items()] * 3:
+            again = one.ask(fields={"Cookie": cookie})
+            assert (again.text, again.headers["Set-Cookie"]) == (name, None)
+
+        dns.records = {("app.test.", "A"): names[1:]}
+        orphan = {"Cookie": cookies[names[0]]}
+        moved = until(lambda: one.ask(fields=orphan).headers["Set-Cookie"], "a new cookie")
+        assert moved.partition(";")[0] in {cookies[name] for name in names[1:]}
+    finally:
+        for backend in backends:
+            backend.close()

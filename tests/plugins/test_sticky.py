@@ -172,3 +172,30 @@ def test_no_shared_cache_keeps_a_cookie(said: str, says: str) -> None:
     assert not {"surrogate-control", "cdn-cache-control"} & {
         name.lower() for name, _ in got.headers
     }
+
+
+PODS = tuple(f"kubernetes://shop/web 10.0.0.{number}:80" for number in (1, 2, 3))
+
+
+@pytest.mark.parametrize("pod", PODS)
+def test_cookie_and_session_name_the_endpoint(pod: str) -> None:
+    issuer, other = make(PLUGIN, {"secret": SECRET}), make(PLUGIN, {"secret": SECRET})
+    got = call(issuer, response="200 OK\nMcp-Session-Id: s", backends=(pod,)).got
+    cookie, session = got.headers.get("set-cookie"), got.headers.get("mcp-session-id")
+
+    assert "10.0.0" not in f"{cookie}{session}"
+    assert sent_with(other, str(cookie), PODS).preferred == pod
+    sent = call(other, f"GET /\nMcp-Session-Id: {session}", backends=PODS).sent
+    assert sent is not None
+    assert sent.preferred == pod
+
+
+def test_a_cookie_for_a_whole_backend_keeps_its_endpoint_and_is_replaced() -> None:
+    """Earlier versions issued these, and sent them to the first endpoint."""
+    made = make(PLUGIN, {"secret": SECRET})
+    old = cookie_of(made, "kubernetes://shop/web").partition(";")[0]
+
+    got = call(made, f"GET /\nCookie: {old}", backends=PODS).got
+
+    assert sent_with(made, old, PODS).preferred == PODS[0]
+    assert got.headers.all("set-cookie") == [cookie_of(made, PODS[0])]

@@ -208,6 +208,10 @@ def of_upstream(name: str, serving: Serving) -> dict[str, Any]:
     ejections = serving.ejections.get(name, {})
     out = [endpoint for endpoint in endpoints if endpoint.id in ejections]
     chosen, panic = eligible(judged, plan.panic, out)
+    judged = [
+        (endpoint, Health.UNHEALTHY if health is Health.STARTING else health)
+        for endpoint, health in judged
+    ]
     taking = {id(endpoint) for endpoint in chosen}
     primaries = any(not endpoint.backup for endpoint in chosen)
     return {

@@ -21,7 +21,7 @@ from lb.control.admin.reads import entry_of
 from lb.control.admin.requests import respond
 from lb.control.admin.seen import look_at
 from lb.control.group.status import GroupStanding, Role
-from lb.model import Health, State
+from lb.model import REPORTED_HEALTHS, State
 from lb.telemetry.exposition import (
     OPENMETRICS,
     Shown,
@@ -147,7 +147,7 @@ def _of_backends(instance: Instance) -> Iterator[Shown]:
             ]
             found["health"] += [
                 (f'{first},health="{each.value}",upstream={rest}', seen.health == each.value)
-                for each in Health
+                for each in REPORTED_HEALTHS
             ]
             if seen.last is not None:
                 counts = ("ok", seen.passed), ("failed", seen.failed)

@@ -7,7 +7,7 @@ from typing import Any, get_args
 from lb.config import kinds
 from lb.control.admin.problems import KINDS
 from lb.control.group.status import GroupState, Role
-from lb.model import Health, State
+from lb.model import REPORTED_HEALTHS, State
 from lb.registry import Stage
 
 Json = dict[str, Any]
@@ -27,7 +27,7 @@ WHOLE_OR_NONE: Json = {**WHOLE, "type": ["integer", "null"]}
 FLAG: Json = {"type": "boolean"}
 NUMBER_OR_NONE: Json = {"type": ["number", "null"]}
 STATE: Json = {"enum": [state.value for state in State]}
-HEALTH: Json = {"enum": [health.value for health in Health]}
+HEALTH: Json = {"enum": [health.value for health in REPORTED_HEALTHS]}
 LABELS: Json = {"type": "object", "additionalProperties": {"type": ["string", "null"]}}
 TEXTS: Json = {"type": "array", "items": TEXT}
 

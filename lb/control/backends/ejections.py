@@ -24,7 +24,7 @@ from lb.ipc.endpoints import (
     is_name,
 )
 from lb.ipc.plans import outlier_of
-from lb.model import Health, State, endpoint_id
+from lb.model import FAILING, Health, State, endpoint_id
 
 log = logging.getLogger(__name__)
 
@@ -192,7 +192,7 @@ class EjectionDecider:
 def pool_of(upstream: str, sources: Sources) -> dict[str, bool]:
     """Return an upstream's endpoints that take traffic by intent, each with whether it is well."""
     return {
-        address: verdict_on(upstream, address, sources) is not Health.UNHEALTHY
+        address: verdict_on(upstream, address, sources) not in FAILING
         for row in _taking(upstream, sources)
         for address in endpoint_ids_of(row.address, sources.resolved)
     }

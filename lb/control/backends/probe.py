@@ -17,7 +17,7 @@ import socket
 import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import aiohttp
@@ -83,6 +83,7 @@ class Subject:
     code: Mapping[str, str] | None = None  # of a plugin's check
     found_by: str = ""
     http2: bool = False
+    in_service: bool = field(default=True, compare=False)  # It is active and has a weight.
 
     @property
     def endpoint(self) -> str:

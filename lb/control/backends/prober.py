@@ -28,7 +28,7 @@ from lb.errors import OurError
 from lb.http1.proxy_protocol import write_proxy_header
 from lb.ipc.edition import Sources, Verdicts
 from lb.ipc.endpoints import backends_of, dialled, found_by
-from lb.model import BY_HOST, HTTPS, Health, authority_of, server_name_of, site_in
+from lb.model import BY_HOST, HTTPS, Health, State, authority_of, server_name_of, site_in
 from lb.pem import HTTP2
 from lb.registry import UpstreamEntry
 
@@ -73,8 +73,15 @@ class _Watch:
     last: dict[str, Any] | None = None
     passed: int = 0
     failed: int = 0
+    in_service: bool = True
     task: asyncio.Task[None] | None = field(default=None, repr=False)
     plain: dict[str, Any] | None = field(default=None, repr=False)  # Until the next probe.
+
+    def note_service(self, in_service: bool) -> None:
+        self.in_service = in_service
+        if not in_service:
+            self.checkup.note_out_of_service()
+            self.plain = None
 
     def to_plain(self) -> dict[str, Any]:
         if self.plain is None:  # Asked for with each edition, of thousands.
@@ -138,6 +145,7 @@ def _subjects_in(
     for row in backends_of(name, upstream, entry):
         # Draining and disabled ones too: who is enabled again has a verdict at once.
         host = found_by(row.address)
+        in_service = row.state == State.ACTIVE and row.weight > 0
         tls = None
         if context is not None and check.tls and row.address.startswith(HTTPS):
             tls = context(config, name)
@@ -152,9 +160,10 @@ def _subjects_in(
                     expected = site_in((check.host or asked).encode())
                 expected = expected or server_name_of(address, host)
             subject = Subject(
-                name, address, asked, check, tls, expected, greeting, code, host, http2
+                name, address, asked, check, tls, expected, greeting, code, host, http2, in_service
             )
-            found.setdefault(subject.endpoint, subject)
+            if in_service or subject.endpoint not in found:
+                found[subject.endpoint] = subject
     return found.values()
 
 
@@ -263,6 +272,7 @@ class Prober:
                 self._start(key, subject)
             elif watch.subject is not subject and watch.subject != subject:
                 self._change(key, watch, subject)
+            self._watches[key].note_service(subject.in_service)
         if self._loop.time() >= self._ready_by:
             self._restored = {}  # Whoever is not back by now begins anew.
         self._show()
@@ -284,6 +294,7 @@ class Prober:
             watch = _Watch(subject, checkup, self._turn(subject), before["last"])
         else:
             watch = _Watch(subject, Checkup(check.rise, check.fall), self._turn(subject))
+            watch.checkup.proven = before is not None and before["checkup"].get("proven", False)
         self._begin(key, watch)
 
     def _change(self, key: Key, watch: _Watch, subject: Subject) -> None:
@@ -295,6 +306,7 @@ class Prober:
             after = _Watch(subject, checkup, watch.turn, watch.last)
         else:
             after = _Watch(subject, Checkup(check.rise, check.fall), watch.turn)
+            after.checkup.proven = watch.checkup.proven
         after.passed, after.failed = watch.passed, watch.failed
         self._begin(key, after)
 
@@ -371,7 +383,8 @@ class Prober:
             watch.failed += 1
         if watch.checkup.record(answer.ok, answer.reason, watch.last["at"]):
             self._tell(subject, watch.checkup.state, answer.reason)
-            self._show_one(subject, watch.checkup.state)
+            watch.note_service(watch.in_service)
+            self._show_one(subject, watch.checkup.verdict)
 
     def _tell_lacking(self, subject: Subject, reason: str) -> None:
         if self._loop.time() >= self._lacking_at + LACKING_AGAIN:
@@ -415,7 +428,7 @@ class Prober:
     def _show(self) -> None:
         verdicts: dict[str, dict[str, Health]] = {}
         for (upstream, address), watch in self._watches.items():
-            verdicts.setdefault(upstream, {})[address] = watch.checkup.state
+            verdicts.setdefault(upstream, {})[address] = watch.checkup.verdict
         if verdicts != self.verdicts:
             self._verdicts = verdicts
             self._on_verdict()

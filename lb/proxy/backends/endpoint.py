@@ -6,7 +6,7 @@ from collections import deque
 
 from lb.balance.failed_places import FailedPlaces
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
-from lb.model import Drain, Endpoint, Health, State, authority_of
+from lb.model import FAILING, Drain, Endpoint, Health, State, authority_of
 from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.metrics import Meters
@@ -43,6 +43,7 @@ class LiveEndpoint:
         "key",
         "latency",
         "leaves_at",
+        "name",
         "next_report_at",
         "place",
         "pool",
@@ -107,6 +108,8 @@ class LiveEndpoint:
         self.backup = endpoint.backup
         self.host = endpoint.host
         self.id = endpoint.id  # what verdicts and ejections know it by
+        # Plugins know it by this name. It is the same in every worker and on every instance.
+        self.name = f"{endpoint.key} {endpoint.address}" if endpoint.host else endpoint.key
         self.authority = authority_of(endpoint.address, endpoint.host)
 
     def show(self) -> None:
@@ -135,7 +138,7 @@ class LiveEndpoint:
     @property
     def may_serve(self) -> bool:
         """Whether neither people nor its checks are against it."""
-        return self.state is State.ACTIVE and self.health is not Health.UNHEALTHY
+        return self.state is State.ACTIVE and self.health not in FAILING
 
     def stay(self) -> None:
         """Be in use, as before."""

@@ -23,6 +23,7 @@ from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import warm_weights
 from lb.model import (
     BY_HOST,
+    FAILING,
     HTTPS,
     Endpoint,
     Health,
@@ -38,6 +39,7 @@ from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
+from lb.proxy.backends.preferable import Preferable
 from lb.proxy.sockets.deadlines import NEVER, Deadlines
 from lb.telemetry.metrics import Meters
 
@@ -108,7 +110,7 @@ class LiveUpstream:
         self._rng = rng
         self._endpoints: dict[tuple[str, str], LiveEndpoint] = {}
         self._usable: Sequence[LiveEndpoint] = ()
-        self._by_key: dict[str, LiveEndpoint] | None = None  # Made when it is asked for.
+        self._preferable: Preferable | None = None  # Built when a plugin first needs it.
         self._uncounted: deque[LiveEndpoint] = deque()  # at most those that there are
         self._leaving: set[LiveEndpoint] = set()
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
@@ -243,21 +245,28 @@ class LiveUpstream:
     def pool(self) -> dict[str, bool]:
         """Return the endpoints that take traffic by state and weight, each with its health."""
         return {
-            live.id: live.health is not Health.UNHEALTHY
+            live.id: live.health not in FAILING
             for live in self._endpoints.values()
             if live.state is State.ACTIVE and live.full_weight
         }
 
     def usable_keys(self) -> tuple[str, ...]:
         """Return the keys of those that may take a request now, if only one that prefers them."""
-        return tuple(dict.fromkeys(live.key for live in self._able() if live not in self._full))
+        able = self._able().endpoints
+        return tuple(dict.fromkeys(live.key for live in able if live not in self._full))
 
-    def usable(self, key: str) -> LiveEndpoint | None:
-        """Return an endpoint for a request that prefers its backend, None if none may take it."""
-        if self._by_key is None:
-            self._by_key = {live.key: live for live in reversed(self._able())}
-        live = self._by_key.get(key)
-        return None if live in self._full else live
+    def usable_names(self) -> tuple[str, ...]:
+        """Return the names of the endpoints that may take a request that prefers them."""
+        able = self._able()
+        if not self._full:
+            return able.names
+        return tuple(live.name for live in able.endpoints if live not in self._full)
+
+    def usable(
+        self, name: str, barred: Collection[LiveEndpoint], key: bytes, now: float
+    ) -> LiveEndpoint | None:
+        """Return an endpoint for a request that prefers `name`, or None if none may take it."""
+        return self._able().pick(name, self._full.union(barred) if barred else self._full, key, now)
 
     def serves(self, live: LiveEndpoint) -> bool:
         """Whether it may take requests of those who are there already."""
@@ -265,8 +274,8 @@ class LiveUpstream:
         return known and live.may_serve and live.ejection is None
 
     def endpoints_of(self, keys: Container[str]) -> list[LiveEndpoint]:
-        """Return all endpoints of backends."""
-        return [live for live in self._endpoints.values() if live.key in keys]
+        """Return the endpoints that are in `keys` by their own name or their backend's key."""
+        return [live for live in self._endpoints.values() if live.key in keys or live.name in keys]
 
     def take(self, endpoint: LiveEndpoint) -> None:
         """Count a request that begins on an endpoint."""
@@ -396,14 +405,18 @@ class LiveUpstream:
 
     # Within.
 
-    def _able(self) -> list[LiveEndpoint]:
+    def _able(self) -> Preferable:
         """Return who takes requests, and then those of weight 0: they finish their sessions."""
-        preferred = [
-            live
-            for live in self._endpoints.values()
-            if not live.full_weight and live.may_serve and live.ejection is None
-        ]
-        return [*self._usable, *preferred]
+        able = self._preferable
+        if able is None:
+            finishing = [
+                live
+                for live in self._endpoints.values()
+                if not live.full_weight and live.may_serve and live.ejection is None
+            ]
+            able = Preferable([*self._usable, *finishing], self.policy.balance, self._rng)
+            self._preferable = able
+        return able
 
     def _count_some(self) -> None:
         """Make some of the series that are due: the rest at later ticks, or at a first request."""
@@ -423,7 +436,7 @@ class LiveUpstream:
             self._warm(usable, now)
         if usable:
             self.unfit.update(before.difference(usable))
-        self._usable, self._by_key = usable, None
+        self._usable, self._preferable = usable, None
         self.balancer = make(self.policy.balance, usable, self._rng, self.balancer, self.balancers)
         if self._queue:
             self._loop.call_soon(self._admit)  # There may be room that nobody gave back.
@@ -434,7 +447,7 @@ class LiveUpstream:
         before, self._warming = self._warming, {}
         ages = {}
         for index, live in enumerate(usable):
-            if live.health is Health.UNHEALTHY or live.ejection is not None:
+            if live.health in FAILING or live.ejection is not None:
                 continue  # For want of better: this is no recovery.
             since = now if live.cold and live.health is not Health.CHECKING else before.get(live)
             if since is not None and now - since < window:
@@ -456,7 +469,7 @@ class LiveUpstream:
                 self._change_ejection(live, ejection)
             if ejection is not None:
                 self._ejected.append(live)
-            if ejection is not None or live.health is Health.UNHEALTHY or live.leaves_at < NEVER:
+            if ejection is not None or live.health in FAILING or live.leaves_at < NEVER:
                 live.cold = True
 
     def _change_ejection(self, live: LiveEndpoint, ejection: Ejection | None) -> None:

@@ -170,13 +170,13 @@ class PluginHooks(ResponseStage):
             exchange.replace_body(req.new_body)
         elif not req.transforms:
             exchange.inlet = None
-        preferred = None
+        preferred, now = None, monotonic()
         barred: Sequence[LiveEndpoint] = ()
         if upstream is not None:
-            if req.preferred and req.preferred not in req.forbidden:
-                preferred = upstream.usable(req.preferred)
             barred = upstream.endpoints_of(req.forbidden) if req.forbidden else ()
-        exchange.look(key, preferred, barred, monotonic())
+            if req.preferred:
+                preferred = upstream.usable(req.preferred, barred, key, now)
+        exchange.look(key, preferred, barred, now)
 
     def _take_early(self) -> list[tuple[bytes, bool]] | None:
         """Hold nothing of the body any more; return what was held."""
@@ -240,7 +240,7 @@ class PluginHooks(ResponseStage):
             self._replace(head, body, page, now)  # Plugins are shown that one.
             return
         self._shown = True
-        res = Response(head, exchange.backend_key, body is not None)
+        res = Response(head, exchange.backend_key, body is not None, exchange.endpoint_name)
         outcome = chain.respond(self._req, res)
         if outcome is None:
             self._pass_on(head, body, payload, now, res)

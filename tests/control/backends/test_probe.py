@@ -266,7 +266,7 @@ async def test_a_backend_that_hangs_is_given_up_and_let_go() -> None:
         prober.update([Subject("app", backend.address, "a", check_of(timeout="50ms"))])
         told.clear()
         await told.wait()
-        assert prober.verdicts["app"][backend.address] is Health.UNHEALTHY
+        assert prober.verdicts["app"][backend.address] is Health.STARTING
         await prober.close()
         await asker.close()
 

@@ -8,6 +8,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any, cast
 
 import pytest
@@ -119,7 +120,7 @@ async def test_the_first_probe_is_sent_at_once_and_decides() -> None:
         scene.prober.update([subject(interval="1h"), subject("10.0.0.2:80", interval="1h")])
         assert scene.state() is Health.CHECKING
         assert scene.prober.undecided() == 2
-        await scene.until(lambda: scene.state() is Health.UNHEALTHY)
+        await scene.until(lambda: scene.state() is Health.STARTING)
         await scene.until(lambda: scene.state("10.0.0.2:80") is Health.HEALTHY)
         assert scene.prober.undecided() == 0
         seen = scene.known()
@@ -134,7 +135,7 @@ async def test_a_thread_may_ask_who_is_undecided_while_others_come() -> None:
         first, second = subject(interval="1h"), subject("10.0.0.2:80", interval="1h")
 
         class Meanwhile:
-            state = Health.CHECKING
+            state = verdict = Health.CHECKING
 
             @property
             def decided(self) -> bool:
@@ -211,7 +212,7 @@ async def test_a_verdict_that_stays_is_told_to_nobody() -> None:
         changes, verdicts = scene.changes, scene.prober.verdicts
         scene.script.answers["10.0.0.2:80"] = BAD
         scene.prober.update([subject(), subject("10.0.0.2:80", upstream="api")])
-        await scene.until(lambda: scene.state("10.0.0.2:80", "api") is Health.UNHEALTHY)
+        await scene.until(lambda: scene.state("10.0.0.2:80", "api") is Health.STARTING)
         assert scene.changes == changes + 2
         assert scene.prober.verdicts is not verdicts
 
@@ -307,7 +308,7 @@ async def test_a_probe_that_takes_too_long_has_failed() -> None:
     async with scene_of() as scene:
         scene.script.hold = asyncio.Event()
         scene.prober.update([subject(timeout="50ms")])
-        await scene.until(lambda: scene.state() is Health.UNHEALTHY)
+        await scene.until(lambda: scene.state() is Health.STARTING)
         last = scene.known().last_check
         assert last is not None
         assert last["reason"] == "no answer within 0.05s"
@@ -435,14 +436,14 @@ async def test_endpoints_that_leave_are_forgotten() -> None:
 async def test_verdicts_outlive_a_controller() -> None:
     async with scene_of(Script(BAD)) as scene:
         scene.prober.update([subject(), subject("10.0.0.2:80")])
-        await scene.until(lambda: scene.state() is Health.UNHEALTHY)
-        await scene.until(lambda: scene.state("10.0.0.2:80") is Health.UNHEALTHY)
+        await scene.until(lambda: scene.state() is Health.STARTING)
+        await scene.until(lambda: scene.state("10.0.0.2:80") is Health.STARTING)
         plain = scene.prober.to_plain()
     async with scene_of() as after:
         after.script.hold = asyncio.Event()
         after.prober.restore(plain)
         after.prober.update([subject(), subject("10.0.0.2:80", path="/other")])
-        assert after.state() is Health.UNHEALTHY
+        assert after.state() is Health.STARTING
         assert after.state("10.0.0.2:80") is Health.CHECKING
         last = after.known().last_check
         assert last is not None
@@ -452,14 +453,14 @@ async def test_verdicts_outlive_a_controller() -> None:
 async def test_an_endpoint_that_turns_up_later_has_its_verdict_too() -> None:
     async with scene_of(Script(BAD)) as scene:
         scene.prober.update([subject()])
-        await scene.until(lambda: scene.state() is Health.UNHEALTHY)
+        await scene.until(lambda: scene.state() is Health.STARTING)
         plain = scene.prober.to_plain()
     async with scene_of() as after:
         after.script.hold = asyncio.Event()
         after.prober.restore(plain)
         after.prober.update([])  # Its name is not resolved yet.
         after.prober.update([subject()])
-        assert after.state() is Health.UNHEALTHY
+        assert after.state() is Health.STARTING
 
 
 # Who is probed
@@ -574,3 +575,25 @@ def test_tls_asks_for_the_site_that_is_checked(host: str, check: dict[str, str],
     subjects = Subjects(lambda *_: ssl.create_default_context())
     [found] = subjects.of(sources(config, Registry("r", 1, {}), {}))
     assert found.name == name
+
+
+async def test_an_endpoint_is_starting_until_it_has_been_healthy_in_service() -> None:
+    async with scene_of(Script(BAD)) as scene:
+        scene.prober.update([subject()])
+        await scene.until(lambda: scene.state() is Health.STARTING)
+        assert scene.known().verdict is Health.UNHEALTHY, "operators see no difference"
+        scene.script.default = GOOD
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        scene.script.default = BAD
+        scene.prober.update([subject(path="/changed")])
+        await scene.until(lambda: scene.state() not in (Health.HEALTHY, Health.CHECKING))
+        assert scene.state() is Health.UNHEALTHY
+        plain = scene.prober.to_plain()
+    async with scene_of(Script(BAD)) as after:
+        after.prober.restore(plain)
+        after.prober.update([subject(path="/changed")])
+        assert after.state() is Health.UNHEALTHY
+        # It is disabled for a deployment, and enabled before the new release has started.
+        after.prober.update([replace(subject(path="/changed"), in_service=False)])
+        after.prober.update([subject(path="/changed")])
+        assert after.state() is Health.STARTING

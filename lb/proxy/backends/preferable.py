@@ -1,0 +1,47 @@
+"""Finds the endpoint for a request whose plugin prefers one endpoint or a whole backend."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Sequence
+
+from lb.balance import Balancer, make
+from lb.proxy.backends.endpoint import LiveEndpoint
+
+
+class Preferable:
+    """The endpoints that a plugin may prefer. It is rebuilt when they or their weights change."""
+
+    def __init__(self, endpoints: Sequence[LiveEndpoint], policy: str, rng: random.Random) -> None:
+        self.endpoints = endpoints
+        self.names = tuple(live.name for live in endpoints)
+        # Policies that count requests are notified only as the upstream's own balancer.
+        self._policy = "hash" if policy == "hash" else "round_robin"
+        self._rng = rng
+        self._balancers: dict[str, Balancer[LiveEndpoint]] = {}  # At most one per backend.
+        self._by_name: dict[str, list[LiveEndpoint]] = {}
+        for live in endpoints:
+            self._by_name.setdefault(live.key, []).append(live)
+            if live.name != live.key:
+                self._by_name[live.name] = [live]
+
+    def pick(
+        self, name: str, skipped: Collection[LiveEndpoint], key: bytes, now: float
+    ) -> LiveEndpoint | None:
+        """
+        Return the endpoint called `name`, or one endpoint of the backend with that key.
+
+        Returns None if there is none outside `skipped`. `key` is the request's hash key.
+        """
+        found = self._by_name.get(name)
+        if found is None:
+            return None
+        if len(found) == 1:
+            return None if found[0] in skipped else found[0]
+        if not all(live.weight for live in found):  # Balancers take no endpoint of weight 0.
+            left = [live for live in found if live not in skipped]
+            return self._rng.choice(left) if left else None
+        balancer = self._balancers.get(name)
+        if balancer is None:
+            balancer = self._balancers[name] = make(self._policy, found, self._rng)
+        return balancer.pick(skipped, key, now)
