@@ -177,7 +177,7 @@ async def test_a_lock_that_no_member_holds_keeps_nobody_from_ordering(
 
 
 async def test_a_reload_has_what_failed_often_asked_for_within_the_hour() -> None:
-    certificates: Any = SimpleNamespace()
+    certificates: Any = SimpleNamespace(is_lost=lambda _: True)
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
     one = Acme(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
     one._named_by, one._named = config, {"a.example": ("a.pem", "a.key")}
