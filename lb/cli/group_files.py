@@ -10,7 +10,7 @@ import click
 
 from lb.cli.client import ANSWER_BYTES_MAX, find_admin, write
 from lb.cli.options import admin_options, note_option, output_option, yes_option
-from lb.cli.output import answer, confirm, print_json, put, wants_json
+from lb.cli.output import answer, confirm, print_json, put, say, wants_json
 from lb.cli.saving import save
 from lb.errors import OperatorError, UsageError
 
@@ -25,12 +25,15 @@ UNTOLD = ("changed", "revision", "lease")  # What a restore does not bring back.
 def backup(file: str) -> None:
     """Write all that the registry holds to FILE, as this instance knows it; "-" prints it.
 
-    Needs no quorum. FILE is replaced in one step, and only its owner may read it.
+    Needs a token or the Unix socket, but no quorum.
+    FILE is replaced in one step, and only its owner may read it.
 
     \b
     lb group backup registry-$(date +%F).json
     """
     plain = find_admin().get("/v1/group/backup").plain
+    if plain.get("rollouts") == []:
+        say("rollouts were left out because no token was sent; keep rollout.toml of the data_dir")
     if file == "-":
         print_json(plain)
         return

@@ -91,8 +91,8 @@ class Admin(Section):
     )
     tokens: Several[Token] = setting(
         [],
-        "Who may do what. Without any, loopback and a unix socket may do everything; with them,"
-        " TCP always needs one.",
+        "Who may do what. Without any, loopback may do everything that discloses no secret; with"
+        " them, TCP always needs one. A unix socket never does.",
         [{"name": "ops", "token_file": "ops.token", "role": "admin"}],
     )
     tls: AdminTls | None = restart(

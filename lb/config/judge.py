@@ -18,7 +18,6 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from lb.config.checks import NOT_SERVED, Finding, check, dangling
-from lb.config.environment import names_variables
 from lb.config.files import ConfigFiles, Order
 from lb.config.habits import KEYS, TABLES
 from lb.config.kinds import FileName, Kind, nearest, shown
@@ -30,6 +29,8 @@ from lb.config.section import keys_of
 
 FINDINGS_MAX = 1000  # Of a file with more errors than these the rest is only counted.
 SALVAGE_ROUNDS_MAX = 4
+# Plugin settings that name files without being called `file` or `*_file`: those of `maintenance`.
+SERVED_PLUGIN_FILES = ("page", "switch")
 
 
 def judge(files: ConfigFiles, folder: str) -> Config:
@@ -119,23 +120,26 @@ def files_in(tree: Any, folder: str, path: Path = ()) -> Iterator[str]:
             continue
         if isinstance(value, dict | list):
             yield from files_in(value, folder, place)
-        elif isinstance(value, str) and value and _is(place, lambda x: isinstance(x, FileName)):
+        elif isinstance(value, str) and value and (is_file_name(place) or is_plugin_file(place)):
             yield os.path.join(folder, value)
 
 
-def strays_of(tree: Any, path: Path = ()) -> Iterator[str]:
-    """Name the values of a rollout whose variables could tell others what they hold."""
-    inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
-    for key, value in inner:
-        place = (*path, key)
-        if isinstance(value, dict | list):
-            yield from strays_of(value, place)
-        elif (
-            isinstance(value, str)
-            and names_variables(value)
-            and not _is(place, lambda kind: isinstance(kind, Kind) and kind.stays)
-        ):
-            yield ".".join(map(str, place))
+def is_file_name(path: Path) -> bool:
+    """Whether the schema declares the value at `path` to be the name of a file or directory."""
+    return _is(path, lambda kind: isinstance(kind, FileName))
+
+
+def is_plugin_file(path: Path, *, served: bool = False) -> bool:
+    """
+    Whether the value at `path` is a plugin setting that names a file, going by its key.
+
+    Files that are meant for clients, such as a maintenance page, count only if `served` is true.
+    """
+    if path[:2] != ("plugins", "use") and path[2:3] != ("plugins",):
+        return False
+    keys = [part for part in path[2 if path[0] == "plugins" else 3 :] if isinstance(part, str)]
+    key = keys[0] if keys else ""
+    return key == "file" or key.endswith("_file") or (served and key in SERVED_PLUGIN_FILES)
 
 
 def leaks(files: ConfigFiles, own: Set[str]) -> Iterator[Finding]:

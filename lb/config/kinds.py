@@ -142,7 +142,6 @@ class Kind:
 
     words: ClassVar[str] = "text"
     served: ClassVar[bool] = False  # Whether clients get to see it.
-    stays: ClassVar[bool] = False  # Whether it cannot carry a text elsewhere: a number, a file.
 
     def describe(self) -> str:
         """Say in words what may stand here, for `lb config doc`."""
@@ -243,8 +242,6 @@ class Served(Text):
 class FileName(Text):
     """A file, by a name that is beside the config's if relative; or one of some words."""
 
-    stays = True
-
     options: tuple[str, ...] = ()
 
     def __get_pydantic_core_schema__(
@@ -262,8 +259,6 @@ class FileName(Text):
 @dataclass(frozen=True, slots=True)
 class Output(FileName):
     """Where lines go: one of a few words, or a path."""
-
-    stays = False
 
     def describe(self) -> str:
         """Say in words what may stand here."""
@@ -300,8 +295,6 @@ class LogFormat(Kind):
 class Flag(Kind):
     """True or false."""
 
-    stays = True
-
     words = "true or false"
 
     def read(self, value: object) -> bool:
@@ -319,8 +312,6 @@ class Flag(Kind):
 @dataclass(frozen=True, slots=True)
 class Whole(Kind):
     """A whole number between two bounds."""
-
-    stays = True
 
     minimum: int
     maximum: int
@@ -389,8 +380,6 @@ class Choice(Kind):
 class Duration(Kind):
     """Seconds, written with a unit: `250ms`, `2s`, `1m30s`, `1h`."""
 
-    stays = True
-
     zero: bool = True
     words = 'duration, like "250ms", "2s", "5m", "1h"'
 
@@ -437,8 +426,6 @@ def _duration_meant(text: str) -> str:
 class Size(Kind):
     """Bytes, written with a unit: `64KiB`, `10MiB`."""
 
-    stays = True
-
     minimum: int = 0
     maximum: int = SIZE_MAX
     words = 'size, like "512B", "64KiB", "10MiB"'
@@ -482,8 +469,6 @@ class Size(Kind):
 class ByteRate(Kind):
     """Bytes a second, written with both units: `10KiB/s`; `0` for any."""
 
-    stays = True
-
     words = 'bytes a second, like "1KiB/s"'
 
     def read(self, value: object) -> int:
@@ -508,8 +493,6 @@ class ByteRate(Kind):
 @dataclass(frozen=True, slots=True)
 class Share(Kind):
     """A share of one, written in percent: `20%`."""
-
-    stays = True
 
     words = 'share, like "20%"'
 
@@ -559,8 +542,6 @@ class Name(Kind):
 @dataclass(frozen=True, slots=True)
 class ListenAddress(Kind):
     """Where we accept."""
-
-    stays = True
 
     words = 'address, like "0.0.0.0:8080", ":8080", "[::1]:80", "unix:/run/app.sock"'
 

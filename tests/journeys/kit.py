@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from journeys.fork_server import Fork, fork_server
 
 ROOT = Path(__file__).resolve().parents[2]
+TOKEN = "a-token-of-the-tests-0123456789"
 PATIENCE = 60.0  # Seconds for what should take one: the machine may be slow, and busy.
 STEP_MIN, STEP_MAX = 0.005, 0.1  # Seconds between two looks.
 BREATH = 0.01  # Seconds between two requests of a client that asks all the time.
@@ -169,8 +170,10 @@ class Daemon:
         workers: int = 2,
         node: str = "",
         environ: dict[str, str] | None = None,
+        token: str = "",
     ) -> None:
         self.name = name
+        self.token = token  # If set, the admin API requires it and `admin` sends it.
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True)
         self.port, self.admin_port = free_ports(2)
@@ -187,10 +190,12 @@ class Daemon:
     def write(self, config: str) -> None:
         """Write the file; `{port}` in it is this daemon's listener's."""
         self.config = config
+        tokens = f'tokens = [{{ name = "ops", token = "{self.token}", role = "admin" }}]\n'
         self.path.write_text(
             f'[node]\nname = "{self.name}"\ndata_dir = "{self.data_dir}"\n'
             f"workers = {self.workers_count}\n{self.node}\n"
             f'[admin]\naddress = "127.0.0.1:{self.admin_port}"\n'
+            + (tokens if self.token else "")
             + config.replace("{port}", str(self.port))
         )
 
@@ -254,7 +259,13 @@ class Daemon:
 
     def admin(self, path: str, method: str = "GET", **more: Any) -> Answer:
         """Ask the admin API."""
+        more["fields"] = self.credentials | dict(more.get("fields") or {})
         return ask(self.desk, path, method, **more)
+
+    @property
+    def credentials(self) -> dict[str, str]:
+        """The headers that its admin API requires."""
+        return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
     def tick(self) -> None:
         """Wait until all workers have shown what they have counted so far."""

@@ -286,6 +286,7 @@ def lb(daemon: Daemon, *words: str, config: bool = True) -> Said:
     environ = {"LB_ADMIN": f"127.0.0.1:{daemon.admin_port}"}
     if config:
         environ = {"LB_CONFIG": str(daemon.path)}
+    environ["LB_TOKEN"] = daemon.token
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
         command = fork_server().start(words, daemon.folder, environ, out.fileno(), err.fileno())
         status = command.wait(4 * PATIENCE)

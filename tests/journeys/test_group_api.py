@@ -14,7 +14,7 @@ import pytest
 from chaos.clients import read_frame
 from journeys.conftest import config_of
 from journeys.group_kit import Group, Instance, running
-from journeys.kit import PATIENCE, Answer, Backend, until
+from journeys.kit import PATIENCE, TOKEN, Answer, Backend, until
 
 BACKEND = "10.9.8.1:80"
 SPARE = '\n[upstream.spare]\nbackends = ["127.0.0.1:9"]\n'
@@ -24,7 +24,7 @@ QUORUM_SECONDS_MAX = 15.0  # It promises 5; the machine may be slow, and busy.
 @pytest.fixture
 def three(tmp_path: Any, backends: list[Backend]) -> Iterator[Group]:
     config = config_of(backends, listener='upstream = "app"') + SPARE
-    with running(Group(tmp_path, config)) as made:
+    with running(Group(tmp_path, config, token=TOKEN)) as made:
         made.everywhere(has_decided, "what the files say is in the registry")
         yield made
 
@@ -40,7 +40,7 @@ def events(instance: Instance, query: str = "") -> Iterator[http.client.HTTPResp
     """Open a stream of an instance's events."""
     connection = http.client.HTTPConnection("127.0.0.1", instance.admin_port, timeout=PATIENCE)
     with contextlib.closing(connection):
-        connection.request("GET", f"/v1/events{query}")
+        connection.request("GET", f"/v1/events{query}", headers=instance.credentials)
         with contextlib.closing(connection.getresponse()) as response:
             yield response
 

@@ -13,7 +13,7 @@ import trustme
 
 from journeys.conftest import config_of
 from journeys.group_kit import Group, Instance, running
-from journeys.kit import Answer, Backend, ask, free_ports, until
+from journeys.kit import TOKEN, Answer, Backend, ask, free_ports, until
 
 CA = trustme.CA()
 GOOD, OTHER = CA.issue_cert("web.example"), CA.issue_cert("other.example")
@@ -30,7 +30,7 @@ def backends() -> Iterator[list[Backend]]:
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory, backends: list[Backend]) -> Iterator[Group]:
-    made = Group(tmp_path_factory.mktemp("three"), config_of(backends[:1]))
+    made = Group(tmp_path_factory.mktemp("three"), config_of(backends[:1]), token=TOKEN)
     for instance in made:
         [secure] = free_ports(1)
         instance.environ = {"PORT": str(instance.port), "SECURE": str(secure)}

@@ -9,7 +9,7 @@ from store_servers import Etcd
 
 from journeys.conftest import config_of
 from journeys.group_kit import Group, Instance
-from journeys.kit import Backend, until
+from journeys.kit import TOKEN, Backend, until
 from lb.cli.tree import lb
 
 
@@ -56,7 +56,7 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
 
 def test_a_running_group_moves_into_an_etcd_without_its_workers(tmp_path: Path) -> None:
     server, backend = Etcd(tmp_path), Backend("one")
-    group = Group(tmp_path, config_of([backend]), "ab")
+    group = Group(tmp_path, config_of([backend]), "ab", token=TOKEN)
     a = group["a"]
     try:
         server.start()
@@ -64,7 +64,7 @@ def test_a_running_group_moves_into_an_etcd_without_its_workers(tmp_path: Path) 
         workers = [each.workers() for each in group]
         before = a.put("10.9.9.9:80", state="disabled").json()["revision"]
         words = ["store", "copy", "--admin", f"http://127.0.0.1:{a.admin_port}", "--to", server.url]
-        moved = CliRunner().invoke(lb, words)
+        moved = CliRunner().invoke(lb, words, env={"LB_TOKEN": TOKEN})
         assert moved.exit_code == 0, moved.output
         assert "lb reload" in moved.output
         assert a.put("10.9.9.9:80", weight=2).json()["code"] == "moved"

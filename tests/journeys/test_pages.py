@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from journeys.group_kit import Group, Instance
-from journeys.kit import PATIENCE, ROOT
+from journeys.kit import PATIENCE, ROOT, TOKEN
 
 PAGES = ("locks", "rollouts", "group")
 # Pages whose commands other tests run, as these do not stand beside each other.
@@ -39,7 +39,7 @@ STUBS = ("systemctl", "migrate.sh")
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
-    made = Group(tmp_path_factory.mktemp("pages"), SITE)
+    made = Group(tmp_path_factory.mktemp("pages"), SITE, token=TOKEN)
     for instance in made:
         instance.environ = {"PORT": str(instance.port)}
     try:
@@ -53,6 +53,7 @@ def desk(three: Group, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the folder that an operator of the first instance sits in."""
     folder = tmp_path_factory.mktemp("desk")
     (folder / "lb").write_text(f'#!/bin/sh\nexec {sys.executable} -m lb.cli "$@"\n')
+    (folder / ".curlrc").write_text(f'header = "Authorization: Bearer {TOKEN}"\n')
     for name in STUBS:
         (folder / name).write_text("#!/bin/sh\n")
     for name in ("lb", *STUBS):
@@ -72,6 +73,8 @@ def run(line: str, instance: Instance, desk: Path) -> subprocess.CompletedProces
     environ = {
         "PATH": f"{desk}:{os.environ['PATH']}",
         "PYTHONPATH": str(ROOT),
+        "CURL_HOME": str(desk),
+        "LB_TOKEN": instance.token,
         "LB_CONFIG": str(instance.path),
     }
     keyboard, terminal = os.openpty()

@@ -81,6 +81,6 @@ def test_an_admin_behind_its_own_site_wants_a_token(daemon: Make) -> None:
 
     until(lambda: one.ask("/", fields={"Host": host}).status == 200, "the dashboard's page")
     for fields in ({}, {"Connection": "close, via, x-forwarded-for, x-forwarded-proto"}):
-        answer = one.ask("/v1/group/backup", fields={"Host": host, **fields})
+        answer = one.ask("/v1/status", fields={"Host": host, **fields})
         assert answer.status == 401, answer.text
-    assert one.admin("/v1/group/backup").status == 200
+    assert one.admin("/v1/status").status == 200

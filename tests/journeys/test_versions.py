@@ -11,7 +11,7 @@ import pytest
 
 from journeys.conftest import Make, MakeGroup, config_of
 from journeys.group_kit import Instance
-from journeys.kit import ROOT, Backend, loaded, until
+from journeys.kit import ROOT, TOKEN, Backend, loaded, until
 from journeys.programs import lb
 from versions.record import archives, seen_by, unpacked
 
@@ -47,7 +47,7 @@ def test_its_data_dir_and_its_config_are_taken_up(
 
 def test_its_backup_is_restored(daemon: Make, tmp_path: Path, version: Path) -> None:
     left = unpacked(version, tmp_path / "left")
-    one = daemon((left / "lb.toml").read_text(), name="a").start()
+    one = daemon((left / "lb.toml").read_text(), name="a", token=TOKEN).start()
 
     said = lb(one, "group", "restore", str(left / "backup"), "--yes")
 

@@ -21,7 +21,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from journeys.kit import ROOT, Answer, Daemon, copy_of_package
+from journeys.kit import ROOT, TOKEN, Answer, Daemon, copy_of_package
 from lb import __version__
 
 HERE: Final = Path(__file__).parent
@@ -100,7 +100,7 @@ def main() -> None:
         sys.exit(f"{path} is there, and stays as it is")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        one = Daemon(folder / "one", CONFIG, name="a")
+        one = Daemon(folder / "one", CONFIG, name="a", token=TOKEN)
         try:
             one.start()
             write_everything(one)

@@ -2,7 +2,8 @@
 Whether a caller may do what it asks: who it is, and what its role covers.
 
 A unix socket may do everything: who may open it is for its mode to say. TCP needs a token as
-soon as there are any; without any, an address of this machine alone may do everything too.
+soon as there are any; without any, a loopback address may do everything that cannot
+disclose a secret: see `is_anonymous`.
 Whoever comes through a proxy needs a token at any of them: a proxy on this machine may serve
 the world.
 What each operation needs stands above the method that answers it; what a register token may do
@@ -185,6 +186,21 @@ def who_of(request: web.Request) -> str:
     """Name the caller as `by.token` does; nothing for somebody on this machine."""
     caller = request.get(CALLER)
     return caller.who if caller is not None else ""
+
+
+def is_anonymous(request: web.Request) -> bool:
+    """Whether the caller came over TCP without credentials, and so may be any local program."""
+    return not who_of(request) and not by_unix_socket(request)
+
+
+def token_required(reason: str) -> ApiProblem:
+    """Return the 403 for an anonymous caller; `reason` says what is refused and why."""
+    return not_allowed(
+        f"{reason}, so it requires a token or the Unix socket",
+        'add tokens = [{ name = "ops", token_file = "ops.token", role = "admin" }] to [admin],'
+        " create the file with `(umask 077; openssl rand -hex 32 > ops.token)`, run `lb reload`"
+        " and set LB_TOKEN_FILE",
+    )
 
 
 def _need(request: web.Request) -> Need:

@@ -7,14 +7,18 @@ here is the form of what is asked.
 from __future__ import annotations
 
 import asyncio
+import tomllib
 from collections.abc import Awaitable
 from dataclasses import asdict
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
 
+from lb.config.anonymous import privileged_settings
 from lb.config.group import MemberAddress
 from lb.config.kinds import NAME
+from lb.control.admin.access import is_anonymous, token_required
 from lb.control.admin.instance import Instance, aside
 from lb.control.admin.operations import Need, Operation
 from lb.control.admin.problems import ApiProblem
@@ -27,14 +31,17 @@ from lb.control.admin.requests import (
     value_of,
 )
 from lb.control.admin.writes import Writes, by_of
+from lb.control.group.moving import OWN_LOGS
 from lb.control.group.status import GroupStanding
 from lb.http1.ip import client_ip
 from lb.registry import registry_from_plain
+from lb.registry.restore import needed_of
 
 RESTORE_BYTES_MAX: Final = 64 << 20
 RESTORE_BODY_SECONDS_MAX: Final = 60.0
 ACT_SECONDS_MAX: Final = 20.0
 LOST_MAX: Final = 16
+HALTED: Final = ("removed", "damaged", "stopped-apply")
 
 Plain = dict[str, Any]
 
@@ -131,6 +138,8 @@ class GroupActions:
             raise ApiProblem("bad-request", '"to" is the URL of a store, or "members"')
         if not isinstance(password, str):
             raise ApiProblem("bad-request", '"password" is a text, for the name in that URL')
+        if to not in ("", OWN_LOGS) and is_anonymous(request):
+            raise token_required("a copy sends the secrets in rolled-out configs to that store")
         return await self._act(self._instance.group.move(to, self._by(request), password))
 
     @Operation("GET", "/v1/group/ok-to-stop", Need.READ, "OkToStop")
@@ -141,7 +150,16 @@ class GroupActions:
     @Operation("GET", "/v1/group/backup", Need.ADMIN)
     async def backup(self, request: web.Request) -> web.Response:
         """All that the registry holds."""
+        anonymous = is_anonymous(request)
+        if anonymous and self._instance.group.standing().state not in HALTED:
+            raise token_required("a backup contains the secrets in rolled-out configs")
         content = await aside(self._instance.group.backup)
+        if anonymous:
+            # A halted member may hold the only copy of some writes, and a restart to add a token
+            # could lose them. Only rollouts contain secrets.
+            content = needed_of(content)
+            if "rollouts" in content:
+                content["rollouts"] = []  # A registry without rollouts has no such key.
         named = f'attachment; filename="registry-{content["revision"]}.json"'
         return respond(content, Content_Disposition=named)
 
@@ -154,11 +172,14 @@ class GroupActions:
             request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_SECONDS_MAX
         )
         try:
-            await aside(lambda: registry_from_plain(content))
+            registry = await aside(lambda: registry_from_plain(content))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise ApiProblem(
                 "bad-request", f"this is no backup of a registry ({error!r})", "see lb group backup"
             ) from None
+        if is_anonymous(request):  # Restored rollouts take effect without a vote.
+            for rollout in registry.rollouts:
+                await aside(partial(check_anonymous_rollout, rollout.config))
         return await self._writes.restore(request, content)
 
     async def _act(self, work: Awaitable[Plain]) -> web.Response:
@@ -174,6 +195,16 @@ class GroupActions:
 
     def _by(self, request: web.Request) -> Any:
         return by_of(request, self._instance)
+
+
+def check_anonymous_rollout(text: str) -> None:
+    """Raise ApiProblem unless a caller without a token may roll out this config text."""
+    try:
+        tree = tomllib.loads(text)
+    except (TypeError, ValueError, AttributeError, RecursionError):
+        raise ApiProblem("config-invalid", "the rollout is not TOML", "see `lb check`") from None
+    if setting := next(privileged_settings(tree), ""):
+        raise token_required(f"this rollout could disclose the daemon's secrets ({setting})")
 
 
 def group_as_plain(standing: GroupStanding) -> Plain:

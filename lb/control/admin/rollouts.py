@@ -8,17 +8,15 @@ from typing import Final
 
 from aiohttp import web
 
-from lb.config.judge import strays_of
 from lb.config.positions import ScanError
 from lb.config.rollout import without_own
-from lb.control.admin.access import who_of
-from lb.control.admin.group import RESTORE_BODY_SECONDS_MAX
-from lb.control.admin.instance import Instance
+from lb.control.admin.access import is_anonymous
+from lb.control.admin.group import RESTORE_BODY_SECONDS_MAX, check_anonymous_rollout
+from lb.control.admin.instance import Instance, aside
 from lb.control.admin.operations import Need, Operation
 from lb.control.admin.problems import ApiProblem
 from lb.control.admin.reads import CHANGES_MAX
 from lb.control.admin.requests import (
-    by_unix_socket,
     flag,
     idempotency_key,
     only,
@@ -93,8 +91,8 @@ class RolloutActs:
         if not isinstance(name, str):
             raise ApiProblem("bad-request", '"name" is the name of the file')
         text, own = _shared(body.get("config"), name)
-        if not who_of(request) and not by_unix_socket(request):
-            _judge_stranger(text)
+        if is_anonymous(request):
+            await aside(lambda: check_anonymous_rollout(text))
         command = OfferRollout(
             by=by_of(request, self._instance),
             at=wall_time(),
@@ -175,17 +173,6 @@ def as_plain(rollout: Rollout) -> Plain:
     if rollout.stage is Stage.UNCONFIRMED and since is not None:
         shown["confirm_by"] = since.at + rollout.confirm_within
     return shown
-
-
-def _judge_stranger(text: str) -> None:
-    """Refuse what would tell any program on this machine what only the daemon may know."""
-    if stray := next(strays_of(tomllib.loads(text)), ""):
-        raise ApiProblem(
-            "not-allowed",
-            f"{stray} has a variable: without a token only addresses of listeners, numbers and"
-            " names of files may",
-            "set admin.tokens, roll it out over a unix socket, or write out what it holds",
-        )
 
 
 def _shared(config: object, name: str) -> tuple[str, list[str]]:

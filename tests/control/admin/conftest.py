@@ -25,6 +25,13 @@ def office(tmp_path: Path) -> Iterator[Office]:
         yield opened
 
 
+@pytest.fixture
+def trusted(tmp_path: Path) -> Iterator[Office]:
+    """The same on a Unix socket, whose callers may see secrets."""
+    with office_in(tmp_path, unix=True) as opened:
+        yield opened
+
+
 # --- One that wants tokens ------------------------------------------------------------------------
 
 TOKENS = {role: f"{role}-0123456789abcdef" for role in ROLES}

@@ -316,37 +316,37 @@ def test_a_group_that_does_not_answer_is_not_waited_for_for_ever(
 # --- Backup and restore -----------------------------------------------------------------------
 
 
-def test_what_was_backed_up_is_restored_in_one_revision(office: Office) -> None:
-    kept = office.get("/v1/group/backup")
+def test_what_was_backed_up_is_restored_in_one_revision(trusted: Office) -> None:
+    kept = trusted.get("/v1/group/backup")
     assert 'filename="registry-2.json"' in kept.headers["Content-Disposition"]
-    office.ask("PATCH", FIRST, {"weight": 7})
-    office.ask("PUT", f"{APP}/backends/127.0.0.1:9009")
+    trusted.ask("PATCH", FIRST, {"weight": 7})
+    trusted.ask("PUT", f"{APP}/backends/127.0.0.1:9009")
 
-    answer = office.ask("POST", "/v1/group/restore?note=oops", kept.plain)
+    answer = trusted.ask("POST", "/v1/group/restore?note=oops", kept.plain)
 
     assert answer.status == 200
     assert answer.plain["revision"] > 1_000_000
-    shown = office.get(APP).plain["backends"]
+    shown = trusted.get(APP).plain["backends"]
     assert [(each["address"], each["weight"]) for each in shown] == [
         ("127.0.0.1:9001", 1),
         ("127.0.0.1:9002", 1),
     ]
-    proposed = office.instance.memory_store.proposed[-1]
+    proposed = trusted.instance.memory_store.proposed[-1]
     assert isinstance(proposed, Restore)
     assert proposed.by.note == "oops"
 
 
 def test_a_backup_may_be_larger_than_other_bodies(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    trusted: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept = office.get("/v1/group/backup").body
+    kept = trusted.get("/v1/group/backup").body
     padded = kept[:-1] + b" " * BODY_BYTES_MAX + b"}"
     typed: dict[str, Any] = {"Content_Type": "application/json"}
 
-    assert office.ask("POST", "/v1/group/restore", data=padded, **typed).status == 200
-    assert office.ask("POST", "/v1/group/transfer", data=padded, **typed).code == "too-large"
+    assert trusted.ask("POST", "/v1/group/restore", data=padded, **typed).status == 200
+    assert trusted.ask("POST", "/v1/group/transfer", data=padded, **typed).code == "too-large"
     monkeypatch.setattr(admin_group, "RESTORE_BYTES_MAX", len(kept))
-    answer = office.ask("POST", "/v1/group/restore", data=padded, **typed)
+    answer = trusted.ask("POST", "/v1/group/restore", data=padded, **typed)
     assert (answer.status, answer.code) == (413, "too-large")
 
 

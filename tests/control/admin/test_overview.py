@@ -158,10 +158,10 @@ LONG = {  # What of an answer takes a second with thousands of upstreams.
 
 @pytest.mark.parametrize("asked", LONG)
 def test_what_takes_long_does_so_beside_the_loop(
-    office: Office, monkeypatch: pytest.MonkeyPatch, asked: str
+    trusted: Office, monkeypatch: pytest.MonkeyPatch, asked: str
 ) -> None:
     """It has leases and the group's heartbeats to attend to."""
-    kept = office.get("/v1/group/backup").plain
+    kept = trusted.get("/v1/group/backup").plain
     made = pkgutil.resolve_name(LONG[asked])
     on_loop: list[bool] = []
 
@@ -173,7 +173,7 @@ def test_what_takes_long_does_so_beside_the_loop(
     method, path = asked.split()
     body = {"POST /v1/explain": EXPLAINED, "POST /v1/group/restore": kept}.get(asked)
 
-    assert office.ask(method, path, body).status == 200
+    assert trusted.ask(method, path, body).status == 200
     assert not on_loop[-1]
 
 

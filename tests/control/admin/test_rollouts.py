@@ -13,7 +13,7 @@ from office import Answer, Office
 
 from lb.cli.tree import lb
 
-CONFIG = 'version = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":${PORT}"\n'
+CONFIG = 'version = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":8080"\n'
 
 
 def offer(office: Office, config: object = CONFIG, **more: Any) -> Answer:
@@ -42,7 +42,7 @@ def test_a_config_is_offered_shown_and_taken_back(office: Office) -> None:
 def test_what_is_the_instances_own_is_not_passed_on(office: Office) -> None:
     offer(office)
     text = office.instance.store.registry.rollouts[0].config
-    assert text == 'version = 2\n\n\n[listener.web]\naddress = ":${PORT}"\n'
+    assert text == 'version = 2\n\n\n[listener.web]\naddress = ":8080"\n'
 
 
 def test_one_no_is_enough_and_says_why(office: Office) -> None:
@@ -133,32 +133,3 @@ def test_who_says_no_is_told(office: Office, tmp_path: Path) -> None:
     assert result.exit_code == 5
     assert "  a: yes\n  b: no, no such file\n" in result.stderr
     assert run(office, "apply", str(tmp_path / "gone.toml")).exit_code == 1
-
-
-@pytest.mark.parametrize(
-    ("what", "refused"),
-    [
-        ('listener = { web = { address = "${WHERE}:80" } }', False),
-        (
-            'listener = { web = { address = ":80", tls = { cert = "${D}/a", key = "${D}/b" } } }',
-            False,
-        ),
-        ('listener = { web = { address = ":80", error_pages = { 503 = "${D}/a" } } }', False),
-        ('upstream = { a = { keepalive = { idle = "${IDLE}" } } }', False),
-        ('upstream = { a = { balance = "$${A}" } }', False),
-        ('upstream = { a = { backends = ["${KEY}:80"] } }', True),
-        ('upstream = { a = { health = { path = "/${KEY}" } } }', True),
-        ('route = { a = { path = "/${KEY}" } }', True),
-        ('plugins = { use = { use = "headers", request = { set = { A = "${KEY}" } } } }', True),
-        ('plugins = { use = { use = "mirror", url = "http://a.example/${KEY:-}" } }', True),
-    ],
-)
-def test_a_stranger_on_this_machine_learns_nothing_of_the_environment(
-    tmp_path: Path, what: str, refused: bool
-) -> None:
-    """Any program may call an admin without tokens; a backend of its own would be told."""
-    with Office(tmp_path) as office:
-        answer = office.ask("POST", "/v1/rollouts", {"config": what, "name": "new.toml"})
-        assert (answer.status == 403) == refused, answer.plain
-    with Office(tmp_path, unix=True) as office:
-        assert office.ask("POST", "/v1/rollouts", {"config": what}).status == 201

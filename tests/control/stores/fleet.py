@@ -29,7 +29,8 @@ class Desk(Office):
 
     def __init__(self, folder: Path, name: str, config: GroupConfig, sock: socket.socket) -> None:
         folder.mkdir(exist_ok=True)
-        super().__init__(folder)
+        (folder / "admin.sock").unlink(missing_ok=True)
+        super().__init__(folder, unix=True)  # Copying the registry needs a trusted caller.
         self.instance.name = name
         self._folder = folder
         self.config = config

@@ -1,0 +1,59 @@
+"""
+What a rollout may contain when its sender presented no token.
+
+Any local program can reach an admin API on loopback, so such a rollout must be self-contained: it
+may not make the daemon read a file or an environment variable, load code, or open a Unix socket.
+The rule covers every use, not only serving, because error messages, TLS handshakes and requests
+to backends also disclose what the daemon has read. The check needs only the text of the rollout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from lb.config.environment import names_variables
+from lb.config.judge import is_file_name, is_plugin_file
+from lb.config.positions import PATH_PARTS_MAX, Path
+from lb.config.rollout import OWN as LOCAL_SECTIONS
+from lb.config.uses import OWN as INTERNAL_PREFIX
+
+# Keys that reach outside the text although their type is not a file name.
+_PRIVILEGED: Final[dict[Path, str]] = {
+    **{(section,): "belongs to each instance's own config file" for section in LOCAL_SECTIONS},
+    ("include",): "names a file",
+    ("plugins", "enable"): "loads installed code",
+    # The ACME account key is derived from the cluster secret, so a CA could test guesses at it.
+    ("acme", "directory"): "chooses the CA that sees the ACME account key",
+}
+
+
+def privileged_settings(value: Any, path: Path = ()) -> Iterator[str]:
+    """
+    Yield a phrase such as "route.a.files names a file" for each setting that needs a token.
+
+    `value` is the parsed TOML of a rollout, before variables are replaced. It need not be valid.
+    """
+    if reason := _reason(value, path):
+        yield f"{'.'.join(map(str, path))} {reason}"
+    elif isinstance(value, dict | list):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from privileged_settings(inner, (*path, key))
+
+
+def _reason(value: Any, path: Path) -> str:
+    if len(path) > PATH_PARTS_MAX:
+        return "is nested too deeply"
+    if path and str(path[-1]).startswith(INTERNAL_PREFIX):
+        return "is an internal key"
+    if path in _PRIVILEGED and value != []:
+        return _PRIVILEGED[path]
+    return _reason_of_text(value, path) if isinstance(value, str) and value else ""
+
+
+def _reason_of_text(text: str, path: Path) -> str:
+    if names_variables(text):
+        return "uses an environment variable"
+    if is_file_name(path) or is_plugin_file(path, served=True):
+        return "names a file or directory"
+    return "names a Unix socket" if "unix:/" in text else ""
