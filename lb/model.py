@@ -206,7 +206,8 @@ class Files:
 
     `missing` is the page that answers for all that are not there, "" for none; `types` are ours
     and more, by a name's ending; `links`: they may lead out of the folder. `public`: only what
-    everybody on this machine may read.
+    everybody on this machine may read. `resolved` is the real path of `folder` when the config
+    was loaded, which shows whether two routes serve the same files.
     """
 
     folder: str
@@ -215,6 +216,7 @@ class Files:
     types: tuple[tuple[str, str], ...] = ()
     links: bool = False
     public: bool = False
+    resolved: str = ""
 
 
 UPGRADE: Final = ("websocket",)  # what a request may become, where no route says otherwise
@@ -407,5 +409,6 @@ class WorkerConfig:
     acme_thumbprint: str = ""  # by the account that orders.
     isolated: bool = False  # Nobody is to come here: others reach backends, and we none.
     private: tuple[str, ...] = ()  # Where no file is served from, whatever a route says.
+    public_only: tuple[str, ...] = ()  # Files that a rollout has plugins serve.
     cache_memory: int = 0  # octets of answers that all workers together keep
     generation: int = 0  # For programs before ours, which may follow us.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -13,6 +12,7 @@ from pathlib import Path
 
 from lb.cli.output import say
 from lb.config.addresses import BadAddressError, is_host_name, listen_address
+from lb.config.find import state_directory
 from lb.errors import StartError, UsageError, reason_of
 from lb.supervisor.children import environment
 
@@ -120,7 +120,8 @@ def secured(
         raise UsageError(str(error), error.hint) from None
     if plain is None and (ordered or not listen):
         plain = HTTP
-    return Secured(ordered, own, listen or (HTTPS,), plain, authority, state_folder(environ))
+    state = Path(state_directory(environ))
+    return Secured(ordered, own, listen or (HTTPS,), plain, authority, state)
 
 
 def is_private(name: str, *, asked: bool = False) -> bool:
@@ -133,14 +134,6 @@ def is_private(name: str, *, asked: bool = False) -> bool:
     if not is_host_name(name) or name == "localhost" or name.endswith(".localhost"):
         return True
     return not asked and ("." not in name or f".{name}".endswith(tuple(f".{e}" for e in RESERVED)))
-
-
-def state_folder(environ: Mapping[str, str]) -> Path:
-    """Return where things of ours outlive a run: the service's folder, else the user's."""
-    if given := environ.get("STATE_DIRECTORY", "").partition(":")[0]:
-        return Path(given)
-    home = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return Path(home).absolute() / "accord-lb"
 
 
 def _read(text: str) -> str:

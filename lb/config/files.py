@@ -124,6 +124,7 @@ class ConfigFiles:
     def __init__(self, environ: Mapping[str, str], draft: Draft | None = None) -> None:
         self.tree: dict[str, Any] = {}
         self.names: list[str] = []  # Absolute, in the order of reading.
+        self.patterns: list[str] = []  # Absolute glob patterns of `include`.
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
         self.unresolved: set[Path] = set()  # Values with a variable that could not be replaced.
@@ -330,6 +331,7 @@ class ConfigFiles:
         folder = os.path.dirname(source.name)
         names = [pattern]
         if glob.has_magic(pattern):
+            self.patterns.append(os.path.abspath(os.path.join(folder, pattern)))
             names = glob.glob(pattern, root_dir=folder or ".")
             names = sorted({*names, *self._draft_within(folder, pattern)})
             above = os.path.join(folder, os.path.dirname(pattern))

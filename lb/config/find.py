@@ -30,6 +30,14 @@ def find_config(given: str | None, environ: Mapping[str, str]) -> str:
     )
 
 
+def state_directory(environ: Mapping[str, str]) -> str:
+    """Return where `lb run --tls` stores keys: the service's directory, or else the user's."""
+    if given := environ.get("STATE_DIRECTORY", "").partition(":")[0]:
+        return given
+    home = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return os.path.join(os.path.abspath(home), "accord-lb")
+
+
 def _is_planted(path: str) -> bool:
     """Whether somebody else may have laid it where we happen to stand, as in /tmp."""
     folder = os.stat(os.path.dirname(os.path.abspath(path)))

@@ -12,7 +12,7 @@ from lb.config.certificates import check_certificates
 from lb.config.checks import warnings
 from lb.config.error_pages import read_pages
 from lb.config.files import ConfigFiles, Draft
-from lb.config.find import find_config
+from lb.config.find import find_config, state_directory
 from lb.config.judge import errors_of, files_in, judge, leaks, secrets_in
 from lb.config.plugins import judge_plugins
 from lb.config.problem import ConfigErrors, Problem
@@ -66,6 +66,7 @@ def load(
     data_dir = _data_dir(files.tree, folder, environ)
     rolled = rolled_out(data_dir)
     own = frozenset(secrets_in(files.tree) if rolled else ())
+    replaced = tuple(files_in(files.tree, folder)) if rolled else ()
     rollout = _replace_shared(files, rolled)
     config = _with_data_dir(judge(files, folder), data_dir)
     secrets = read_secrets(config, files.tree)
@@ -94,8 +95,9 @@ def load(
     )
     if not at_start:  # Then whoever writes there says so.
         told += tuple(_nowhere(config))
-    private = (*files.names, *plugins.files, *files_in(files.tree, folder))
-    served = with_private(plugins.config, private, rolled_out=rollout is not None)
+    keys = (os.path.join(state_directory(environ), each) for each in ("acme/", "self-signed/"))
+    named = (*files.names, *files.patterns, *plugins.files, *files_in(files.tree, folder))
+    served = with_private(plugins.config, (*named, *replaced, *keys), rolled_out=bool(rollout))
     names = (*files.names, *pages.files, *plugins.files)
     return Loaded(served, names, digest, told, rollout)
 

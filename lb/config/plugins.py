@@ -153,6 +153,7 @@ def judge_plugins(
     findings, problems = list(known.findings), list(known.problems)
     code: dict[str, dict[str, str]] = {}
     checked: dict[Place, Use] = {}
+    served: list[str] = []
     for place, use in uses:
         entry = known.code("plugin", use.use)
         if entry is None:
@@ -162,7 +163,9 @@ def judge_plugins(
         code[use.use] = entry
         judged = _judge_use(place, use, entry, tree, problems, known.warnings)
         if varied is not None and isinstance(judged, Use):
-            judged = list(_served_by(class_of(entry, use.use), place, use, varied)) or judged
+            cls = class_of(entry, use.use)
+            served += (name for _, name in _served_files(cls, use))
+            judged = list(_served_by(cls, place, use, varied)) or judged
         if isinstance(judged, Use):
             checked[place] = judged
         else:
@@ -175,7 +178,7 @@ def judge_plugins(
         else:
             code[f"{sort}:{name}"] = entry
     if not findings and not problems:
-        config = _with_checked(config, checked, code)
+        config = _with_checked(config, checked, code, served)
     # Not those that nobody uses: an upgrade changes some of ours, and no config by that.
     sources = [entry["source"].encode() for entry in code.values() if "source" in entry]
     return Judged(config, findings, problems, known.read, sources, known.warnings)
@@ -227,12 +230,18 @@ def _served_by(
         is_here = path[: len(at)] == at and location and not isinstance(location[0], int)
         if is_here and any(leads_into(location, each) for each in served):
             yield Finding(path, *NOT_SERVED)
+    for setting, name in _served_files(cls, use):
+        try:
+            read_public(name, 0)
+        except OSError as error:
+            yield Finding((*place, *setting), f"{name}: {reason_of(error)}")
+
+
+def _served_files(cls: type[Plugin[Any]], use: Use) -> Iterator[tuple[list[str], str]]:
+    """Yield the key path and the file name of each `ServedFile` setting."""
     for each in marked_in(cls, "served_file"):
         for name in texts_at(use.settings, each.split(".")):
-            try:
-                read_public(name, 0)
-            except OSError as error:
-                yield Finding((*place, *each.split(".")), f"{name}: {reason_of(error)}")
+            yield each.split("."), name
 
 
 def _without_secrets(message: str, cls: type[Plugin[Any]], use: Use) -> str:
@@ -288,7 +297,7 @@ def _others_in(config: Config) -> list[tuple[Place, str, str]]:
 
 
 def _with_checked(
-    config: Config, checked: Mapping[Place, Use], code: dict[str, dict[str, str]]
+    config: Config, checked: Mapping[Place, Use], code: dict[str, dict[str, str]], served: list[str]
 ) -> Config:
     def uses(place: Place, before: list[Use]) -> list[Use]:
         return [checked[(*place, index)] for index in range(len(before))]
@@ -297,7 +306,11 @@ def _with_checked(
     return config.model_copy(
         update={
             "plugins": plugins.model_copy(
-                update={"code": code, "use": uses(("plugins", "use"), plugins.use)}
+                update={
+                    "code": code,
+                    "public_only": served,
+                    "use": uses(("plugins", "use"), plugins.use),
+                }
             ),
             "listener": {
                 name: each.model_copy(

@@ -165,6 +165,7 @@ class Node(Carrier):
     watch: Switch = setting(False, "Reload by ourselves when a file of the configuration changes.")
     private: list[str] = internal([], "*private")  # See `with_private`.
     public_files: bool = internal(False, "*public_files")
+    served_directories: dict[str, str] = internal({}, "*served_directories")  # To real paths.
 
     def worker_count(self) -> int:
         """Say how many workers to start on this machine."""

@@ -12,7 +12,7 @@ from lb.config.kinds import Kind, Served, shown, write, wrong
 from lb.config.permissions import cure
 from lb.config.section import setting
 from lb.http1.file_names import name_below
-from lb.named_file import excuse
+from lb.named_file import OUTPUTS, excuse
 
 if TYPE_CHECKING:
     from lb.config.schema import Config, Route
@@ -105,14 +105,38 @@ def with_private(config: Config, named: Iterable[str], *, rolled_out: bool) -> C
 
     These are what we write, and `named`: what the config was read from, and what it names. A
     folder's place ends with a slash. What a rollout has served is what everybody may read.
+
+    Workers resolve these paths again whenever they open a file. The paths as resolved now are
+    listed too, so that the files of this release stay private after a symlink swap.
     """
-    if not any(route.files for route in config.route.values()):
+    served = {
+        each.files: os.path.realpath(each.files) for each in config.route.values() if each.files
+    }
+    if not served:
         return config
-    outputs = (f"/proc/self/fd/{fd}" for fd in (1, 2))  # Where the daemon's own log may go.
-    places = {*named, *outputs, config.node.data_dir + "/"}
-    real = {os.path.realpath(each) + "/" * each.endswith("/") for each in places}
-    update = {"private": sorted(places | real), "public_files": rolled_out}
+    data_dir = config.node.data_dir
+    state = (f"{data_dir}/{part}" for part in ("", "acme/", "raft/"))  # Each may be a symlink.
+    places = {*named, *state, config.kubernetes.token_file}
+    places |= {_real(each) for each in places}
+    # If `current` is served and releases/42/lb.toml is private, so is current/lb.toml.
+    places |= {
+        os.path.join(directory, each[len(real) + 1 :])
+        for directory, real in served.items()
+        if directory != real
+        for each in places
+        if each.startswith(real + "/")
+    }
+    update = {
+        "private": sorted({*places, *OUTPUTS}),
+        "public_files": rolled_out,
+        "served_directories": served,
+    }
     return config.model_copy(update={"node": config.node.model_copy(update=update)})
+
+
+def _real(path: str) -> str:
+    """Resolve symlinks, and keep a trailing slash."""
+    return os.path.realpath(path) + "/" * path.endswith("/")
 
 
 def unreadable(config: Config) -> Iterator[str]:

@@ -98,6 +98,7 @@ class Plugins(Carrier):
         [{"use": "request_id"}],
     )
     code: dict[str, dict[str, str]] = internal({}, "*code")
+    public_only: list[str] = internal([], "*public_only")  # A rollout's `ServedFile` settings.
 
     def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
         """Show the code's digests to who compares: what changed is told where only the code did."""

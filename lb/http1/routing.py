@@ -118,10 +118,10 @@ class Router:
         """
         if has_other_readings(path):
             path = self.reading(listener, host, path, method, headers)
-        match = self._find(listener, host, path, method, headers)
+        match = self.find(listener, host, path, method, headers)
         if not method.isupper():
             upper = method.upper()
-            if not match.leads_as(self._find(listener, host, path, upper, headers)):
+            if not match.leads_as(self.find(listener, host, path, upper, headers)):
                 raise ClientError(400, f"methods differ by case: write {upper}")
         return match
 
@@ -133,22 +133,23 @@ class Router:
         `/shop`. ClientError where somebody may read another route's path, or one that more is
         asked of.
         """
-        match = self._find(listener, host, path, method, headers)
+        match = self.find(listener, host, path, method, headers)
         if match.is_spelt:
             return path
         bare = without_parameters(path)
         if bare != path:
-            found = self._find(listener, host, bare, method, headers)
+            found = self.find(listener, host, bare, method, headers)
             if not match.leads_as(found):
                 if match.asks_more_than(found):
                     raise ClientError(400, TWO_ROUTES)
                 match, path = found, bare
         plain = plainest(path)
-        if plain != path and not match.leads_as(self._find(listener, host, plain, method, headers)):
+        if plain != path and not match.leads_as(self.find(listener, host, plain, method, headers)):
             raise ClientError(400, TWO_ROUTES)
         return path
 
-    def _find(self, listener: str, host: str, path: str, method: str, headers: Headers) -> Match:
+    def find(self, listener: str, host: str, path: str, method: str, headers: Headers) -> Match:
+        """Return the match of exactly this path, without considering other readings of it."""
         table = self._tables.get(listener)
         if table is None:
             return NOT_FOUND

@@ -71,7 +71,7 @@ def plan(
         ),
         routes=tuple(
             _share_out(
-                _plan_route(name, each, path, public=config.node.public_files),
+                _plan_route(name, each, path, config.node),
                 (splits or {}).get(name),
                 config,
             )
@@ -89,6 +89,7 @@ def plan(
         acme_thumbprint=certificates.thumbprint,
         isolated=isolated,
         private=tuple(config.node.private),
+        public_only=tuple(config.plugins.public_only),
         cache_memory=config.cache.memory
         if any(each.cache for each in config.route.values())
         else 0,
@@ -175,7 +176,7 @@ def _plan_tls(listener: schema.Listener, certificates: Certificates) -> model.Li
     )
 
 
-def _plan_files(route: schema.Route, *, public: bool) -> model.Files | None:
+def _plan_files(route: schema.Route, node: schema.Node) -> model.Files | None:
     if route.files is None:
         return None
     return model.Files(
@@ -184,11 +185,12 @@ def _plan_files(route: schema.Route, *, public: bool) -> model.Files | None:
         route.cache_control or "",
         tuple(route.types.items()),
         route.links,
-        public,
+        node.public_files,
+        node.served_directories.get(route.files, ""),
     )
 
 
-def _plan_route(name: str, route: schema.Route, path: str | None, *, public: bool) -> model.Route:
+def _plan_route(name: str, route: schema.Route, path: str | None, node: schema.Node) -> model.Route:
     target = route.upstream
     planned: model.Route = _to_model(
         route,
@@ -199,7 +201,7 @@ def _plan_route(name: str, route: schema.Route, path: str | None, *, public: boo
         split=tuple(target.items()) if isinstance(target, dict) else (),
         upgrade=tuple(token.lower() for token in route.upgrade),
         plugins=_plan_uses(f"route.{name}", route.plugins),
-        files=_plan_files(route, public=public),
+        files=_plan_files(route, node),
     )
     return planned
 

@@ -128,7 +128,7 @@ class LiveConfig:
         if stats is None:
             known = self._listeners.get(listener) or Listener(listener, ())
             chain = self.plugins.chain(known, route, upstream)
-            files = self._folders.files_of(route)
+            files = self._folders.files_of(listener, route)
             cache = self.cache.route(route, upstream, chain) if route and upstream else None
             stats = RouteStats(self._worker.meters, listener, route, upstream, chain, files, cache)
             self._stats[key] = stats
@@ -192,7 +192,7 @@ class LiveConfig:
         names = {upstream.name for upstream in config.upstreams}
         self._install_listeners(config.listeners, names)
         self.plugins.install(config, sources, self._listeners.values())
-        self._folders.install(config)
+        self._folders.install(config, tuple(self._listeners.values()))
         self.router = Router(config.routes, tuple(self._listeners.values()), names)
         for name in self.upstreams.keys() - names:
             gone = self.upstreams.pop(name)

@@ -73,7 +73,7 @@ class Actions:
         stopping = self._instance.standing().stopping
         # It makes a router of all routes.
         plain = await aside(lambda: explain(question, serving, stopping=stopping))
-        plain = await with_files(plain, serving.plans)
+        plain = await with_files(plain, serving.plans, question.headers)
         if uses := uses_in(plain, serving.plans):
             code = self._instance.config.plugins.code
             if self._waiting >= WAITING_MAX:

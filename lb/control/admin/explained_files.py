@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from lb.http1.file_guards import FileRequest, GuardTable
 from lb.http1.file_names import INDEX, PAGE, name_below, prefix_of
 from lb.model import Route, WorkerConfig
-from lb.named_file import excuse, open_below
+from lb.named_file import excuse, name_within, open_below
 
 LOOK_S: Final = 2.0  # that a disk has
+_NOBODY: Final[dict[str, Any]] = {"upstream": None, "split": None, "candidates": []}
 
 
-async def with_files(plain: dict[str, Any], plans: WorkerConfig) -> dict[str, Any]:
+async def with_files(
+    plain: dict[str, Any], plans: WorkerConfig, headers: Sequence[tuple[str, str]] = ()
+) -> dict[str, Any]:
     """Return an explanation with what the folder has, where its route serves one."""
     names = [  # One for each of the route's paths: at most one is the request's.
         (name_below(plain["path"].encode(), prefix_of(route.path)), route)
@@ -26,18 +30,30 @@ async def with_files(plain: dict[str, Any], plans: WorkerConfig) -> dict[str, An
     name, route = next((each for each in names if each[0] is not None), names[0])
     try:
         looking = asyncio.to_thread(_look, route, name, plans.private)
-        missing = await asyncio.wait_for(looking, LOOK_S)
+        missing, file, real = await asyncio.wait_for(looking, LOOK_S)
     except TimeoutError:
-        missing = "its disk does not answer"
+        missing, file, real = "its disk does not answer", "", ""
+    if not missing and plain["method"] in ("GET", "HEAD"):
+
+        def values(wanted: str) -> list[str]:
+            return [value for given, value in headers if given.lower() == wanted]
+
+        request = FileRequest(plain["host"], plain["path"], plain["method"], values)
+        table = await asyncio.to_thread(GuardTable, plans, plans.listeners)
+        guards = table.for_route(plain["listener"], route)
+        guard = guards and guards.guard_of(request, file, real, file.removeprefix(name or ""))
+        if guard:
+            because = f"{plain['because']}, but route {guard.name} guards {file}"
+            return plain | _NOBODY | {"answer": "refuse", "status": 404, "because": because}
     return plain | _told(plain, route, name or "", missing)
 
 
-def _look(route: Route, name: str | None, private: tuple[str, ...]) -> str:
-    """Say why there is no such file; "" if there is."""
+def _look(route: Route, name: str | None, private: tuple[str, ...]) -> tuple[str, str, str]:
+    """Return why there is no such file, or else "", its name, and its name without symlinks."""
     files = route.files
     assert files is not None, "it was asked for that"
     if name is None:
-        return "no name of a file"
+        return "no name of a file", "", ""
     whole = not name or name.endswith("/")
     why = ""
     for full in (name + INDEX,) if whole else (name, f"{name}/{INDEX}", name + PAGE):
@@ -48,9 +64,10 @@ def _look(route: Route, name: str | None, private: tuple[str, ...]) -> str:
         except OSError as error:
             why = why or excuse(error)
         else:
+            real = name_within(files.folder, found)
             os.close(found)
-            return ""
-    return why
+            return "", full, real
+    return why, "", ""
 
 
 def _told(plain: Mapping[str, Any], route: Route, name: str, missing: str) -> dict[str, Any]:
@@ -60,13 +77,12 @@ def _told(plain: Mapping[str, Any], route: Route, name: str, missing: str) -> di
         if route.upstream or route.split:
             return {}
         return {"answer": "refuse", "status": 405, "because": f"{files.folder} is only read"}
-    nobody: dict[str, Any] = {"upstream": None, "split": None, "candidates": []}
     because = f"{plain['because']}, and {files.folder} has {name or INDEX}"
     if not missing:
-        return nobody | {"answer": "respond", "status": 200, "because": because}
+        return _NOBODY | {"answer": "respond", "status": 200, "because": because}
     because = f"{plain['because']}; in {files.folder}, {name or INDEX}: {missing}"
     if route.upstream or route.split:
         return {"because": because}
     if files.missing:
         because += f"; who asks for a page gets {files.missing}"
-    return nobody | {"answer": "refuse", "status": 404, "because": because}
+    return _NOBODY | {"answer": "refuse", "status": 404, "because": because}

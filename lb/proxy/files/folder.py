@@ -24,7 +24,7 @@ from lb.http1.file_names import CODINGS, INDEX, NOT_FOUND, PAGE, type_of
 from lb.http1.head import head_of
 from lb.http1.replies import REASONS
 from lb.model import Files
-from lb.named_file import excuse, open_below
+from lb.named_file import excuse, name_within, open_below
 from lb.proxy.files.disk import WAITING_MAX, DiskThreads, OpenFile
 
 log = logging.getLogger(__name__)
@@ -61,11 +61,13 @@ class Form:
 
     __slots__ = (
         "body", "etag", "file", "head", "head_unchanged", "lines", "looked_at", "mark", "modified",
-        "path", "placed", "size", "status", "whole",
+        "path", "placed", "real", "size", "status", "suffix", "whole",
     )  # fmt: skip
 
     def __init__(self, path: str, mark: Mark, lines: bytes, modified: bytes) -> None:
         self.path = path
+        self.real = path  # without symlinks; relative if it is inside the directory
+        self.suffix = ""  # what was added to the requested name, such as ".html.gz"
         self.mark = mark
         self.looked_at = 0.0
         self.size = mark[2]
@@ -300,6 +302,13 @@ class Folder:
     # What a thread does.
 
     def _look(self, name: str) -> Found:
+        found = self._resolve(name)
+        if isinstance(found, Known):
+            for form in found.forms.values():
+                form.suffix = form.path[len(self._path(name)) :]
+        return found
+
+    def _resolve(self, name: str) -> Found:
         if not name or name.endswith("/"):
             return self._look_at(name + INDEX) or self._first_missing(name + INDEX)
         if (known := self._look_at(name)) is not None:
@@ -360,6 +369,7 @@ class Folder:
         elif plan.cache_control:
             lines += f"\r\nCache-Control: {plan.cache_control}"
         form = Form(self._path(name + ending), mark, lines.encode("latin-1"), modified.encode())
+        form.real = name_within(plan.folder, fd)
         if name == plan.missing and name.endswith(NOT_FOUND):
             form.status = 404
         if mark[2] <= KEPT_BYTES_MAX:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
 
-from lb.model import Files, Route, WorkerConfig
+from lb.http1.file_guards import GuardTable
+from lb.model import Files, Listener, Route, WorkerConfig
 from lb.proxy.files.folder import MEMORY_BYTES_MAX, OPEN_MAX, Folder
 from lb.proxy.files.serving import ServedFiles
 from lb.telemetry.metrics import Meters
 
 if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
+
+FORMER_PRIVATE_MAX: Final = 64  # paths that only earlier configs listed; each costs a `stat`
 
 
 class Folders:
@@ -22,27 +25,37 @@ class Folders:
         self._loop = loop
         self._meters = meters
         self._folders: dict[Files, Folder] = {}
+        self._guards: GuardTable | None = None
+        self._private: tuple[str, ...] = ()
 
-    def install(self, config: WorkerConfig) -> None:
-        """Serve by these from now on."""
+    def install(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
+        """Serve by these from now on; `listeners` includes those that are being removed."""
         before, self._folders = self._folders, {}
+        # A reload does not make the previous release's config, or a log that is still open, public.
+        current = set(config.private)
+        former = [each for each in self._private if each not in current][:FORMER_PRIVATE_MAX]
+        private = self._private = (*config.private, *former)
         for files in dict.fromkeys(route.files for route in config.routes if route.files):
             folder = before.pop(files, None)
-            if folder is not None and folder.barred != config.private:
+            if folder is not None and folder.barred != private:
                 folder.close()
                 folder = None
-            self._folders[files] = folder or Folder(self._loop, files, config.private)
+            self._folders[files] = folder or Folder(self._loop, files, private)
+        self._guards = GuardTable(config, listeners) if self._folders else None
         for folder in before.values():
             folder.close()
         for folder in self._folders.values():
             folder.memory_max = MEMORY_BYTES_MAX // len(self._folders)
             folder.open_max = OPEN_MAX // len(self._folders)
 
-    def files_of(self, route: Route | None) -> Callable[[RunningExchange, bytes], bool] | None:
-        """Return what answers for a route's files, if it has any."""
-        if route is None or route.files is None:
+    def files_of(
+        self, listener: str, route: Route | None
+    ) -> Callable[[RunningExchange, bytes], bool] | None:
+        """Return what answers for a route's files on a listener, if it has any."""
+        if route is None or route.files is None or self._guards is None:
             return None
-        return ServedFiles(self._folders[route.files], route).answer
+        guards = self._guards.for_route(listener, route)
+        return ServedFiles(self._folders[route.files], route, guards).answer
 
     @property
     def places(self) -> set[str]:

@@ -7,6 +7,7 @@ page that stands for all others, or a 404.
 
 from __future__ import annotations
 
+import os
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
@@ -20,10 +21,12 @@ from lb.http1.conditional import (
     head_of_part,
     select,
 )
+from lb.http1.file_guards import FileGuards, FileRequest
 from lb.http1.file_names import codings_taken, name_below, prefix_of, takes_pages, with_slash
 from lb.http1.framing import LengthBody
 from lb.http1.head import field_values
 from lb.http1.replies import Reply
+from lb.http1.routing import host_in
 from lb.proxy.files.file_origin import FileOrigin
 from lb.proxy.files.folder import KNOWN_MAX, Folder, Form, Found, Known, Missing, Unslashed
 
@@ -38,12 +41,29 @@ TARGET_KEPT_MAX: Final = 256  # octets of one whose name is remembered
 _GIVEN: Final = LengthBody(0)  # all of it comes with its head
 
 
+class _ReadHeaders:
+    """A request's headers. A decision that has read them cannot be reused for other requests."""
+
+    __slots__ = ("_block", "used")
+
+    def __init__(self, block: bytes) -> None:
+        self._block = block
+        self.used = False
+
+    def values(self, name: str) -> list[str]:
+        """Return the values of all headers with this lower-case name."""
+        self.used = True
+        return [value.decode("latin-1") for value in field_values(self._block, name.encode())]
+
+
 class ServedFiles:
     """The files of one route."""
 
-    __slots__ = ("_folder", "_missing", "_names", "_prefix")
+    __slots__ = ("_allowed", "_folder", "_guards", "_missing", "_names", "_prefix")
 
-    def __init__(self, folder: Folder, route: Route) -> None:
+    def __init__(self, folder: Folder, route: Route, guards: FileGuards | None) -> None:
+        self._guards = guards
+        self._allowed: dict[tuple[bytes, bytes | None, bytes, str, str], bool] = {}
         self._folder = folder
         self._prefix = prefix_of(route.path)
         self._missing = folder.plan.missing
@@ -142,8 +162,14 @@ class ServedFiles:
                 if coding in known.forms:
                     form = known.forms[coding]
                     break
+        guards = self._guards
+        if guards is not None and form is not known.plain and not self._may(guards, exchange, form):
+            form = known.plain
         if not (sure or self._folder.is_current(known, form, now)):
             return False
+        if guards is not None and not self._may(guards, exchange, known.plain):
+            self._answer(exchange, _NOT_THERE)
+            return True
         asked = conditions_of(fields)
         chosen = form.whole
         if asked is not UNCONDITIONAL and form.status == WHOLE:  # RFC 9110 13.2.1
@@ -158,6 +184,27 @@ class ServedFiles:
         self._folder.answers[chosen.status // 100] += 1
         self._send_chosen(exchange, form, chosen, now)
         return True
+
+    def _may(self, guards: FileGuards, exchange: RunningExchange, form: Form) -> bool:
+        """Whether this request may have the file, which another route may guard."""
+        head = exchange.head
+        path, host = head.target.partition(b"?")[0], head.fields.host
+        key = (path, host, head.method, form.path, form.real)
+        allowed = self._allowed.get(key)
+        if allowed is not None:
+            return allowed
+        headers = _ReadHeaders(head.fields.block)
+        guard = guards.guard_of(
+            FileRequest(host_in(host), path.decode("ascii"), head.method.decode(), headers.values),
+            form.path[len(os.path.join(self._folder.plan.folder, "")) :],
+            form.real,
+            form.suffix,
+        )
+        if not headers.used and len(path) + len(host or b"") <= TARGET_KEPT_MAX:
+            if len(self._allowed) >= KNOWN_MAX:
+                self._allowed.clear()
+            self._allowed[key] = guard is None
+        return guard is None
 
     def _send_chosen(
         self, exchange: RunningExchange, form: Form, chosen: Selection, now: float

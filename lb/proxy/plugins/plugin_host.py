@@ -18,6 +18,7 @@ from time import monotonic
 from typing import Any, Final
 
 from lb.model import Listener, PluginCode, PluginUse, Route, WorkerConfig
+from lb.named_file import require_public
 from lb.plugin.api import Count, Plugin, Table
 from lb.plugin.code import (
     FAILURES,
@@ -193,6 +194,7 @@ class PluginHost:
         fails at each of its requests, as `on_error` says, until a later start goes well.
         """
         self._plans = plans
+        require_public(plans.public_only)
         self.node = plans.node
         self.instances = plans.instances
         self._code = {each.name: each for each in plans.code}

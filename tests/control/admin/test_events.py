@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from office import APP, FIRST, PATIENCE, Office, office_in
 
+from journeys.kit import UnixConnection
 from lb.control.admin import events
 from lb.control.admin.events import DETAILS, EventLog, as_plain
 from lb.control.group.state_machine import Applied
@@ -47,7 +48,11 @@ class Stream:
 
     def __init__(self, office: Office, query: str = "", **headers: str) -> None:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
-        self._connection = HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+        self._connection = (
+            UnixConnection(office.unix_path)
+            if office.unix_path
+            else HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+        )
         self._connection.request("GET", f"/v1/events{query}", headers=named)
         self._response = self._connection.getresponse()
         assert self._response.status == 200

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from lb.control.admin.explained_files import with_files
-from lb.model import Files, Route, WorkerConfig
+from lb.model import Files, Listener, Respond, Route, WorkerConfig
 
 
 @pytest.mark.parametrize(
@@ -17,6 +17,7 @@ from lb.model import Files, Route, WorkerConfig
         ("GET", "/s/a.css", None, 200, "has a.css"),
         ("GET", "/s/", None, 404, "index.html: no such file"),
         ("GET", "/s/about", None, 200, "has about"),
+        ("GET", "/s/report", "app", 404, "route guard guards report.html"),
         ("GET", "/s/docs", None, 404, "docs"),
         ("GET", "/s/b.css", None, 404, "b.css: no such file"),
         ("GET", "/s/b.css", "app", None, "b.css: no such file"),
@@ -30,12 +31,16 @@ def test_it_says_what_the_folder_has(
 ) -> None:
     (tmp_path / "a.css").write_text("a")
     (tmp_path / "about.html").write_text("b")
+    (tmp_path / "report.html").write_text("c")
     (tmp_path / "docs").mkdir()
     (tmp_path / ".env").write_text("secret")
     route = Route("site", path="/s/", upstream=upstream, files=Files(str(tmp_path)))
-    plans = WorkerConfig("a", "lb", (), (route,), ())
+    guard = Route("guard", path="/s/report.html", respond=Respond(403))
+    plans = WorkerConfig("a", "lb", (Listener("web", ()),), (route, guard), ())
     plain = {
         "route": "site",
+        "listener": "web",
+        "host": "a",
         "path": path,
         "method": method,
         "because": "the route",
