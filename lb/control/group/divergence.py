@@ -50,9 +50,16 @@ class Comparison:
 
 
 class DivergenceCheck:
-    """The hashes of this member's registry, by the entry up to which all were applied."""
+    """
+    The hashes of this member's registry, by the index of the last applied entry.
 
-    def __init__(self) -> None:
+    An index has a meaning in one log only: indexes restart after a move to or from a store, and
+    after disaster recovery. So each log gets its own check. `log` identifies that log among the
+    members; it is empty while this member has none.
+    """
+
+    def __init__(self, log: str = "") -> None:
+        self.log = log
         self._hashes: dict[int, tuple[str, int]] = {}  # With the revision.
         self._slot = -1.0  # In which minute the last was.
         self._seen = 0  # Where we stood at the last look,

@@ -23,6 +23,7 @@ from lb import __version__
 from lb.config.schema import Group as GroupConfig
 from lb.control.group.absent import OwnPlace
 from lb.control.group.attachment import Attachment
+from lb.control.group.divergence import DivergenceCheck
 from lb.control.group.formation import Formation, next_address
 from lb.control.group.journal_replica import AnyReplica
 from lb.control.group.last_good import RoutedRegistry
@@ -274,6 +275,7 @@ class Group:
         """Stop taking part."""
         leader_tasks, self.leader_tasks = self.leader_tasks, None
         replica, self.replica = self.replica, None
+        self.others.divergence = DivergenceCheck()
         if leader_tasks is not None:
             await leader_tasks.close()
         if replica is not None:
@@ -343,6 +345,9 @@ class Group:
         """Be this member from now on."""
         self.identity, self.replica = identity, replica
         config = self.config()
+        # A move to a store keeps the group's id, so the id alone does not identify the log.
+        store = config.store if config and not replica.own_log else None
+        self.others.divergence = DivergenceCheck(f"{identity.group} {store or 'embedded'}")
         self.leader_tasks = LeaderTasks(
             replica,
             config.voters if config else 1,

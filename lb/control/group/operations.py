@@ -356,6 +356,7 @@ class GroupOperations(LeaderCalls):
             "up_s": tasks.up_s if (tasks := self._group.leader_tasks) else 0.0,
             "progress": [[name, *each] for name, each in self.progress().items()],
             "knows": (registry.id, registry.revision),
+            "log": self._group.others.divergence.log,
             "hashes": self._group.others.divergence.to_plain(),
         }
 

@@ -102,7 +102,12 @@ class OtherMembers:
         if replica is not None and group.trouble is None:
             await self.divergence.look(replica.status().applied, replica.registry)
         members = group.routed.registry.members.values()
-        said = {name: each["hashes"] for name, each in self.news.items() if "hashes" in each}
+        ours = self.divergence.log
+        said = {
+            name: each["hashes"]
+            for name, each in self.news.items()
+            if "hashes" in each and each.get("log", ours) == ours  # Older versions name no log.
+        }
         voters = {each.name for each in members if each.voter}
         found = self.divergence.compare(group.name, said, voters)
         self.dispute = found.dispute(group.name)

@@ -383,6 +383,27 @@ async def test_a_member_that_is_outvoted_stops_for_good_though_it_leads(tmp_path
         assert again.stopped == group.identity.stopped
 
 
+async def test_members_that_use_another_log_outvote_nobody(tmp_path: Path) -> None:
+    """During a move to a store, some members still use the old log: its indexes are unrelated."""
+    async with alone(tmp_path / "d") as group:
+        [[index, _]] = (await _hashed(group)).to_plain()
+        voters = {
+            id_: Member(id_, name, "", voter=True, changed=Changed(BY, 0, 0.0))
+            for id_, name in enumerate("abc", 1)
+        }
+        group.routed.registry = replace(group.registry, members=voters)
+        said = GroupOperations(group).news() | {"hashes": [[index, "another"]]}
+        moved = said | {"log": f"{group.registry.id} etcd://10.0.0.9"}
+        group.others.news = {"b": moved, "c": moved}
+        await group.others.compare_states()
+        assert group.trouble is None
+        assert not group.others.dispute
+
+        group.others.news = {"b": said, "c": said}
+        await group.others.compare_states()
+        assert "differs from that of most voters" in GroupOperations(group).standing().detail
+
+
 async def test_a_lease_that_the_leader_has_not_applied_yet_is_not_denied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

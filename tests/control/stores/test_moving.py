@@ -11,6 +11,7 @@ from store_servers import Etcd, Redis
 from control.stores.fleet import Desk, fleet
 from journeys.kit import until
 from lb.config.schema import Group as GroupConfig
+from lb.control.group import divergence
 from lb.control.group.moving import target_of
 
 APP = "/v1/upstreams/app"
@@ -51,6 +52,45 @@ def test_there_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
 
 def members(desk: Desk) -> Any:
     return desk.get("/v1/group").plain["members"]
+
+
+def compare_states(desk: Desk) -> dict[int, str]:
+    """Hash the current registry, compare it with the other members', and return all hashes."""
+    others = desk.group.others
+    desk.run(others.ask())
+    for _ in range(2):  # A registry is hashed when two rounds in a row find it unchanged.
+        desk.run(others.compare_states())
+    assert desk.group.trouble is None
+    assert not others.dispute
+    return dict(others.divergence.to_plain())
+
+
+def test_hashes_of_the_previous_log_do_not_halt_a_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Indexes restart in the new log, and one voter alone outvotes a learner that just joined."""
+    monkeypatch.setattr(divergence, "HASH_COSTS", 0.0)
+    with fleet(tmp_path, "etcd") as group:
+        a, b = group["a"], group["b"]
+        a.patient = b.patient = True
+        for weight in range(2, 2 + divergence.HASHES_MAX):
+            assert write(b, weight).status == 200
+            before = compare_states(b)
+        assert a.ask("POST", "/v1/store/copy", {"to": "members"}).status == 200
+        until(lambda: b.group.registry.moved, "both members know of the move")
+        addresses = {"a": a.config.listen, "b": b.config.listen}
+        for desk in (a, b):
+            settings = {"members": addresses, "voter": desk is a}
+            desk.config = desk.config.model_copy(update=settings)
+            desk.go_by(None)
+        for desk in (a, b):
+            until(lambda desk=desk: write(desk, 1).status == 200, "the new log")  # type: ignore[misc]  # noqa: B023
+
+        shared: set[int] = set()
+        for weight in range(2, 2 + divergence.HASHES_MAX):
+            assert write(b, weight).status == 200
+            shared |= compare_states(a).keys() & compare_states(b).keys()
+        assert shared & before.keys(), "the members compared indexes that the old log had too"
 
 
 def test_what_cannot_be_moved_to_changes_nothing(tmp_path: Path) -> None:
