@@ -21,6 +21,8 @@ import pytest
 import uvloop
 from hypothesis import HealthCheck, settings
 
+from lb.ipc.event_loop import EventLoop
+
 HERE = Path(__file__).parent
 
 # The first folder or file name that fits gives a test its area; the rest are units.
@@ -63,7 +65,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     if not inspect.iscoroutinefunction(test):
         return None
     words = {name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}
-    loop_factory = getattr(pyfuncitem.module, "LOOP_FACTORY", uvloop.new_event_loop)
+    loop_factory = getattr(pyfuncitem.module, "LOOP_FACTORY", EventLoop)
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         runner.run(asyncio.wait_for(test(**words), ASYNC_SECONDS_MAX))
     return True

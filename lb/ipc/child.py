@@ -17,10 +17,9 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
-import uvloop
-
 from lb.errors import OperatorError, UsageError, told
 from lb.ipc.build import BUILD
+from lb.ipc.event_loop import EventLoop
 from lb.ipc.link import BEAT, SPARE_FDS, Channel, Message
 
 FOR_THE_SUPERVISOR = (
@@ -121,7 +120,7 @@ def main(work: Callable[[], Coroutine[Any, Any, int]]) -> int:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_SUPERVISOR)
     try:
         refuse_optimised()
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(work())
     except OperatorError as error:
         return tell(error)

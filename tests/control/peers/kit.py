@@ -14,12 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-import uvloop
-
 from lb.control.peers.frames import FrameKind, FrameReader, frame_of
 from lb.control.peers.handshake import Claim, Dialer, Mode, Ourselves, Purpose
 from lb.control.peers.peers import PROTOCOL, CallRefused, Method, Peers, Plain, Security
 from lb.control.peers.security import fingerprint_of
+from lb.ipc.event_loop import EventLoop
 from lb.raft.codec import encode
 from lb.raft.messages import Message, MessageType
 
@@ -32,7 +31,7 @@ Result = TypeVar("Result")
 
 def run(work: Coroutine[Any, Any, Result]) -> Result:
     """Run one test on the loop that the controller has."""
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(work)
 
 

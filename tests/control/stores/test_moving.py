@@ -84,7 +84,7 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
             desk.config = desk.config.model_copy(update=settings)
             desk.go_by(None)
         for desk in (a, b):
-            until(lambda desk=desk: write(desk, 1).status == 200, "the new log")  # type: ignore[misc]  # noqa: B023
+            until(lambda desk=desk: write(desk, 1).status == 200, "the new log")  # type: ignore[misc]
 
         shared: set[int] = set()
         for weight in range(2, 2 + divergence.HASHES_MAX):

@@ -1,0 +1,93 @@
+"""The event loop of the controller and the workers: uvloop, with cancellation-safe TLS connects.
+
+uvloop's `create_connection` starts the TLS handshake one loop iteration before it begins to wait
+for it. If it is cancelled in between, it closes the socket without notifying its TLS layer. That
+layer then writes to the closed socket, or holds an exception that is never retrieved, and either
+logs a traceback (see findings/uvloop-cancelled-tls-connect.sh). Any timeout can cause this, also
+inside aiohttp and the Redis client, so the workaround is in the loop and not in each caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+import uvloop
+
+Connected = tuple[asyncio.Transport, Any]  # The transport and its protocol.
+
+
+class EventLoop(uvloop.Loop):
+    """A uvloop whose outgoing TLS connections can be cancelled at any moment."""
+
+    def create_connection(  # type: ignore[override]  # The base has an overload for `sock`.
+        self,
+        protocol_factory: Callable[[], asyncio.BaseProtocol],
+        host: Any = None,
+        port: Any = None,
+        **options: Any,
+    ) -> Coroutine[Any, Any, Connected]:
+        """Open a connection; the arguments and errors are those of asyncio's method."""
+        if not options.get("ssl"):
+            return super().create_connection(protocol_factory, host, port, **options)
+        return self._connect_tls(protocol_factory, host, port, options)
+
+    async def _connect_tls(
+        self,
+        protocol_factory: Callable[[], asyncio.BaseProtocol],
+        host: str,
+        port: int,
+        options: dict[str, Any],
+    ) -> Connected:
+        sock = options.get("sock")
+        if sock is None:
+            sock = options["sock"] = await self._connect_tcp(host, port, options)
+            if options.get("server_hostname") is None:
+                options["server_hostname"] = host
+        handshake = self.create_task(super().create_connection(protocol_factory, **options))
+
+        def discard(_: object) -> None:
+            if handshake.cancelled() or handshake.exception() is not None:
+                sock.close()
+            else:
+                handshake.result()[0].abort()
+
+        try:
+            await asyncio.wait({handshake})  # Unlike `await handshake`, this never cancels it.
+            return handshake.result()
+        except BaseException:
+            # To uvloop this looks like a disconnect, which ends the handshake immediately.
+            with suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+            handshake.add_done_callback(discard)
+            await asyncio.wait({handshake})
+            raise
+
+    async def _connect_tcp(self, host: str, port: int, options: dict[str, Any]) -> socket.socket:
+        """Connect to the first address of `host` that accepts, or raise the last one's OSError."""
+        wanted = {name: options.pop(name, 0) for name in ("family", "proto", "flags")}
+        local = options.pop("local_addr", None)
+        failure = OSError(f"{host} has no address")
+        found = await self.getaddrinfo(host, port, type=socket.SOCK_STREAM, **wanted)
+        for family, kind, proto, _, address in found:
+            try:
+                return await self._connect_to(socket.socket(family, kind, proto), address, local)
+            except OSError as error:
+                # `sock_connect` puts "Connect call failed" in place of the reason.
+                failure = OSError(error.errno, os.strerror(error.errno)) if error.errno else error
+        raise failure
+
+    async def _connect_to(self, sock: socket.socket, address: Any, local: Any) -> socket.socket:
+        try:
+            sock.setblocking(False)
+            if local is not None:
+                sock.bind(local)
+            await self.sock_connect(sock, address)
+        except BaseException:
+            sock.close()
+            raise
+        return sock
