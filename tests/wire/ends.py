@@ -111,7 +111,9 @@ class OldClient:
         return self.wait(self.send(path, *more, method=method, body=body))
 
     def _say(self, event: Any) -> None:
-        self.sock.sendall(self.h11.send(event) or b"")
+        # Even an empty write fails if the proxy has already responded and reset the connection.
+        if data := self.h11.send(event):
+            self.sock.sendall(data)
 
     def _read(self) -> None:
         data = b""
