@@ -18,13 +18,13 @@ from typing import Any
 
 import uvloop
 
-Connected = tuple[asyncio.Transport, Any]  # The transport and its protocol.
+Connected = tuple[Any, Any]  # The transport and its protocol; uvloop's stubs mistype the first.
 
 
 class EventLoop(uvloop.Loop):
     """A uvloop whose outgoing TLS connections can be cancelled at any moment."""
 
-    def create_connection(  # type: ignore[override]  # The base has an overload for `sock`.
+    def create_connection(
         self,
         protocol_factory: Callable[[], asyncio.BaseProtocol],
         host: Any = None,
@@ -48,7 +48,8 @@ class EventLoop(uvloop.Loop):
             sock = options["sock"] = await self._connect_tcp(host, port, options)
             if options.get("server_hostname") is None:
                 options["server_hostname"] = host
-        handshake = self.create_task(super().create_connection(protocol_factory, **options))
+        connect = super().create_connection(protocol_factory, **options)
+        handshake: asyncio.Task[Connected] = self.create_task(connect)
 
         def discard(_: object) -> None:
             if handshake.cancelled() or handshake.exception() is not None:

@@ -84,9 +84,9 @@ async def cancel_at_every_turn(connect: Connect, context: ssl.SSLContext, behavi
             task.cancel()
             with suppress(asyncio.CancelledError, OSError, aiohttp.ClientError, PeerUnreachable):
                 await task
+            del task
         if late == TURNS_AFTER:
             break
-    del task
     gc.collect()  # An exception that was never retrieved is logged when its future is freed.
     await until(lambda: open_sockets() <= before)
     assert not logged

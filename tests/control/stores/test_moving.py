@@ -73,6 +73,7 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
     with fleet(tmp_path, "etcd") as group:
         a, b = group["a"], group["b"]
         a.patient = b.patient = True
+        before: dict[int, str] = {}
         for weight in range(2, 2 + divergence.HASHES_MAX):
             assert write(b, weight).status == 200
             before = compare_states(b)
