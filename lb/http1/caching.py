@@ -17,37 +17,53 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, urljoin
 
 from lb.http1.conditional import read_date
-from lb.http1.head import field_values
-from lb.http1.identity import tells_place, tells_user
+from lb.http1.head import NAMES_KEPT_MAX, field_values
+from lb.http1.identity import folded, tells_place, tells_user
 
 SECONDS_MAX: Final = 2**31  # RFC 9111 1.2.2: what is more is this
 TAGS_MAX: Final = 2_000  # of an answer: a shop's category has one for each of its products
 VARY_MAX: Final = 16  # fields that an answer may vary by
 
-# By these some applications go instead of a request's path or method, and we do not.
-_ODD: Final = re.compile(
-    rb"\r\nx-(?:original-ur[il]|rewrite-url|(?:http-)?method(?:-override)?):", re.IGNORECASE
-)
-# Fields that say who asks: APIs have many names for keys and tokens.
-_TELLS: Final = re.compile(
-    rb"\r\n[^:\r]*(?:cookie|auth|token|api-?key|session|secret|credential|signature|password|jwt)"
-    rb"[^:\r]*:",
-    re.IGNORECASE,
-)
-# What a backend is to judge by itself (RFC 9111 4.3.2).
-_FOR_BACKENDS: Final = re.compile(rb"\r\nif-(?:match|unmodified-since):", re.IGNORECASE)
-_CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
-_PART: Final = re.compile(rb"\r\nrange:", re.IGNORECASE)
-_ORIGIN: Final = re.compile(rb"\r\norigin:", re.IGNORECASE)
-# By these scripts ask for a piece of a page, or its data: htmx, Turbo, Inertia, PJAX, jQuery,
-# Next.js.
-_SCRIPTS: Final = re.compile(
-    rb"\r\n(?:hx-(?:request|boosted|target|trigger)|turbo-frame|x-(?:inertia|pjax|up)[^:\r]*"
-    rb"|x-requested-with|rsc|next-router-prefetch|x-nextjs-data|x-middleware-prefetch):[^\r]*|\r\naccept:[^\r]*(?:json|turbo-stream)",
-    re.IGNORECASE,
+# The roles of a request header, as bits. Names are compared after `folded`, because many backends
+# read `X.Name` and `X_Name` as `X-Name`.
+_BYPASSES: Final = 1
+_IDENTIFIES: Final = 2
+_SELECTS: Final = 4
+_KEYED: Final = 8
+_ACCEPT: Final = 16
+_ORIGIN: Final = 32
+_ROLES: Final = {
+    # Some applications use these instead of the request's path or method.
+    **dict.fromkeys(
+        b"x-original-uri x-original-url x-rewrite-url x-method x-method-override x-http-method"
+        b" x-http-method-override".split(),
+        _BYPASSES,
+    ),
+    # Only the backend may evaluate these (RFC 9111 4.3.2).
+    **dict.fromkeys((b"if-match", b"if-unmodified-since"), _BYPASSES),
+    **dict.fromkeys((b"if-none-match", b"if-modified-since", b"range"), _SELECTS),
+    # With these, scripts request a page fragment or its data: htmx, Turbo, jQuery, Next.js.
+    **dict.fromkeys(
+        b"hx-request hx-boosted hx-target hx-trigger turbo-frame x-requested-with rsc"
+        b" next-router-prefetch x-nextjs-data x-middleware-prefetch".split(),
+        _KEYED,
+    ),
+    b"accept": _ACCEPT,
+    b"origin": _ORIGIN,
+}
+_KEYED_PREFIXES: Final = (b"x-inertia", b"x-pjax", b"x-up")  # Inertia, PJAX, Unpoly
+# Parts of names that identify a user: APIs have many names for keys and tokens.
+_CREDENTIALS: Final = (
+    b"cookie", b"auth", b"token", b"apikey", b"api-key", b"session", b"secret", b"credential",
+    b"signature", b"password", b"jwt",
+)  # fmt: skip
+_roles_by_name: Final[dict[bytes, int]] = {}  # at most NAMES_KEPT_MAX, as they were spelled
+# A translation table that applies `folded` to a whole header block and keeps its delimiters.
+_FOLD: Final = bytes(
+    byte if byte in b"\r\n:" else folded(bytes([byte]).lower())[0] for byte in range(256)
 )
 
-_LINE: Final = re.compile(rb"\r\n([^:\r]+):[^\r]*")
+_CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
 
 _DIRECTIVE: Final = re.compile(
     rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+)(?:=(\"(?:[^\"\\]|\\.)*\"?|[^\s,]*))?"
@@ -111,19 +127,47 @@ class Question(NamedTuple):
     foreign: bool = False  # A page of another site asks, and may need leave to read the answer.
 
 
-def question_in(block: bytes) -> Question | None:
-    """Read the fields of a GET or HEAD; None if it is not for a cache to answer."""
-    if _ODD.search(block) is not None or _FOR_BACKENDS.search(block) is not None:
+def question_in(received: bytes, forwarded: bytes) -> Question | None:
+    """
+    Read the headers of a GET or HEAD. Return None if the request must bypass the cache.
+
+    Args:
+        received: The header lines that the client sent. They only decide `told`: a request with
+            credentials stays personal even if a plugin removes them.
+        forwarded: The header lines that the backend would get, after all changes.
+    """
+    roles = 0
+    keyed: list[bytes] = []
+    accept: list[bytes] = []
+    for line in forwarded.split(b"\r\n"):
+        name, _, value = line.partition(b":")
+        role = _role_of(name)
+        roles |= role
+        if role & (_KEYED | _ACCEPT):
+            (keyed if role & _KEYED else accept).append(name.lower() + b":" + value.strip(b" \t"))
+    if roles & _BYPASSES:
         return None
-    # What a proxy in front says of who asks, and where; nobody else's reaches a backend.
-    names = [(found[1].lower(), found[0]) for found in _LINE.finditer(block)]
-    places = b"".join(line for name, line in names if tells_place(name))
-    return Question(
-        _TELLS.search(block) is not None or any(tells_user(name) for name, _ in names),
-        _CONDITIONAL.search(block) is not None or _PART.search(block) is not None,
-        b"".join(_SCRIPTS.findall(block)) + places,
-        _ORIGIN.search(block) is not None,
-    )
+    types = b"".join(accept).lower()
+    if b"json" in types or b"turbo-stream" in types:
+        keyed += accept
+    told = any(_role_of(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n"))
+    return Question(told, bool(roles & _SELECTS), b"\r".join(keyed), bool(roles & _ORIGIN))
+
+
+def _role_of(name: bytes) -> int:
+    """Return the roles of a request header, given its name in any spelling."""
+    role = _roles_by_name.get(name, -1)
+    if role < 0:
+        plain = name.translate(_FOLD)
+        role = _ROLES.get(plain, 0)
+        if plain.startswith(_KEYED_PREFIXES) or tells_place(plain):
+            role |= _KEYED
+        if tells_user(plain) or any(part in plain for part in _CREDENTIALS):
+            role |= _IDENTIFIES
+        if len(_roles_by_name) >= NAMES_KEPT_MAX:
+            _roles_by_name.clear()
+        _roles_by_name[name] = role
+    return role
 
 
 def judge(status: int, lines: bytes, limits: Limits, *, told: bool, now: float) -> Terms | str:
@@ -158,7 +202,7 @@ def _bar(status: int, lines: bytes, said: dict[str, bytes]) -> str:
     varies = vary_of(lines)
     if varies is None:
         return "Vary: *"
-    if not _EACH_ITS_OWN.isdisjoint(varies):
+    if not _EACH_ITS_OWN.isdisjoint(map(folded, varies)):
         return "Vary names what each client has for itself"
     if len(tags_of(lines)) > TAGS_MAX:
         return f"more than {TAGS_MAX} tags"  # It could not be purged by the others.
@@ -252,19 +296,31 @@ def differs_by(lines: bytes, *, foreign: bool) -> tuple[bytes, ...]:
     return tuple(sorted(names))
 
 
-def variant(names: tuple[bytes, ...], block: bytes) -> tuple[bytes, ...]:
-    """Return what a request says in those fields, without what makes no difference."""
-    return tuple([_normal(name, field_values(block, name)) for name in names])
+def variant(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
+    """
+    Return what a forwarded request has in the headers `names`: one item for each (RFC 9111 4.1).
 
-
-def _normal(name: bytes, values: list[bytes]) -> bytes:
-    if not values:
-        return b"\0"  # Which no value has: absent is not empty.
-    parts = [part.strip(b" \t") for part in b",".join(values).split(b",")]
-    if name == b"accept-encoding":
-        wanted = [part.lower().replace(b" ", b"").partition(b";q=") for part in parts]
-        parts = sorted({each for each, _, weight in wanted if not weight or weight.strip(b"0.")})
-    return b",".join(parts)
+    Values are not normalised, because the backend gets them as they are and may distinguish any two
+    spellings. An item also covers the headers that a backend may read under that name, such as
+    `X.Name` for `X-Name`.
+    """
+    if not names:
+        return ()
+    searched = lines.translate(_FOLD)
+    items: list[bytes] = []
+    for name in names:
+        start = b"\r\n" + name.translate(_FOLD) + b":"
+        found: list[bytes] = []
+        at = searched.find(start)
+        while at >= 0:
+            value = at + len(start)
+            end = lines.find(b"\r", value)
+            if end < 0:
+                end = len(lines)
+            found.append(lines[at + 2 : value].lower() + lines[value:end].strip(b" \t"))
+            at = searched.find(start, end)
+        items.append(b"\r".join(found))
+    return tuple(items)
 
 
 # What becomes of an answer's fields.
@@ -284,7 +340,8 @@ def tags_of(lines: bytes) -> frozenset[str]:
     """Return the tags by which an answer may be purged."""
     tags: list[bytes] = []
     for value in field_values(lines, b"cache-groups"):  # RFC 9875: strings
-        tags += re.findall(rb'"((?:[^"\\]|\\.)*)"', value)
+        # The closing quote is optional, so that no match fails and no byte is scanned twice.
+        tags += re.findall(rb'"((?:[^"\\]|\\.)*+)"?', value)
     for value in field_values(lines, b"cache-tag"):
         tags += value.split(b",")  # In this one a tag may hold blanks;
     for value in _TAGS_LINE.findall(lines):

@@ -40,7 +40,13 @@ from lb.errors import OurError
 from lb.http1.client_info import ClientInfo
 from lb.http1.conditional import is_of_another, wanting_all
 from lb.http1.error_pages import on_page
-from lb.http1.forwarding import IDEMPOTENT, WITHOUT_CONTENT, host_for, request_trailers
+from lb.http1.forwarding import (
+    IDEMPOTENT,
+    WITHOUT_CONTENT,
+    host_for,
+    request_block,
+    request_trailers,
+)
 from lb.http1.framing import BodyReader, Octets
 from lb.http1.head import (
     RequestHead,
@@ -1024,6 +1030,24 @@ class Exchange(RunningExchange):
     @property
     def outgoing(self) -> RequestHead:
         return self._outgoing
+
+    def forwarded_head(self) -> RequestHead:
+        upstream = self.upstream
+        if upstream is None or upstream.plain:
+            return self._outgoing
+        return self._by_policy(upstream.policy, self._outgoing, b"")[0]
+
+    def forwarded_host(self) -> bytes:
+        upstream = self.upstream
+        return host_for(
+            "keep" if upstream is None else upstream.host, self._outgoing.fields.host, ""
+        )
+
+    def forwarded_lines(self) -> bytes:
+        upstream, head, via = self.upstream, self._outgoing, self.worker.via
+        if upstream is not None and not upstream.plain:
+            head, via = self._by_policy(upstream.policy, head, via)
+        return request_block(head, self.forwarded_host(), self.client_info, via)
 
     @property
     def has_content(self) -> bool:

@@ -29,7 +29,10 @@ if TYPE_CHECKING:
 class RunningExchange(Record, ABC):
     """An exchange as it is told what happens; who may tell it stands above each part."""
 
-    __slots__ = ("barred", "client_info", "head", "left", "stages", "started", "upgrade", "worker")
+    __slots__ = (
+        "barred", "client_info", "head", "left", "stages", "started", "upgrade", "waited_since",
+        "waits", "worker",
+    )  # fmt: skip
     __deletable__ = ("head",)  # For mypyc.
 
     head: RequestHead  # as it came
@@ -40,6 +43,9 @@ class RunningExchange(Record, ABC):
     upgrade: bytes  # the protocol to ask for
     barred: Sequence[LiveEndpoint]  # who may not have it
     stages: tuple[ResponseStage, ...]  # that its response passes
+    # Set on a cache miss only: when it first missed, and how many other fetches it has waited for.
+    waited_since: float
+    waits: int
 
     # The client's end: what comes of the request.
 
@@ -242,6 +248,18 @@ class RunningExchange(Record, ABC):
     @abstractmethod
     def outgoing(self) -> RequestHead:
         """The head as it goes on."""
+
+    @abstractmethod
+    def forwarded_head(self) -> RequestHead:
+        """Return `outgoing` with the headers that the upstream's settings add."""
+
+    @abstractmethod
+    def forwarded_host(self) -> bytes:
+        """Return the Host that a backend would get, or b"" if it is the backend's own address."""
+
+    @abstractmethod
+    def forwarded_lines(self) -> bytes:
+        """Return all header lines that a backend would get, except X-Request-ID."""
 
     @property
     @abstractmethod

@@ -153,13 +153,15 @@ def test_how_long_an_old_answer_may_stand_in(
 
 
 def asked(*fields: str) -> Question | None:
-    return question_in(lines("Host: a", "Accept: */*", *fields) + b"\r\n")
+    forwarded = lines("Accept: */*", *fields)
+    return question_in(lines("Host: a") + forwarded + b"\r\n", forwarded)
 
 
 @pytest.mark.parametrize(
     "field",
     ["X-Original-URL: /admin", "x-rewrite-url: /admin", "X-HTTP-Method-Override: PUT",
-     "X-Method-Override: PUT", 'If-Match: "1"', "If-Unmodified-Since: now"],
+     "X-Method-Override: PUT", 'If-Match: "1"', "If-Unmodified-Since: now",
+     "X.HTTP.Method.Override: HEAD", "x_method_override: PUT"],
 )  # fmt: skip
 def test_what_only_a_backend_understands_is_no_question(field: str) -> None:
     assert asked() == Question()
@@ -178,6 +180,8 @@ def test_a_client_may_need_less_than_all() -> None:
         ("authorization: Bearer x", True),
         ("X-Api-Key: x", True),
         ("apikey: x", True),
+        ("api_key: x", True),
+        ("X.Api.Key: x", True),
         ("PRIVATE-TOKEN: x", True),
         ("Accept: text/html", False),
         ("User-Agent: Cookie Monster: token", False),
@@ -187,7 +191,7 @@ def test_who_asks_is_told_by_many_names(field: str, told: bool) -> None:
     assert asked(field) == Question(told=told)
 
 
-def test_variants_differ_by_what_makes_a_difference() -> None:
+def test_variants_are_compared_as_they_are_forwarded() -> None:
     names = vary_of(lines("Vary: Accept-Encoding, foo", "vary: Foo,"))
     assert names == (b"accept-encoding", b"foo")
 
@@ -195,9 +199,13 @@ def test_variants_differ_by_what_makes_a_difference() -> None:
         assert names is not None
         return variant(names, lines(*fields) + b"\r\n")
 
-    same = said("Accept-Encoding: gzip, br;q=1.0, zstd;q=0", "Foo: 1, 2")
-    assert same == said("accept-encoding: BR, gzip; q=0.5", "Foo: 1", "Foo:  2")
-    assert same != said("Accept-Encoding: gzip", "Foo: 1, 2")
+    same = said("Accept-Encoding: gzip, br", "Foo: 1, 2")
+    assert same == said("foo:1, 2 ", "Other: 1", "ACCEPT-ENCODING: gzip, br")
+    assert same != said("Accept-Encoding: gzip, br, zstd;q=0", "Foo: 1, 2")
+    assert same != said("Accept-Encoding: gzip, br", "Foo: 1", "Foo: 2")
+    assert same != said("Accept-Encoding: gzip, br", "Foo: 1,2")
+    assert same != said("Accept.Encoding: gzip, br", "Foo: 1, 2")
+    assert said("Accept.Encoding: gzip") != said()
     assert said("Foo: ") != said()
 
 
@@ -233,6 +241,10 @@ def test_tags_are_for_us_alone() -> None:
     assert kept_lines(answer) == lines('Cache-Groups: "shop", "a b"', "Content-Type: text/html")
     many = "Surrogate-Key: " + " ".join(map(str, range(TAGS_MAX + 1)))
     assert kept("Cache-Control: max-age=60", many) == f"more than {TAGS_MAX} tags"
+
+
+def test_an_unterminated_cache_group_is_read_once() -> None:
+    assert tags_of(lines('Cache-Groups: "a", "b\\"c')) == {"a", 'b\\"c'}
 
 
 def test_a_304_has_the_last_word_but_on_the_body() -> None:

@@ -49,7 +49,7 @@ def test_no_request_is_long_in_being_understood() -> None:
     for more in range(10):
         codings_taken([b"a," * (14_000 + more)])
         select(b"GET", conditions_of(RequestFields(etags)), etag=b'"b"', modified=b"", size=10)
-        question_in(name)
+        question_in(name, name)
         folder._known_missing("b/" * 4000, 0.0)
     loop.close()
     assert (process_time() - began) / 10 < 0.03  # 0.17 where each costs by its length's square.

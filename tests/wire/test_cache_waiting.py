@@ -119,7 +119,7 @@ def test_a_kept_answer_that_a_plugin_replaces_is_let_go() -> None:
         install(proxy, {"no": "def on_response(self, req, res):\n    return reply(410)"})
         assert ask(proxy).startswith(b"HTTP/1.1 410")
         [place] = proxy.server.config.cache.store.places.values()
-        assert [each.readers for each in place.answers] == [0]
+        assert [len(each.readers) for each in place.answers] == [0]
 
 
 def test_a_slow_client_with_a_buffer_keeps_nobody_waiting() -> None:

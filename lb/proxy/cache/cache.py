@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from lb.http1.caching import Limits, Question, question_in, variant, without_conditions
-from lb.http1.head import RequestHead, altered
+from lb.http1.caching import Limits, Question, question_in, variant
+from lb.http1.head import RequestHead
 from lb.http1.paths import normalise
 from lb.http1.quiet import may_be_late
 from lb.http1.routing import host_in
+from lb.http2.grpc import converses
 from lb.plugin import Table
-from lb.proxy.cache.flight import WAIT_S_MAX, Flight, Waiter
+from lb.proxy.cache.flight import WAIT_S_MAX, WAITS_MAX, Flight, Waiter
 from lb.proxy.cache.kept import PIECE, Kept, KeptPart, Teller
 from lb.proxy.cache.recorder import Recorder, WriteWatcher
 from lb.proxy.cache.store import CacheStore, Key, Place
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
     from lb.telemetry.metrics import Meters
 
-QUESTIONS_MAX: Final = 2048  # fields of requests that are remembered as read
+QUESTIONS_MAX: Final = 1024  # fields of requests that are remembered as read
 QUESTION_BYTES_MAX: Final = 8192  # of each; with more of them a request is its backend's
 SAFE: Final = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 OF_TRACES: Final = frozenset({"traceparent", "tracestate", "x-request-id"})  # Of no person.
@@ -79,7 +80,7 @@ class WorkerCache:
         self.purges = purges
         self.writes = Writes(table("lb.cache"))
         self._workers = workers
-        self._questions: dict[bytes, Question | None] = {}
+        self._questions: dict[bytes, tuple[bytes, Question | None]] = {}
 
     def limit(self, memory: int) -> None:
         """Keep no more than this worker's share of an instance's memory."""
@@ -103,17 +104,20 @@ class WorkerCache:
         found.sessions = [name.encode() for live in lives for name in live.plugin.sessions]
         return found.answers
 
-    def question(self, block: bytes) -> Question | None:
-        """Read a request's fields; those of a connection's next request are mostly the same."""
-        try:
-            return self._questions[block]
-        except KeyError:
+    def question(self, received: bytes, forwarded: bytes) -> Question | None:
+        """Return `question_in` for these headers, remembered because clients repeat them."""
+        known = self._questions.get(received)
+        if known is not None and known[0] == forwarded:
+            return known[1]
+        if len(received) > QUESTION_BYTES_MAX:
+            return None
+        # For a gRPC call, an HTTP/2 backend connection adds metadata that is not in `forwarded`.
+        question = None if converses(forwarded) else question_in(received, forwarded)
+        if len(forwarded) <= QUESTION_BYTES_MAX:
             if len(self._questions) >= QUESTIONS_MAX:
                 self._questions.clear()
-            if len(block) > QUESTION_BYTES_MAX:
-                return None
-            question = self._questions[block] = question_in(block)
-            return question
+            self._questions[received] = forwarded, question
+        return question
 
     def holds(self, kept: Kept) -> bool:
         """Whether an answer was neither purged nor changed since it was asked for."""
@@ -167,25 +171,28 @@ class CacheView:
 
     def answers(self, exchange: RunningExchange, now: float) -> bool:
         """Answer a request, or have it wait; False if it is to go to a backend."""
-        head = exchange.outgoing
-        question = self.all.question(exchange.head.fields.block)
+        head = exchange.forwarded_head()
+        question = self.all.question(exchange.head.fields.block, head.fields.kept)
         if question is None or head.method not in (b"GET", b"HEAD") or exchange.has_content:
             if head.method not in SAFE:
                 exchange.precede(WriteWatcher(self, exchange))
             self.count(exchange, "pass")
             return False
-        info, fields = exchange.client_info, head.fields
-        as_it_came = head is exchange.head and info.host is None
-        sent = None if as_it_came else (fields.host, head.target)
+        info = exchange.client_info
+        host, sent_host = info.host or head.fields.host or b"", exchange.forwarded_host()
+        unchanged = sent_host == host and head.target == exchange.target
         key = (
-            self._route, self._upstream, info.proto, info.host or exchange.host, exchange.target,
-            sent, question.script, question.foreign,
+            self._route, self._upstream, info.proto, host, exchange.target,
+            None if unchanged else (sent_host, head.target), question.script, question.foreign,
         )  # fmt: skip
         teller = _teller(exchange, question, head)
         place = self.all.store.places.get(key)
-        kept = None if place is None else place.find(teller, fields.kept)
+        kept = None
+        if place is not None:
+            kept = place.find(teller, exchange.forwarded_lines() if place.varies else b"")
         if kept is not None and self.all.holds(kept):
-            if kept.left(now) > 0:
+            # A slow response can be stale on arrival. It still serves the requests that waited.
+            if kept.left(now) > 0 or (exchange.cache and kept.stored >= exchange.waited_since):
                 self._give(exchange, kept, "waited" if exchange.cache else "hit")
                 return True
         else:
@@ -213,15 +220,16 @@ class CacheView:
         now: float,
     ) -> bool:
         """Have it ask a backend, for others too, or wait for who does already."""
-        head = exchange.outgoing
-        if head.method != b"GET":
+        if exchange.outgoing.method != b"GET":
             self.count(exchange, "pass")
             return False
         place = self.all.store.place(key)
         # News come to all who wait for them: nobody is to wait behind another.
         until = place.told_until if teller is None else place.unshared_until
-        alone = now < until or may_be_late(exchange.head)
-        values = variant(place.names, head.fields.kept)
+        personal = teller is None and not place.for_all
+        alone = now < until or personal or may_be_late(exchange.head)
+        lines = exchange.forwarded_lines()
+        values = variant(place.names, lines)
         if not place.for_all:  # Nor for what will be another's.
             values = (b"\0" if teller is None else teller, *values)
         flight = place.flights.get(values)
@@ -231,15 +239,17 @@ class CacheView:
             if old.left(now) + more > 0:
                 self._give(exchange, old, "stale")
                 return True
-        if flight is not None and not alone and now < exchange.started + WAIT_S_MAX:
+        if not exchange.cache:
+            exchange.waited_since, exchange.waits = now, 0
+        may_wait = exchange.waits < WAITS_MAX and now < exchange.waited_since + WAIT_S_MAX
+        if flight is not None and not alone and may_wait:
             exchange.cache = "waited"
-            exchange.serve(Waiter(exchange, flight, teller, head.fields.kept))
+            exchange.waits += 1
+            exchange.serve(Waiter(exchange, flight, teller, lines))
             return True
         flight = None
         if not alone and (old is not None or not question.selects):
             flight = place.flights[values] = Flight(values)
-        if old is not None and old.conditions:
-            exchange.alter(_asking_whether(head, old))
         exchange.cache = "miss"
         exchange.precede(Recorder(self, exchange, place, flight, teller, old, now))
         return False
@@ -261,16 +271,3 @@ def _teller(exchange: RunningExchange, question: Question, head: RequestHead) ->
         return b""
     names = tuple(each.encode() for each in exchange.claimed if each not in OF_TRACES)
     return b"\n".join(names + variant(names, head.fields.kept))
-
-
-def _asking_whether(head: RequestHead, old: Kept) -> RequestHead:
-    """Return a request by which a backend is asked whether an answer still holds."""
-    fields = head.fields
-    return altered(
-        head,
-        target=head.target,
-        kept=without_conditions(fields.kept) + old.conditions,
-        host=fields.host,
-        length=fields.length,
-        chunked=fields.chunked,
-    )

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
 WAIT_S_MAX: Final = 30.0  # for another's answer; then it asks by itself
+# Fetches that one request may wait for. If the first is for another variant, is purged, or loses
+# its client, its waiters share one more fetch per variant. After that they all go to the backend.
+WAITS_MAX: Final = 2
 
 
 class Flight:
@@ -68,7 +71,7 @@ class Waiter(LocalOrigin):
         now: float,
     ) -> None:
         self._flight.waiting[self] = None
-        self.deadline = now + WAIT_S_MAX
+        self.deadline = exchange.waited_since + WAIT_S_MAX
         exchange.worker.deadlines.watch(self)
 
     def on_deadline(self, now: float) -> None:

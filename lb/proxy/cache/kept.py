@@ -11,9 +11,10 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.http1.caching import Terms, conditions, variant
-from lb.http1.conditional import WHOLE, conditions_of, head_of_part, select
-from lb.http1.framing import LengthBody
+from lb.http1.conditional import WHOLE, Conditions, conditions_of, head_of_part, select
+from lb.http1.framing import LengthBody, Octets
 from lb.http1.head import RequestHead, ResponseHead, field_values, head_of
+from lb.http1.replies import Reply
 from lb.proxy.backends.origin import LocalOrigin
 
 if TYPE_CHECKING:
@@ -25,7 +26,11 @@ PIECE: Final = 64 * 1024  # octets of a body that a client is given at a time
 FIELDS_REMEMBERED_MAX: Final = 1024  # octets of what a client asked by; most browsers need fewer
 OBJECTS_BYTES: Final = 2048  # that an answer takes beside its octets, about
 TAG_BYTES: Final = 128  # and each of its tags
+# A view that waits in a client's send buffer keeps the whole body alive, also after the entry is
+# unpinned. The end of a body is therefore copied: as much as such a buffer can hold.
+COPIED_TAIL: Final = 3 * PIECE
 
+_ABORTED: Final = Reply(503, "limited", "the client stalled, and cache.memory was needed")
 _ALL_THERE: Final = LengthBody(0)
 # What a backend is told of who asks: None for somebody whom nobody else is, else the fields that
 # plugins write.
@@ -37,9 +42,9 @@ class Kept(LocalOrigin):
     """An answer, on its terms."""
 
     __slots__ = (
-        "_age", "_asked", "_head", "_via", "asked", "body", "counted", "etag", "lines", "modified",
-        "names", "number", "place", "readers", "size", "status", "tags", "teller", "terms", "text",
-        "used", "values", "written",
+        "_age", "_asked", "_head", "_via", "abandoned", "asked", "body", "counted", "etag", "lines",
+        "modified", "names", "number", "place", "progressed", "readers", "size", "status", "stored",
+        "tags", "teller", "terms", "text", "used", "values", "written",
     )  # fmt: skip
 
     def __init__(
@@ -58,13 +63,16 @@ class Kept(LocalOrigin):
         self.body = body
         self.terms = terms
         self.asked = asked
+        self.stored = 0.0  # when the fetch was complete
         self.number = number  # of purges, as it was asked for
         self.names: tuple[bytes, ...] = ()  # the fields by which it differs from others,
         self.values: tuple[bytes, ...] = ()  # and what its request said there
         self.teller: Teller = b""
         self.tags: frozenset[str] = frozenset()
         self.written = -1.0  # the last write that it was compared with
-        self.readers = 0  # clients that get it piece by piece
+        self.readers: dict[Reader, None] = {}  # clients that get it piece by piece
+        self.progressed = 0.0  # when one of them last took a piece
+        self.abandoned = 0.0  # when one of them last left early; 0 after one has finished
         self.counted = False  # among what the store holds
         self.used = False  # since it was last to make room
         self.etag = b"".join(field_values(self.lines, b"etag")[:1])
@@ -84,11 +92,13 @@ class Kept(LocalOrigin):
         said = len(body) + len(self.lines) + len(self.tags) * TAG_BYTES
         self.size = said + asked + OBJECTS_BYTES
 
+    def is_for(self, teller: Teller) -> bool:
+        """Whether a client with this identity may get it."""
+        return self.terms.for_all or (teller == self.teller and teller is not None)
+
     def fits(self, teller: Teller, lines: bytes) -> bool:
-        """Whether it is for who asks, and for what was asked; `lines`: as a backend would see."""
-        return (self.terms.for_all or (teller == self.teller and teller is not None)) and (
-            not self.names or variant(self.names, lines) == self.values
-        )
+        """Whether it matches a request with this identity and these forwarded header lines."""
+        return self.is_for(teller) and variant(self.names, lines) == self.values
 
     def left(self, now: float) -> float:
         """Return for how many more seconds it may be given without a question."""
@@ -111,9 +121,9 @@ class Kept(LocalOrigin):
             self._age, self._via = age, via
         return head
 
-    def part(self, request: RequestHead, via: bytes, now: float) -> Part:
-        """Return what a client needs of it, which may have an answer already, or want a part."""
-        whole, block = self.head(via, now), request.fields.block
+    def part(self, exchange: RunningExchange, request: RequestHead, now: float) -> Part:
+        """Apply the conditions and the range of `request`, which is the forwarded request."""
+        whole, block = self.head(exchange.worker.via, now), request.fields.kept
         asked = self._asked
         if (
             asked is not None
@@ -122,17 +132,21 @@ class Kept(LocalOrigin):
             and asked[2] == block
         ):
             return asked[3]
-        part = self._select(request, whole) if self.status == WHOLE else None
+        part = None
+        if self.status == WHOLE:
+            unchanged = request is exchange.head and request.fields.plain
+            wanted = conditions_of(request.fields) if unchanged else Conditions(block)
+            part = self._select(request.method, wanted, whole)
         part = part or (whole, 0, len(self.body))
         if len(block) <= FIELDS_REMEMBERED_MAX:
             self._asked = whole, request.method, block, part
         return part
 
-    def _select(self, request: RequestHead, whole: ResponseHead) -> Part | None:
+    def _select(self, method: bytes, wanted: Conditions, whole: ResponseHead) -> Part | None:
         """Return less than all of it, if that will do."""
         chosen = select(
-            request.method,
-            conditions_of(request.fields),
+            method,
+            wanted,
             etag=self.etag,
             modified=self.modified,
             size=len(self.body),
@@ -153,7 +167,7 @@ class Kept(LocalOrigin):
         now: float,
     ) -> None:
         """Give all of it at once."""
-        answer, at, end = self.part(exchange.head, exchange.worker.via, now)
+        answer, at, end = self.part(exchange, head, now)
         if at == end or head.method != b"GET":
             exchange.response_started(answer, None, b"", now)
         elif end - at == len(self.body):
@@ -163,18 +177,69 @@ class Kept(LocalOrigin):
         exchange.response_ended(now, reusable=False)
 
 
+class Reader:
+    """One client's position in a cached body. The entry is pinned until the range is handed out."""
+
+    __slots__ = ("_at", "_end", "_exchange", "_kept", "_store", "done")
+
+    def __init__(
+        self, store: CacheStore, exchange: RunningExchange, kept: Kept, at: int, end: int
+    ) -> None:
+        self._store = store
+        self._exchange: RunningExchange | None = exchange
+        self._kept: Kept | None = kept
+        self._at = at
+        self._end = end
+        self.done = False  # The whole range has been handed out.
+        store.pin(kept, self)
+
+    def take(self) -> Octets:
+        """Return the next piece, or b"" if the reader is done, closed or aborted."""
+        kept, at, end = self._kept, self._at, self._end
+        if kept is None:
+            return b""
+        self._at = min(at + PIECE, end)
+        if end - at > COPIED_TAIL:
+            return memoryview(kept.body)[at : self._at]
+        if self._at == end:
+            self.done = True
+            self.close()
+        return kept.body[at : self._at]
+
+    def progress(self) -> None:
+        """Record that the client has caught up."""
+        if self._kept is not None:
+            self._kept.progressed = monotonic()
+
+    def close(self) -> None:
+        """Release the entry."""
+        kept, self._kept, self._exchange = self._kept, None, None
+        if kept is not None:
+            now = monotonic()
+            kept.abandoned = 0.0 if self.done else now
+            if self.done:
+                kept.progressed = now
+            self._store.unpin(kept, self)
+
+    def abort(self) -> None:
+        """Release the entry, and cut the response short in a later turn of the event loop."""
+        exchange = self._exchange
+        self.close()
+        if exchange is not None:
+            exchange.worker.loop.call_soon(exchange.end_early, _ABORTED)
+
+
 class KeptPart(LocalOrigin):
     """A part of a kept answer, or a long one, for one client: piece by piece."""
 
-    __slots__ = ("_at", "_end", "_exchange", "_kept", "_paused", "_store")
+    __slots__ = ("_exchange", "_kept", "_paused", "_reader", "_store")
 
     def __init__(self, kept: Kept, store: CacheStore) -> None:
         super().__init__()
-        self._kept = kept
+        self._kept: Kept | None = kept  # until `begin`
         self._store = store
-        store.pin(kept)
         self._paused = False
-        self._at = self._end = 0
+        self._reader: Reader | None = None
         self._exchange: RunningExchange | None = None
 
     def begin(
@@ -186,15 +251,18 @@ class KeptPart(LocalOrigin):
         body: RequestBody | None,
         now: float,
     ) -> None:
-        answer, at, end = self._kept.part(exchange.head, exchange.worker.via, now)
-        self._exchange = exchange
+        kept, self._kept = self._kept, None
+        assert kept is not None, "it serves one exchange"
+        answer, at, end = kept.part(exchange, head, now)
         if head.method != b"GET" or at == end:
             exchange.response_started(answer, None, b"", now)
             exchange.response_ended(now, reusable=False)
             return
-        self._at, self._end = min(at + PIECE, end), end
-        first = memoryview(self._kept.body)[at : self._at]
-        exchange.response_started(answer, LengthBody(end - self._at), first, now)
+        first = min(at + PIECE, end)
+        if first < end:
+            self._reader = Reader(self._store, exchange, kept, first, end)
+        self._exchange = exchange
+        exchange.response_started(answer, LengthBody(end - first), kept.body[at:first], now)
         self._go_on()
 
     def pause_reading(self) -> None:
@@ -203,18 +271,23 @@ class KeptPart(LocalOrigin):
     def resume_reading(self) -> None:
         if self._paused:
             self._paused = False
+            if self._reader is not None:
+                self._reader.progress()
             self._go_on()
 
     def close(self) -> None:
         self._exchange = None
-        self._store.unpin(self._kept)
+        if self._reader is not None:
+            self._reader.close()
 
     def _go_on(self) -> None:
-        body = memoryview(self._kept.body)
+        reader = self._reader
         while self._exchange is not None and not self._paused:
-            if self._at == self._end:
+            if reader is None or reader.done:
                 exchange, self._exchange = self._exchange, None
                 exchange.response_ended(monotonic(), reusable=False)
                 return
-            at, self._at = self._at, min(self._at + PIECE, self._end)
-            self._exchange.response_continued(body[at : self._at])
+            piece = reader.take()
+            if not piece:
+                return
+            self._exchange.response_continued(piece)

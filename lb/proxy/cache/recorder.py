@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import deque
 from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from lb.balance.retry import Failure
 from lb.http1.caching import (
     Terms,
     changed_by,
@@ -15,16 +17,19 @@ from lb.http1.caching import (
     renewed,
     tags_of,
     variant,
+    without_conditions,
     without_tags,
 )
 from lb.http1.framing import BodyReader, LengthBody, Octets
-from lb.http1.head import ResponseHead, field_values
+from lb.http1.head import RequestHead, ResponseHead, altered, field_values
 from lb.http1.quiet import brings_messages
 from lb.http1.replies import Reply
 from lb.proxy.bodies.stages import ResponseStage
-from lb.proxy.cache.kept import PIECE, Kept, Teller
+from lb.proxy.cache.kept import PIECE, Kept, Reader, Teller
 
 if TYPE_CHECKING:
+    import asyncio
+
     from lb.proxy.cache.cache import CacheView
     from lb.proxy.cache.flight import Flight
     from lb.proxy.cache.store import Place
@@ -32,6 +37,8 @@ if TYPE_CHECKING:
 
 PARTIAL: Final = frozenset({206, 304, 412, 416})  # what only some get of an answer
 NO_ROOM: Final = "there is no room in cache.memory"
+TOO_SLOW: Final = "its client was slow, and slow clients have used their share of cache.memory"
+THROTTLED_S_MAX: Final = 0.5  # for which a recording may follow the pace of its client
 ALONE_S: Final = 120.0  # for which nobody waits for an answer that was for one client
 FAILED_S: Final = 1.0  # the same after a failure
 
@@ -59,7 +66,8 @@ class Recorder(ResponseStage):
 
     __slots__ = (
         "_ahead", "_answer", "_asked", "_cache", "_clogged", "_ended", "_exchange", "_flight",
-        "_given", "_held", "_kept", "_number", "_old", "_pieces", "_place", "_teller",
+        "_granted", "_held", "_kept", "_lines", "_number", "_old", "_pieces", "_pinned", "_place",
+        "_reader", "_request", "_teller", "_throttled", "_timer",
     )  # fmt: skip
     __deletable__ = ("_exchange",)  # For mypyc.
 
@@ -75,6 +83,10 @@ class Recorder(ResponseStage):
     ) -> None:
         self._cache = cache
         self._exchange = exchange
+        self._request = exchange.outgoing  # with the client's own conditions
+        if old is not None and old.conditions:
+            exchange.alter(_asking_whether(self._request, old))
+        self._lines = exchange.forwarded_lines()
         self._place = place
         self._flight = flight  # None: nobody may wait for this one
         self._teller = teller
@@ -86,10 +98,14 @@ class Recorder(ResponseStage):
         self._held = 0  # octets of these
         self._answer = _AWAITED
         # What a client that does not read has still to get: at most `body_max`, and counted.
-        self._ahead: list[Octets] = []
+        self._ahead: deque[bytes] = deque()
+        self._pinned = 0  # bytes of `_held` that count as pinned, because the client is behind
+        self._granted = 0  # bytes of `_pinned` that are within the protected share
+        self._throttled = False  # The backend has had to wait for the client.
+        self._timer: asyncio.TimerHandle | None = None  # runs for THROTTLED_S_MAX from then
         self._clogged = False
         self._ended = False  # Nothing more comes.
-        self._given: Kept | None = None  # which that is a part of
+        self._reader: Reader | None = None  # replaces `_ahead` once the entry is complete
 
     # The answer.
 
@@ -111,6 +127,8 @@ class Recorder(ResponseStage):
                 self._cache.count(exchange, "pass")  # It says nothing of the whole,
                 if old is not None and head.status == 206:
                     self._cache.all.store.drop(old)  # but that this is another one.
+                if self._flight is not None:  # The next fetch may be partial as well.
+                    self._suspend_coalescing(now)
                 self._land()
             else:
                 self._judge(head, now, open_ended=body is not None and body.open_ended)
@@ -120,6 +138,7 @@ class Recorder(ResponseStage):
             else:
                 self._take(bytes(payload))
             self.after.send_head(self._marked(head), body, payload, now)
+        self._old = None  # Once evicted, its body would stay in memory without being counted.
 
     def send_data(self, payload: Octets) -> None:
         if self._answer is _REPLACED:
@@ -129,6 +148,8 @@ class Recorder(ResponseStage):
             self._take(data)
         if self._clogged:
             self._ahead.append(data)
+            if self._kept is not None and not self._may_read_ahead():
+                self._exchange.pause_backend()
         else:
             self.after.send_data(data)
 
@@ -136,14 +157,19 @@ class Recorder(ResponseStage):
         kept, self._kept = self._kept, None
         if kept is not None:
             kept.fill(b"".join(self._pieces))
+            kept.stored = monotonic()
+            store, size = self._cache.all.store, len(kept.body)
             left = sum(map(len, self._ahead))
-            self._let_go()
-            if self._cache.all.store.keep(kept):
-                self._give_rest(kept, len(kept.body) - left, len(kept.body))
+            if left and store.protects(kept.size - self._pinned):
+                self._ahead.clear()
             else:
+                left = 0  # The client gets the rest from `_ahead`, and does not pin the entry.
+            self._let_go()
+            if not store.keep(kept):
                 self._refuse(NO_ROOM, now)
+            self._give_rest(kept, size - left, size)
         self._land()
-        if self._ahead:
+        if self._behind:
             self._ended = True
         else:
             self.after.send_end(now)
@@ -158,6 +184,7 @@ class Recorder(ResponseStage):
         now, old, exchange = monotonic(), self._old, self._exchange
         self._fail(now)
         if old is not None and reply.status >= 500 and self._stands_in(now):
+            self._old = None
             self._give(old, "stale", now)
             if not exchange.over:  # A plugin may have ended it.
                 self.send_end(now)
@@ -165,17 +192,30 @@ class Recorder(ResponseStage):
             self._cache.count(exchange, "miss")
             self.after.send_reply(reply)
 
+    def fail_try(self, failure: Failure, detail: str) -> None:
+        if self._kept is not None and not self._exchange.left:  # The backend truncated the body.
+            self._fail(monotonic())
+        self.after.fail_try(failure, detail)
+
     # A slow client: what is recorded is here anyway, and others wait for it.
 
     def pause(self) -> bool:
         self._clogged = True
-        return self._kept is not None or self._answer is _REPLACED or self._ended
+        if self._kept is not None:
+            return self._may_read_ahead()
+        if self._answer is _AWAITED and self._flight is not None:
+            self._land()  # Interim responses have filled the send buffer, which pauses the fetch.
+        return self._answer is _REPLACED or self._ended
 
     def resume(self) -> bool:
         self._clogged = False
+        if self._reader is not None:
+            self._reader.progress()
         self._go_on()
-        if self._ahead:
+        if self._behind:
             return True
+        if not self._clogged:
+            self._pin(0)
         if self._ended:
             self._ended = False
             self.after.send_end(monotonic())
@@ -185,28 +225,63 @@ class Recorder(ResponseStage):
             self._exchange.leave(self)
         return False  # It may have had to wait.
 
+    @property
+    def _behind(self) -> bool:
+        """Whether the client has yet to get something that is already here."""
+        return bool(self._ahead) or (self._reader is not None and not self._reader.done)
+
+    def _may_read_ahead(self) -> bool:
+        """
+        Decide whether the recording continues at the backend's pace while the client is behind.
+
+        It does within the protected share of the cache. Beyond that, the backend waits for the
+        client, as it would without a cache, and the recording is given up if that takes long.
+        """
+        store = self._cache.all.store
+        self._pin(self._held)
+        if store.protects(0):
+            self._granted = self._held
+            return True
+        if (self._throttled and self._timer is None) or not store.reclaim():
+            self._refuse(TOO_SLOW, monotonic(), FAILED_S)
+        elif not self._throttled:
+            self._throttled = True
+            self._timer = self._exchange.worker.loop.call_later(THROTTLED_S_MAX, self._time_is_up)
+        return False
+
+    def _time_is_up(self) -> None:
+        self._timer = None
+        if self._kept is not None and self._clogged:
+            self._refuse(TOO_SLOW, monotonic(), FAILED_S)
+            self._exchange.pause_backend()
+
+    def _pin(self, size: int) -> None:
+        """Set how many of the recorded bytes count as pinned."""
+        self._cache.all.store.pinned += size - self._pinned
+        self._pinned = size
+        self._granted = min(self._granted, size)
+
     def _go_on(self) -> None:
         while self._ahead and not self._clogged:
-            self.after.send_data(self._ahead.pop(0))
+            self.after.send_data(self._ahead.popleft())
+        while self._reader is not None and not self._clogged and (piece := self._reader.take()):
+            self.after.send_data(piece)
 
     def _give_rest(self, kept: Kept, at: int, end: int) -> None:
         """Have the client get these octets of a kept answer, which stays until it has."""
         if at < end:
-            body = memoryview(kept.body)
-            self._ahead = [body[each : min(each + PIECE, end)] for each in range(at, end, PIECE)]
-            self._given = kept
-            self._cache.all.store.pin(kept)
+            self._reader = Reader(self._cache.all.store, self._exchange, kept, at, end)
 
     def close(self) -> None:
         self._stop()
-        if self._given is not None:
-            self._cache.all.store.unpin(self._given)
         del self._exchange
 
     def _stop(self) -> None:
         """Keep nothing of what has not ended yet, and give no more of it."""
         self._kept, self._answer, self._ended = None, _REPLACED, False
         self._ahead.clear()
+        if self._reader is not None:
+            self._reader.close()
         self._let_go()
         self._land()
 
@@ -240,14 +315,15 @@ class Recorder(ResponseStage):
             self._cache.all.store.drop(self._old)
         if isinstance(terms, str):
             self._refuse(terms, now, FAILED_S if head.status >= 500 else ALONE_S)
+            if head.status >= 500:
+                self._suspend_coalescing(now)
             return
         if not head.fields.dated:
             lines += b"\r\nDate: " + exchange.worker.date
         what = head.status, head.text, kept_lines(lines)
         kept = self._kept = Kept(place, what, b"", terms, self._asked, self._number)
-        kept.names = place.names = differs_by(lines, foreign=place.key[-1])
-        kept.values = variant(kept.names, exchange.outgoing.fields.kept)
-        kept.teller = self._teller
+        self._set_variant(kept)
+        place.names = kept.names
         kept.tags = tags_of(lines)
         place.reason, place.unshared_until, place.for_all = "", 0.0, terms.for_all
         if terms.for_all:
@@ -255,24 +331,33 @@ class Recorder(ResponseStage):
         if self._flight is not None:
             self._flight.turn_away(kept)
 
+    def _set_variant(self, kept: Kept) -> None:
+        """Record which requests an entry matches."""
+        kept.names = differs_by(kept.lines, foreign=self._place.key[-1])
+        kept.values = variant(kept.names, self._lines)
+        kept.teller = self._teller
+
     def _terms(self, head: ResponseHead, now: float) -> Terms | str:
         """Return on which terms it is kept, or why it is not."""
-        cache, lines = self._cache, head.fields.kept
+        cache = self._cache
         if brings_messages(head):
             return "it tells what happens, as it happens"
         if head.fields.length > cache.body_max:
             return cache.too_long
+        return self._terms_of(head.status, head.fields.kept, now)
+
+    def _terms_of(self, status: int, lines: bytes, now: float) -> Terms | str:
+        cache = self._cache
         for name in cache.sessions:
             if field_values(lines, name):
                 return f"{name.decode()} names a session"
         wall = self._exchange.worker.wall_offset + now
-        return judge(head.status, lines, cache.limits, told=self._teller is None, now=wall)
+        return judge(status, lines, cache.limits, told=self._teller is None, now=wall)
 
     def _refuse(self, reason: str, now: float, alone: float = ALONE_S) -> None:
         """Keep nothing, and have nobody wait for the next one."""
         self._kept = None
-        if not self._ahead:
-            self._let_go()
+        self._let_go()
         self._place.reason = reason
         if self._teller is None:  # What others may have together is another question.
             self._place.told_until = now + alone
@@ -281,9 +366,13 @@ class Recorder(ResponseStage):
         self._land()
 
     def _fail(self, now: float) -> None:
-        place = self._place
-        place.failed_until = place.unshared_until = place.told_until = now + FAILED_S
+        self._place.failed_until = now + FAILED_S
+        self._suspend_coalescing(now)
         self._land()
+
+    def _suspend_coalescing(self, now: float) -> None:
+        """Send all requests for this URL to the backend for a moment, the waiting ones included."""
+        self._place.unshared_until = self._place.told_until = now + FAILED_S
 
     def _take(self, payload: bytes) -> None:
         """Record more of the body."""
@@ -302,26 +391,34 @@ class Recorder(ResponseStage):
             self._exchange.leave(self)
 
     def _let_go(self) -> None:
-        self._cache.all.store.bytes -= self._held
-        self._held = 0
+        """
+        Free the recording. What was read ahead for the client stays counted until it is sent.
+
+        The read that exceeded the share is not counted: an uncached response holds as much.
+        """
+        self._pin(min(self._granted, sum(map(len, self._ahead))))
+        self._cache.all.store.bytes -= self._held - self._pinned
+        self._held = self._pinned
         self._pieces.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def _renew(self, old: Kept, head: ResponseHead, now: float) -> Kept:
         """Return an answer that still holds, with what its backend says of it now."""
         cache = self._cache
         lines = renewed(old.lines, head.fields.kept)
-        wall = self._exchange.worker.wall_offset + now
-        terms = judge(old.status, lines, cache.limits, told=self._teller is None, now=wall)
+        terms = self._terms_of(old.status, lines, now)
         cache.all.store.drop(old)
         what = old.status, old.text, kept_lines(lines)
         new = Kept(self._place, what, old.body, old.terms, self._asked, self._number)
-        new.names, new.values, new.teller = old.names, old.values, old.teller
+        self._set_variant(new)  # The 304 may have changed Vary.
         new.tags = old.tags | tags_of(lines)  # Many a 304 says none.
         new.fill(old.body)
         if isinstance(terms, str):
             self._refuse(terms, now)
         else:
-            new.terms = terms
+            new.terms, new.stored = terms, monotonic()
             cache.all.store.keep(new)
             self._land()
         return new
@@ -330,8 +427,8 @@ class Recorder(ResponseStage):
         """Give the client what is kept, and nothing of what comes."""
         self._answer = _REPLACED
         self._cache.count(self._exchange, how)
-        request = self._exchange.head
-        answer, at, end = kept.part(request, self._exchange.worker.via, now)
+        request = self._request
+        answer, at, end = kept.part(self._exchange, request, now)
         if at == end or request.method != b"GET":
             self.after.send_head(answer, None, b"", now)
             return
@@ -368,3 +465,16 @@ class WriteWatcher(ResponseStage):
 
     def close(self) -> None:
         del self._exchange
+
+
+def _asking_whether(head: RequestHead, old: Kept) -> RequestHead:
+    """Return a request by which a backend is asked whether an answer still holds."""
+    fields = head.fields
+    return altered(
+        head,
+        target=head.target,
+        kept=without_conditions(fields.kept) + old.conditions,
+        host=fields.host,
+        length=fields.length,
+        chunked=fields.chunked,
+    )

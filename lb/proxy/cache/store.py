@@ -3,14 +3,20 @@ All that a worker keeps, by what was asked: never more octets than it may.
 
 What has to go is what came first, but for what was asked for since it was last looked at: that
 gets a second chance. So who asks for ever new things pushes out his own.
+
+Memory that cannot be freed until a client has read it is "pinned". Readers that fit into half of
+the cache are protected: they always get their whole response. Further readers are served too, but
+if room is needed while more than three quarters are pinned, those that have stalled are aborted.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.proxy.cache.kept import Kept, Teller
+from lb.http1.caching import variant
+from lb.proxy.cache.kept import Kept, Reader, Teller
 
 if TYPE_CHECKING:
     from lb.proxy.cache.flight import Flight
@@ -18,10 +24,13 @@ if TYPE_CHECKING:
 VARIANTS_MAX: Final = 16  # of one URL
 PLACES_MAX: Final = 10_000  # URLs of which nothing is kept, and it is known why,
 PLACES_BYTES_MAX: Final = 8 * 1024**2  # and how long they may be together
+# A reader that takes no piece for this long has stalled. Not Final: tests patch it.
+STALLED_S = 1.0
+RECLAIM_SCAN_MAX: Final = 64  # pinned entries that are examined for one allocation
 
-# Route, upstream, scheme, Host, path and query as they came; and the last two as they go on, where
-# plugins have changed something.
-Key = tuple[str, str, bytes, bytes, bytes, tuple[bytes | None, bytes] | None, bytes, bool]
+# Route, upstream, scheme, X-Forwarded-Host and the target as it was received; the forwarded Host
+# and target, if they differ from those; `Question.script` and `Question.foreign`.
+Key = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bool]
 
 
 class Place:
@@ -29,7 +38,7 @@ class Place:
 
     __slots__ = (
         "answers", "failed_until", "flights", "for_all", "key", "names", "reason", "size",
-        "told_until", "unshared_until",
+        "told_until", "unshared_until", "varies",
     )  # fmt: skip
 
     def __init__(self, key: Key) -> None:
@@ -38,6 +47,7 @@ class Place:
         self.answers: list[Kept] = []  # the newest last
         self.flights: dict[tuple[bytes, ...], Flight] = {}  # by what they say in these fields:
         self.names: tuple[bytes, ...] = ()
+        self.varies = False  # whether any entry stored here has depended on request headers
         self.reason = ""  # why the last answer was not kept
         self.for_all = True  # its last answer was, or there was none
         # Until then nobody waits for another's answer, and nobody does whom the backend knows;
@@ -46,8 +56,12 @@ class Place:
 
     def find(self, teller: Teller, lines: bytes) -> Kept | None:
         """Return the answer to a request, fresh or not."""
+        names: tuple[bytes, ...] = ()
+        values: tuple[bytes, ...] = ()
         for kept in reversed(self.answers):
-            if kept.fits(teller, lines):
+            if kept.names != names:  # Entries of one URL usually have the same Vary.
+                names, values = kept.names, variant(kept.names, lines)
+            if kept.values == values and kept.is_for(teller):
                 return kept
         return None
 
@@ -59,7 +73,9 @@ class CacheStore:
         self.places: dict[Key, Place] = {}
         self.bytes_max = 0
         self.bytes = 0  # of what is kept, and of what is on its way here
+        self.pinned = 0  # the part of `bytes` that waits for clients
         self.evicted = 0
+        self._unprotected: OrderedDict[Kept, None] = OrderedDict()  # pinned beyond the share
         self._order: OrderedDict[Kept, None] = OrderedDict()
         self._empty: OrderedDict[Key, Place] = OrderedDict()
         self._empty_bytes = 0
@@ -96,10 +112,11 @@ class CacheStore:
         for other in [each for each in place.answers if _same(each, kept)]:
             self.drop(other)
         if len(place.answers) >= VARIANTS_MAX:
-            self.drop(place.answers[0])
+            self.drop(next((each for each in place.answers if not each.used), place.answers[0]))
         if not self.hold(kept.size):
             return False
         place.answers.append(kept)
+        place.varies = place.varies or bool(kept.names)
         kept.counted = True
         self._order[kept] = None
         self._fill(place)
@@ -117,6 +134,8 @@ class CacheStore:
         """Make room for so much more, and count it; False if there can't be as much."""
         if octets > self.bytes_max:
             return False
+        if self.bytes + octets > self.bytes_max and not self.reclaim():
+            return False  # An eviction would hand the rest of the cache to slow readers too.
         turns = 2 * len(self._order)
         while self.bytes + octets > self.bytes_max and turns and self._order:
             turns -= 1
@@ -132,14 +151,59 @@ class CacheStore:
         self.bytes += octets
         return True
 
-    def pin(self, kept: Kept) -> None:
-        """Have an answer stay, and be counted, while a client reads it."""
-        kept.readers += 1
+    def protects(self, more: int) -> bool:
+        """Whether `more` pinned bytes would stay within the protected share."""
+        return self.pinned + more <= self.bytes_max // 2
 
-    def unpin(self, kept: Kept) -> None:
-        """Learn that a client has had all that it wants of it."""
-        kept.readers -= 1
-        self._uncount(kept)
+    @property
+    def overpinned(self) -> bool:
+        """Whether readers leave less than a quarter of the memory for other entries."""
+        return self.pinned > self.bytes_max * 3 // 4
+
+    def pin(self, kept: Kept, reader: Reader) -> None:
+        """Keep an entry in memory, and counted, until `unpin` or until the reader is aborted."""
+        if not kept.readers:
+            if not self.protects(kept.size):
+                self._unprotected[kept] = None
+            self.pinned += kept.size
+            if not kept.counted:  # It could not be stored, but it occupies memory all the same.
+                kept.counted = True
+                self.bytes += kept.size
+            # Replacing one stalled reader with another is not progress.
+            now = monotonic()
+            if now - kept.abandoned > STALLED_S:
+                kept.progressed = now
+        kept.readers[reader] = None
+
+    def unpin(self, kept: Kept, reader: Reader) -> None:
+        """Release a reader's pin, if it still has one."""
+        if reader not in kept.readers:
+            return
+        del kept.readers[reader]
+        if not kept.readers:
+            self.pinned -= kept.size
+            self._unprotected.pop(kept, None)
+            self._uncount(kept)
+
+    def reclaim(self) -> bool:
+        """
+        While the cache is `overpinned`, evict unprotected entries whose readers have all stalled.
+
+        Those readers are aborted. Return False if the cache is still overpinned.
+        """
+        now = monotonic()
+        for _ in range(min(len(self._unprotected), RECLAIM_SCAN_MAX)):
+            if not self.overpinned:
+                break
+            kept = next(iter(self._unprotected))
+            if now - kept.progressed < STALLED_S:
+                self._unprotected.move_to_end(kept)
+                continue
+            for reader in tuple(kept.readers):
+                reader.abort()
+            self.evicted += kept in self._order
+            self.drop(kept)
+        return not self.overpinned
 
     def _uncount(self, kept: Kept) -> None:
         """Count it no more, if nobody has it any more."""
