@@ -16,6 +16,7 @@ import pytest
 from journeys.conftest import Make, config_of
 from journeys.kit import PATIENCE, ROOT, Backend, Daemon, ask, free_ports, loaded, started, until
 from journeys.programs import lb, refuses
+from lb.telemetry.line_writer import FILE_MODE
 
 # Takes the place of systemd's last step before the program: descriptors from 3 on, and our pid.
 STARTER = """\
@@ -261,5 +262,9 @@ def test_the_units_say_what_we_keep(name: str) -> None:
     # An address may come late, and systemd closes the socket of a service that it gives up.
     assert unit["Unit"]["StartLimitIntervalSec"] == "0"
     assert run["RestartPreventExitStatus"] == "3"  # The config is wrong.
+    assert run["SystemCallFilter"] == "@system-service"
+    assert run["SystemCallErrorNumber"] == "EPERM"
+    assert run["ProtectProc"] == "invisible"
+    assert 0o666 & ~int(run["UMask"], 8) == FILE_MODE  # The group can still read the logs.
     assert run["LogRateLimitIntervalSec"] == "0"  # The access log may go there.
     assert int(run["TimeoutStopSec"].removesuffix("s")) > 5 + 30
