@@ -77,7 +77,12 @@ def dangling(tree: Mapping[str, Any]) -> Iterator[Finding]:
 
 def warnings(config: Config) -> tuple[str, ...]:
     """Say what is allowed, yet probably not meant."""
-    return (*_warnings(config), *_warnings_of_admin(config), *_warnings_of_group(config))
+    return (
+        *_warnings(config),
+        *_warnings_of_admin(config),
+        *_warnings_of_group(config),
+        *config.kubernetes.warnings(),
+    )
 
 
 def _missing(

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
 from typing import Annotated, Final
+from urllib.parse import urlsplit
 
 from lb.config.kinds import Kind, Text, shown, wrong
 from lb.config.section import File, Section, setting
+from lb.http1.ip import client_ip
 
 SECRETS: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # Of the pod that we are in.
 
@@ -42,3 +46,24 @@ class Kubernetes(Section):
         " anew each minute.",
         "cluster.token",
     )
+
+    def warnings(self) -> Iterator[str]:
+        """Warn if the bearer token would be sent to another machine without TLS."""
+        if not self.server or not self.server.startswith("http://") or _is_loopback(self.server):
+            return
+        # Over http:// the token is sent whenever its file exists. A file that the config names may
+        # appear later, or be visible only to the service.
+        if os.path.exists(self.token_file) or self.token_file != f"{SECRETS}/token":
+            yield (
+                "kubernetes.server is a remote http:// URL, so the bearer token in"
+                f" {self.token_file} is sent unencrypted and anyone on the network path can use it."
+                " Use https://, or run `kubectl proxy` on 127.0.0.1"
+            )
+
+
+def _is_loopback(url: str) -> bool:
+    try:
+        host = urlsplit(url).hostname or ""
+        return host.removesuffix(".") == "localhost" or client_ip(host).is_loopback
+    except ValueError:
+        return False  # Any other name may resolve to any address.
