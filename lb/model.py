@@ -19,7 +19,6 @@ ElectionRule = Literal["raft", "paxos"]  # By which a group finds its leader.
 HTTPS = "https://"  # What the address of a backend that speaks TLS begins with.
 PURGES_MAX: Final = 1_000  # Remembered; what was kept before the oldest of so many is void.
 BY_HOST = "host"  # For a name: the one that each request's Host says.
-_ZONE = re.compile(r"%[^\]]*\]")  # of fe80::1%eth0: it means something on one machine only
 _SITE = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
 
 
@@ -84,7 +83,8 @@ def authority_of(address: str, host: str) -> str:
     where = address.removeprefix(HTTPS)
     if host:
         where = f"{host}:{where.rpartition(':')[2]}"
-    where = _ZONE.sub("]", where)
+    if "%" in where and "]" in where:  # The zone of fe80::1%eth0 is valid on this machine only.
+        where = where[: where.find("%")] + where[where.rfind("]") :]
     return where.removesuffix(":443" if address.startswith(HTTPS) else ":80")
 
 

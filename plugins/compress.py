@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
+from lb.http1.lists import LIST_ITEMS_MAX, list_items
 from lb.plugin import End, Plugin, Request, Response, Size, Transform, option
 from lb.plugin.outside import absent
 
@@ -43,7 +44,6 @@ TYPES: Final = (
 )
 OVER_THE_BODY: Final = ("content-digest", "content-md5", "digest", "repr-digest")
 _TYPE: Final = re.compile(r"(\*|[a-z0-9!#$&^_.-]+)/(\*|[a-z0-9!#$&^_.+-]+)|\*\+[a-z0-9]+")
-_TAG: Final = re.compile(r'(?:W/)?("[^"]*")')
 _QUALITY: Final = re.compile(r"q=(0(?:\.\d{0,3})?|1(?:\.0{0,3})?)", re.IGNORECASE)
 
 
@@ -135,7 +135,8 @@ class Compress(Plugin["Compress.Config"]):
         length = res.content_length
         if length is not None and length < self.config.size_min:
             return
-        if not _names(headers.all("vary"), "accept-encoding", "*"):
+        varies = list_items([value.encode("latin-1") for value in headers.all("vary")])
+        if b"accept-encoding" not in varies and b"*" not in varies:
             headers.append("Vary", "Accept-Encoding")
         coding = req.state.pop(self._state, "")
         if not coding or not res.has_body:
@@ -187,13 +188,13 @@ class Compress(Plugin["Compress.Config"]):
 def best_of(accepted: str, codings: tuple[str, ...]) -> str:
     """Return which of these a client likes best (RFC 9110 12.5.3), "" for none of them."""
     qualities: dict[str, float] = {}
-    for each in accepted.split(","):
-        word, *parameters = (part.strip() for part in each.split(";"))
+    for each in accepted.split(",", LIST_ITEMS_MAX)[:LIST_ITEMS_MAX]:
+        word, semicolon, parameters = each.partition(";")
         quality = 1.0
-        for parameter in parameters:
-            found = _QUALITY.fullmatch(parameter)
+        if semicolon:
+            found = _QUALITY.fullmatch(parameters.rpartition(";")[2].strip())
             quality = float(found[1]) if found is not None else 0.0
-        name = word.lower()
+        name = word.strip().lower()
         qualities.setdefault("gzip" if name == "x-gzip" else name, quality)
     rest = qualities.get("*", 0.0)
     best = max(codings, key=lambda coding: qualities.get(coding, rest))  # The first of equals.
@@ -202,8 +203,10 @@ def best_of(accepted: str, codings: tuple[str, ...]) -> str:
 
 
 def _names(values: list[str], *words: str) -> bool:
-    """Whether a list of words has one of these."""
-    return any(each.strip().lower() in words for value in values for each in value.split(","))
+    """Whether a list has one of these words. After `LIST_ITEMS_MAX` items, a substring counts."""
+    items = ",".join(values).lower().split(",", LIST_ITEMS_MAX)
+    rest = items.pop() if len(items) > LIST_ITEMS_MAX else ""
+    return any(each.strip() in words for each in items) or any(word in rest for word in words)
 
 
 def _say_strong_again(req: Request) -> None:
@@ -216,7 +219,9 @@ def _say_strong_again(req: Request) -> None:
     if "range" in req.headers:
         return  # Its octets are to follow those that we compressed: better it fails.
     asked = ", ".join(req.headers.all("if-match"))
-    strong = _TAG.sub(r"\1", asked)
+    pieces = asked.split('"', 2 * LIST_ITEMS_MAX)  # Every second piece is inside a tag.
+    pieces[:-2:2] = [between.removesuffix("W/") for between in pieces[:-2:2]]
+    strong = '"'.join(pieces)
     if strong != asked:
         req.headers.set("If-Match", strong)
 
@@ -224,10 +229,9 @@ def _say_strong_again(req: Request) -> None:
 def _say_weak_again(req: Request, res: Response) -> None:
     """Answer with the tag that the client asked about: the one that we made weak."""
     etag = res.headers.get("etag")
-    if etag is not None and etag.startswith('"'):
-        asked = req.headers.all("if-none-match")
-        if any(each.strip() == f"W/{etag}" for value in asked for each in value.split(",")):
-            res.headers.set("ETag", f"W/{etag}")
+    strong = etag is not None and etag.startswith('"')
+    if strong and any(f"W/{etag}" in value for value in req.headers.all("if-none-match")):
+        res.headers.set("ETag", f"W/{etag}")
 
 
 # --- Codings: a level gives what makes one stream, of a length if that is known ------------------

@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
+from lb.http1.lists import list_items
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Response, option, reply
 
 ORIGINS_KEPT_MAX: Final = 1024  # Origins whose verdict is remembered.
@@ -93,7 +94,7 @@ class Cors(Plugin["Cors.Config"]):
         """Say who may read it; what the backend says of that itself is taken out."""
         headers = res.headers
         if res.backend or req.method != "OPTIONS":  # What is kept has none; preflights are ours.
-            for name in {name for name, _ in headers if name.lower() in _OURS}:
+            for name in _OURS.intersection(name.lower() for name, _ in headers):
                 headers.remove(name)
         origin = req.headers.get("origin")
         if not self._all and not _varies(headers.all("vary")):
@@ -132,8 +133,8 @@ _OURS: Final = {
 
 def _varies(values: list[str]) -> bool:
     """Whether a response says already that it depends on Origin."""
-    names = {name.strip() for value in values for name in value.lower().split(",")}
-    return "origin" in names or "*" in names
+    names = list_items([value.encode("latin-1") for value in values])
+    return b"origin" in names or b"*" in names
 
 
 def _check(origin: str) -> None:

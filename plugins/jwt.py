@@ -20,8 +20,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Any, Final, Literal
-from urllib.parse import parse_qs, unquote
 
+from lb.http1.lists import split_cookies
+from lb.http1.paths import percent_decoded
 from lb.pem import client_context
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, option, reply
 from lb.plugin.outside import (
@@ -46,7 +47,11 @@ REMEMBERED_MAX: Final = 10_000  # Tokens that were right, a worker.
 REMEMBERED_S: Final = 300.0  # Those that never expire.
 RSA_BITS_MIN: Final = 2_048
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*\.[A-Za-z0-9_-]+")
-_SOMEWHERE: Final = re.compile(r"\be[wy][\w-]{6,}\.[\w-]*\.")  # It begins with a { in Base64.
+# A token begins with a { in Base64. The group is optional so that a failed candidate is consumed,
+# not scanned again from each of its hyphens.
+_SOMEWHERE: Final = re.compile(r"e[wy](?<!\w..)[\w-]{6,}+(\.[\w-]*+\.)?")
+_ENCODED_SEPARATOR: Final = re.compile(r"%(?:26|3[BDbd])")
+_IN_QUERY: Final = re.compile(r"&(?i:access_token)=([^&]+)")
 _REALM: Final = re.compile(r"[ -~]{0,255}")
 _SECRET_BYTES: Final = {"HS256": 32, "HS384": 48, "HS512": 64}  # RFC 7518 3.2
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
@@ -158,8 +163,8 @@ class Jwt(Plugin["Jwt.Config"]):
         self._good: dict[bytes, tuple[float, tuple[str | None, ...]]] = {}
         self._headers = self.tells = tuple(config.claims.values())
         # Some end a cookie at a space or a comma, too, and most take any case.
-        name = re.escape(config.cookie)
-        self._cookie = re.compile(rf"(?:\A|[\s,=\"]){name}(?:\[\])?\s*=", re.IGNORECASE)
+        name = re.escape(config.cookie.lower())  # It comes first, so that the search is fast.
+        self._cookie = re.compile(rf"{name}(?<![^\s,;=\"]{name})(?:\[\])?\s*+=")
         self._issuers = tuple(config.issuer)  # A claim may be anything, a list too.
         self._refused = self.ctx.count("refused")
         self._verified = self.ctx.count("verified")
@@ -191,7 +196,7 @@ class Jwt(Plugin["Jwt.Config"]):
         token = self._token_of(req)
         if token is None:
             return self._missing
-        if "access_token" in unquote(req.query).lower() and _in_query(req) - {token}:
+        if req.query and _in_query(req.query) - {token}:
             return self._refuse("there is another one in the query")  # RFC 6750 2
         return self._checked(req, token)
 
@@ -224,7 +229,7 @@ class Jwt(Plugin["Jwt.Config"]):
                 return rest.strip(" ")
             if config.header != "authorization":
                 return values[0]
-            if _SOMEWHERE.search(values[0]):
+            if values[0].count(".") >= 2 and any(_SOMEWHERE.findall(values[0])):
                 return ""  # By another scheme, which a backend may know.
         elif values:
             return ""  # Two of them: whichever we took, somebody else may take the other.
@@ -327,15 +332,17 @@ class Jwt(Plugin["Jwt.Config"]):
 
         Browsers send two of a name where one is for a folder, so that is nobody's fault.
         """
-        pairs = [pair for line in req.headers.all("cookie") for pair in line.split(";")]
-        kept = [
-            pair
-            for pair in pairs
-            if _value_of(pair) == token or self._cookie.search(unquote(pair)) is None
-        ]
+        pairs = split_cookies(req.headers.all("cookie"))
+        kept = [pair for pair in pairs if _value_of(pair) == token or not self._may_be_ours(pair)]
         if len(kept) < len(pairs):
             rest = ";".join(kept).strip()
             set_or_remove(req.headers, "cookie", rest or None)
+
+    def _may_be_ours(self, pair: str) -> bool:
+        """Whether a backend could read the token's cookie in this one, decoded or as it is."""
+        forms = (pair, _decoded(pair)) if "%" in pair else (pair,)
+        # Some letters outside ASCII equal an ASCII letter only in upper case.
+        return self._cookie.search(";".join(forms).upper().lower()) is not None
 
     def _refuse(self, why: str) -> Reply:
         self._refused()
@@ -475,7 +482,12 @@ def _value_of(pair: str) -> str:
     return pair.partition("=")[2].strip(" \t")
 
 
-def _in_query(req: Request) -> set[str]:
+def _decoded(text: str) -> str:
+    return percent_decoded(text).decode(errors="replace")
+
+
+def _in_query(query: str) -> set[str]:
     """Return the tokens that are where RFC 6750 2.3 would have one."""
-    found = parse_qs(req.query.replace(";", "&"))  # Which some take for the same.
-    return {each for name in found if name.lower() == "access_token" for each in found[name]}
+    # The query is decoded as a whole, so an encoded separator must not turn into a real one.
+    fields = _decoded(_ENCODED_SEPARATOR.sub("?", query)).replace(";", "&")  # Some split at both.
+    return set(_IN_QUERY.findall("&" + fields))

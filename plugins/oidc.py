@@ -21,8 +21,10 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from html import escape
 from typing import Any, Final
-from urllib.parse import parse_qs, quote_plus, urlencode
+from urllib.parse import quote_plus, urlencode
 
+from lb.http1.lists import without_cookies
+from lb.http1.paths import percent_decoded
 from lb.plugin import (
     Duration,
     HeaderName,
@@ -51,6 +53,7 @@ TIMEOUT_MAX_S: Final = 10.0  # A login asks up to three, and a hook may take 30.
 SAID_BYTES_MAX: Final = 4_096  # Of an answer that is an error.
 ANSWER_BYTES_MAX: Final = 256 * 1024
 COOKIE_CHARS_MAX: Final = 3_800  # Browsers drop a cookie of over 4,096 with its attributes.
+QUERY_FIELDS_MAX: Final = 32  # A provider's redirect has about five.
 TARGET_CHARS_MAX: Final = 1_000  # Of the page that a login leads back to; others lead to "/".
 LOGIN_S: Final = 3_600.0  # That somebody may take to log in.
 LEEWAY_S: Final = 60.0  # That the provider's clock may differ.
@@ -178,9 +181,8 @@ class Oidc(Plugin["Oidc.Config"]):
         """Say who it is. What the client wrote into these headers goes, and so do our cookies."""
         for name, header in self.config.claims.items():
             set_or_remove(req.headers, header, claim_as_field(claims.get(name)))
-        pairs = [pair.strip() for line in req.headers.all("cookie") for pair in line.split(";")]
-        theirs = [pair for pair in pairs if pair.partition("=")[0].rstrip() not in self.cookies]
-        set_or_remove(req.headers, "cookie", "; ".join(theirs) if theirs else None)
+        theirs = without_cookies(req.headers.all("cookie"), self.cookies)
+        set_or_remove(req.headers, "cookie", theirs)
 
     # Logging in
 
@@ -410,7 +412,15 @@ def _is_page(req: Request) -> bool:
 
 
 def _query(req: Request) -> dict[str, str]:
-    return {name: values[0] for name, values in parse_qs(req.query).items()}
+    """Return the first value of each of the first `QUERY_FIELDS_MAX` query parameters."""
+    found: dict[str, str] = {}
+    for field in req.query.replace("+", " ").split("&", QUERY_FIELDS_MAX)[:QUERY_FIELDS_MAX]:
+        name, _, value = (
+            percent_decoded(each).decode(errors="replace") for each in field.partition("=")
+        )
+        if value:
+            found.setdefault(name, value)
+    return found
 
 
 def _page(status: int, words: str, link: str, way: str = "Try again") -> Reply:

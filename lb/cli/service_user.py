@@ -17,9 +17,7 @@ from lb.config.permissions import DYNAMIC
 UNITS = tuple(
     Path(each, "systemd/system") for each in ("/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib")
 )
-_STARTS_US = re.compile(
-    r"^ExecStart=\S*lb(?:\.cli)? run\b(.*)$|^ExecStart=.* -m lb\.cli run\b(.*)$"
-)
+_STARTS_US = re.compile(r"^ExecStart=\S*lb(?:\.cli)? run\b(.*)|^ExecStart=.* -m lb\.cli run\b(.*)")
 _FILE = re.compile(r"(?:-c|--config)[ =]*(\S+)")
 
 

@@ -17,7 +17,7 @@ from lb.config.environment import NAMED
 _NAME: Final = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""
 _DOTTED: Final = rf"{_NAME}(?:[ \t]*\.[ \t]*{_NAME})*"
 _KEY: Final = re.compile(rf"{_DOTTED}[ \t]*=")
-_HEADER: Final = re.compile(rf"\[\[?[ \t]*{_DOTTED}[ \t]*\]?\]?(?=[ \t]*(?:#|\n|\Z))")
+_HEADER: Final = re.compile(rf"\[\[?[ \t]*{_DOTTED}[ \t]*+\]?\]?(?=[ \t]*(?:#|\n|\Z))")
 _PLAIN_HEADER: Final = re.compile(r"\[\[?[ \t]*[A-Za-z_][\w.-]*[ \t]*\]\]?(?=[ \t]*(?:#|\n|\Z))")
 _YAML: Final = re.compile(r"[A-Za-z_][\w-]*:(?=[ \t])")
 _SPACE: Final = re.compile(r"[ \t]*")

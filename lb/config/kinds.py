@@ -37,7 +37,7 @@ SIZE_MAX = 1 << 50
 
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")
 VARIABLE = {"type": "string", "pattern": r"\$\{"}  # `${VAR}` may stand for anything.
-_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
+_DURATION_PART = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h|d)")
 _SECONDS = {
     "d": Decimal(86400),
     "h": Decimal(3600),
@@ -68,9 +68,10 @@ _BYTES = {
     "KB": 10**3,
     "B": 1,
 }
+# A URL without a password is consumed too, so that it is not scanned again from a later `://`.
+_URL_PASSWORD = re.compile(r"""(://[^\s"'/:@]*:)(?:([^\s"']+)(?=@)|[^\s"']*)""")
 _PASSWORD = re.compile(
-    r"""(?P<url>://[^\s"'/:@]*:)[^\s"']+(?=@)"""
-    r"""|(?P<query>[?&;][\w.-]{0,40}(?:key(?!word)|token|secret|passw|pwd|signature|auth(?!or))"""
+    r"""(?P<query>[?&;][\w.-]{0,40}(?:key(?!word)|token|secret|passw|pwd|signature|auth(?!or))"""
     r"""[\w.-]{0,40}=)[^\s"'&#]+"""
     r"""|(?P<pem>-----BEGIN )[^"']+""",  # A key where its file's name should stand.
     re.IGNORECASE,
@@ -93,7 +94,10 @@ def without_password(text: str, mark: Callable[[str], str] | None = None) -> str
         before = found[found.lastgroup or 0]
         return before + (mark(found[0][len(before) :]) if mark else HIDDEN)
 
-    return _PASSWORD.sub(hidden, text)
+    def hidden_in_url(found: re.Match[str]) -> str:
+        return found[1] + (mark(found[2]) if mark else HIDDEN) if found[2] else found[0]
+
+    return _PASSWORD.sub(hidden, _URL_PASSWORD.sub(hidden_in_url, text))
 
 
 def write(text: str) -> str:

@@ -11,7 +11,7 @@ from lb.http1.routing import normal_pattern
 
 # What all that a pattern takes begins with, and where a "|" does not part the whole.
 _START: Final = re.compile(r"~\^((?:[\w/~%-]|\\[^\w])+)")
-_INSIDE: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]|\([^()]*\)")
+_INSIDE: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()]*\)")
 
 
 def overtaken(routes: Mapping[str, Route]) -> Iterator[str]:

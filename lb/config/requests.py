@@ -27,15 +27,15 @@ TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _PATH = re.compile(r"/[!-~]*")
 _IN_PATHS = "%/:@!$&'()*+,;=~?"
 # What may stand before a path where somebody copied it: `GET `, `https://a.example`, `./`.
-_BEFORE_PATH = re.compile(r"(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?:\.{0,2}/)*")
+_BEFORE_PATH = re.compile(r"\A(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?:\.{0,2}/)*")
 _PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # As Traefik has them.
 _RULE_MARKS = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
-_NGINX_PATH = re.compile(r"(\^~ *|[~=] +)(.*)")  # How it marks a path, with a space behind.
+_NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # How it marks a path, with a space behind.
 _FILLED = re.compile(
     r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b"
 )
 _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|m|h|d)")
-_RATE_MEANT = re.compile(r"(\d+(?:\.\d+)?)\s*(?:r|req|requests)?\s*(?:/|per)\s*([smhd])[a-z]*")
+_RATE_MEANT = re.compile(r"(\d+(?:\.\d+)?)\s*+(?:r|req|requests)?\s*+(?:/|per)\s*([smhd])[a-z]*")
 _RATE_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 NUMBER_MAX = 1e15
 MISSPELT = 0.75  # So near to a word of ours that no plugin is meant.
@@ -103,7 +103,7 @@ class PathPattern(Kind):
             hint = write(f"~{text}") if text[0] == "^" else ""
             raise wrong(f"{shown(text)} is not a path", hint)
         several = [_RULE_MARKS[rule] + path for rule, path in _PATH_RULE.findall(text)]
-        several = several or re.split(r"[\s,]*\s[\s,]*(?=/)", text.strip())
+        several = several or re.split(r"(?<![\s,]),*+\s[\s,]*+(?=/)", text.strip())
         if not text.startswith("~") and several != [text] and several[0][:1] in {"/", "=", "~"}:
             hint = write(several[0]) if len(several) == 1 else _as_list(several)
             raise wrong(f"{shown(text)} is not a path", hint)
@@ -132,7 +132,7 @@ def _pattern_meant(text: str) -> str:
     pattern = re.sub(r"(?:\\\*){2,}", ".*", re.escape(text.lstrip("*")))
     pattern = re.sub(r"\\\*", "[^/]*", pattern)
     pattern = re.sub(  # `{jpg,png}`
-        r"\\\{([^{}]*,[^{}]*)\\\}", lambda one: f"({one[1].replace(',', '|')})", pattern
+        r"\\\{([^{},]*,[^{}]*)\\\}", lambda one: f"({one[1].replace(',', '|')})", pattern
     )
     return f"{write(f'~{start}{pattern}$')}: it is a regular expression"
 

@@ -10,10 +10,17 @@ much more the field claims (walked from the right, since only the right end is o
 from __future__ import annotations
 
 import re
+from ipaddress import IPv4Address, IPv6Address
+from typing import Final
 
 from lb.http1.head import field_values
 from lb.http1.ip import UNIX, client_ip
 from lb.http1.networks import Networks
+
+# Entries of X-Forwarded-For that are examined. If all of them are trusted, the last one that was
+# examined counts as the client: only trusted addresses can have written such a chain.
+HOPS_MAX: Final = 32
+ENTRY_CHARS_MAX: Final = 128  # An IPv6 address with brackets, a zone and a port has about 70.
 
 _PORT = re.compile(r"\[([0-9A-Fa-f:.]+(?:%[^\]]*)?)\](?::\d{1,5})?|([0-9.]+):\d{1,5}")
 _PROTO = re.compile(rb"https?|wss?")
@@ -64,16 +71,17 @@ def behind(block: bytes, client: ClientInfo, trust: Networks) -> ClientInfo:
     """Return whom a request with these fields comes from, if its connection is a proxy's."""
     chain = b", ".join(field_values(block, b"x-forwarded-for"))
     address = client.address
-    entries = chain.decode("latin-1").split(",") if chain else []
-    rewritten = False
-    for place in range(len(entries) - 1, -1, -1):
-        if address not in trust:
+    entries = chain.decode("latin-1").rsplit(",", HOPS_MAX) if chain else []
+    rewritten, trusted = False, address in trust
+    for place in range(len(entries) - 1, max(len(entries) - HOPS_MAX, 0) - 1, -1):
+        if not trusted:
             break
         entry = entries[place].strip(" \t")
-        named = _address(entry)
-        if named is None:
+        parsed = _address(entry)
+        if parsed is None:
             break  # Whatever stands to its left cannot be told from an invention.
-        address = named
+        address = named = str(parsed)
+        trusted = trust.has_address(parsed)
         if named != entry:
             # Many a backend takes `203.0.113.5:4711`, as Azure's gateway writes it, for an address
             # as it stands: another for each connection.
@@ -90,13 +98,15 @@ def behind(block: bytes, client: ClientInfo, trust: Networks) -> ClientInfo:
     return info
 
 
-def _address(entry: str) -> str | None:
-    """Return an entry's address in its canonical form, without a port."""
+def _address(entry: str) -> IPv4Address | IPv6Address | None:
+    """Return an entry's address without its port, or None if it is not an address."""
+    if len(entry) > ENTRY_CHARS_MAX:
+        return None
     port = _PORT.fullmatch(entry)
     if port is not None:
         entry = port[1] or port[2]
     try:
-        return str(client_ip(entry))
+        return client_ip(entry)
     except ValueError:
         return None
 

@@ -27,9 +27,9 @@ BEYOND: Final = 416
 TAGS_MAX: Final = 100  # that are looked at of what a client has already
 
 # What stands without quotes is no tag, and is sent back so by clients that were given it so.
-_TAGS: Final = re.compile(rb'(?:[Ww]/)?"[^"]*"|[^\s,]+')
+_TAGS: Final = re.compile(rb'[\s,]*+((?:[Ww]/)?"[^"]*+"|[^\s,]+|\Z)')
 _RANGE: Final = re.compile(
-    rb"bytes=[ \t,]*([0-9]{0,99})-([0-9]{0,99})[ \t]*(?:,([0-9 \t,-]*))?", re.IGNORECASE
+    rb"bytes=[ \t,]*+([0-9]{0,99})-([0-9]{0,99})[ \t]*+(?:,([0-9 \t,-]*+))?", re.IGNORECASE
 )
 _OF_PARTS: Final = re.compile(rb"\r\n(?:if-)?range:[^\r]*", re.IGNORECASE)
 # Fields that say what the body is like, which a 304 has none of (RFC 9110 15.4.5).
@@ -276,7 +276,8 @@ def _names(tags: bytes, etag: bytes, *, strong: bool) -> bool:
     ours = _opaque(etag)
     if ours in tags:
         for found in islice(_TAGS.finditer(tags), TAGS_MAX):
-            if _opaque(found[0]) == ours and not (strong and _is_weak(found[0])):
+            tag = found[1]
+            if tag and _opaque(tag) == ours and not (strong and _is_weak(tag)):
                 return True
     return False
 

@@ -8,12 +8,13 @@ Types are ours and not the machine's, whose /etc/mime.types differ.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
-from urllib.parse import quote, unquote_to_bytes
+from urllib.parse import quote
 
 from lb.errors import ClientError
-from lb.http1.paths import normalise
+from lb.http1.lists import list_items
+from lb.http1.paths import normalise, percent_decoded
 from lb.http1.routing import normal_pattern
 
 INDEX: Final = "index.html"
@@ -163,7 +164,7 @@ def name_below(target: bytes, prefix: str) -> str | None:
     if "%" in name:
         if "%2F" in name or "%00" in name:
             return None  # No name has these in it.
-        name = unquote_to_bytes(name).decode(errors="surrogateescape")
+        name = percent_decoded(name).decode(errors="surrogateescape")
     for at, part in enumerate(name.split("/") if "." in name else ()):
         if part[:1] == "." and (at or part != _SHOWN):
             return None
@@ -177,7 +178,7 @@ def with_slash(target: bytes) -> str:
     By its normal path: what a client spelt with two slashes would lead to another host.
     """
     path, mark, query = target.partition(b"?")
-    plain = quote(unquote_to_bytes(normalise(path.decode("ascii"))), safe="/!$&'()*+,;=:@-._~")
+    plain = quote(percent_decoded(normalise(path.decode("ascii"))), safe="/!$&'()*+,;=:@-._~")
     return f"{plain}/{(mark + query).decode('latin-1')}"
 
 
@@ -188,29 +189,25 @@ def codings_taken(values: list[bytes]) -> tuple[str, ...]:
     if taken is None:
         if len(_taken) >= ACCEPTED_KEPT_MAX:
             _taken.clear()
-        taken = _taken[said] = tuple(name for name, _ in CODINGS if _takes(said, name))
+        items = [item.removeprefix(b"x-").partition(b";") for item in list_items(values)]
+        weights = {name.rstrip(b" \t"): weight for name, _, weight in reversed(items)}
+        taken = _taken[said] = tuple(name for name, _ in CODINGS if _takes(weights, name))
     return taken
 
 
-def _takes(said: bytes, coding: str) -> bool:
-    said = b",%b" % said.lower()
-    found = _ACCEPTED[coding].search(said) or _ACCEPTED["*"].search(said)
-    return found is not None and _NONE.fullmatch(found[1] or b"") is None
+def _takes(weights: dict[bytes, bytes], coding: str) -> bool:
+    weight = weights.get(coding.encode(), weights.get(b"*"))
+    return weight is not None and _NONE.fullmatch(weight) is None
 
 
-def takes_pages(values: Iterable[bytes]) -> bool:
+def takes_pages(values: list[bytes]) -> bool:
     """Whether a client asks for a page, and says so: a script, a picture or a program does not."""
     return any(
         each.partition(b";")[0].strip() in (b"text/html", b"application/xhtml+xml")
-        for each in b",".join(values).lower().split(b",")
+        for each in list_items(values)
     )
 
 
 ACCEPTED_KEPT_MAX: Final = 32  # values of Accept-Encoding: all browsers together have a handful
 _taken: Final[dict[bytes, tuple[str, ...]]] = {}
-# One search each: a list may be as long as a head.
-_ACCEPTED: Final = {
-    name: re.compile(rb",[ \t]*(?:x-)?%b[ \t]*(?:;([^,]*))?(?:,|\Z)" % pattern)
-    for name, pattern in (("*", rb"\*"), *((name, name.encode()) for name, _ in CODINGS))
-}
-_NONE: Final = re.compile(rb"\s*q\s*=\s*0(?:\.0{0,3})?\s*")
+_NONE: Final = re.compile(rb"\s*+q\s*+=\s*+0(?:\.0{0,3})?\s*+")

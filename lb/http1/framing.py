@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 CHUNK_LINE_MAX: Final = 256  # size and extensions; extensions are dropped (RFC 9112 7.1.1)
 TRAILERS_BYTES_MAX: Final = 8 * 1024
+TRAILER_FIELDS_MAX: Final = 128
 
 LAST_CHUNK: Final = b"0\r\n\r\n"
 _PLAIN_DIGITS_MAX: Final = 7  # of a plain chunk's size: more octets than one read brings
@@ -114,13 +115,14 @@ class ChunkedBody:
     well-formed, or another reader might see a different end.
     """
 
-    __slots__ = ("_held", "_left", "_want", "trailers")
+    __slots__ = ("_fields", "_held", "_left", "_want", "trailers")
     open_ended = False
 
     def __init__(self) -> None:
         self._held = b""  # an incomplete line
         self._left = 0  # octets left of the present chunk
         self._want = _SIZE
+        self._fields = 0  # lines in `trailers`
         self.trailers = b""
 
     def take(self, data: Octets) -> tuple[Octets, Octets | None]:
@@ -168,7 +170,7 @@ class ChunkedBody:
     def ends_in(self, data: bytes) -> bool:
         twin = ChunkedBody()
         twin._held, twin._left, twin._want = self._held, self._left, self._want
-        twin.trailers = self.trailers
+        twin._fields, twin.trailers = self._fields, self.trailers
         return twin.take(data)[1] is not None
 
     def _take_size(self, line: bytes) -> None:
@@ -179,6 +181,9 @@ class ChunkedBody:
         self._want = _DATA if self._left else _TRAILERS
 
     def _take_trailer(self, line: bytes) -> None:
+        self._fields += 1
+        if self._fields > TRAILER_FIELDS_MAX:
+            raise FramingError(f"more than {TRAILER_FIELDS_MAX} trailer fields")
         self.trailers += line + b"\r\n"
         if len(self.trailers) > TRAILERS_BYTES_MAX or _TRAILER.fullmatch(line) is None:
             raise FramingError("malformed or endless trailers")

@@ -20,6 +20,7 @@ import httptools
 
 from lb.errors import BackendError, ClientError
 from lb.http1.identity import DROPPED_FROM_REQUEST, ENDS_HERE, folded, tells_who
+from lb.http1.lists import find_cookie, list_items
 from lb.http1.start_lines import (
     HOST,
     encoded,
@@ -36,6 +37,7 @@ END_OF_HEAD: Final = b"\r\n\r\n"
 HEAD_REMEMBERED_MAX: Final = 4096  # octets: a longer one is read anew each time
 REPLY_HEAD_BYTES_MAX: Final = 64 * 1024
 REPLY_FIELDS_MAX: Final = 256
+CONNECTION_OPTIONS_MAX: Final = 128  # In all Connection headers of one message together.
 LENGTH_DIGITS_MAX: Final = 18  # 10**18 octets: more than anyone has, less than 2**63.
 
 _NAME = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -73,6 +75,7 @@ CONDITIONS: Final = (
     b"range",
 )  # fmt: skip
 NAMES_KEPT_MAX: Final = 1024  # field names whose rule is remembered
+NAME_KEPT_BYTES_MAX: Final = 128  # The rule for a longer name is not remembered.
 ANY_NAME: Final = -1  # all bits: nobody knows which names there are
 
 R = TypeVar("R")
@@ -248,8 +251,11 @@ def read_request_head(
     """
     method, target, minor, line_end = read_request_line(octets)
     if not target.isascii():
-        octets = octets.replace(target, encoded(target), 1)
-        return read_request_head(octets, before, line_max, fields_max)
+        growth = 2 * (len(target) - len(target.decode("ascii", "ignore")))
+        if line_end + growth <= line_max:  # Otherwise encoding it would be wasted work.
+            octets = octets.replace(target, encoded(target), 1)
+            return read_request_head(octets, before, line_max, fields_max)
+        line_end += growth
     if line_end > line_max:
         raise ClientError(414, "the request line is too long", "limits.request_line")
     judge_request(octets, method)
@@ -377,12 +383,24 @@ def read_request_fields(block: bytes, fields_max: int) -> RequestFields:
             rule(fields, value.strip(b" \t"), nominated)
     if fields.chunked and fields.length >= 0:
         raise ClientError(400, "both Content-Length and Transfer-Encoding")  # RFC 9112 6.1
-    if b"upgrade" not in nominated:
-        fields.upgrade = b""  # RFC 9110 7.8
-    fields.kept = _join_kept(kept, nominated)
+    options = _apply_hop_by_hop(fields, nominated)
+    fields.kept = _join_kept(kept, options)
     if fields.claims:
-        fields.claims = _join_kept(_claims_in(lines), nominated)
+        fields.claims = _join_kept(_claims_in(lines), options)
     return fields
+
+
+def _apply_hop_by_hop(fields: RequestFields, connection: set[bytes]) -> set[bytes]:
+    """Apply all Connection, Upgrade and TE headers of a request; return Connection's options."""
+    options = _options_in(connection)
+    if options is None:
+        raise ClientError(400, f"Connection has more than {CONNECTION_OPTIONS_MAX} options")
+    fields.close = b"close" in options
+    if b"upgrade" not in options:
+        fields.upgrade = b""  # RFC 9110 7.8
+    if fields.te and fields.te != b"trailers":
+        fields.te = b"trailers" if b"trailers" in list_items([fields.te]) else b""
+    return options
 
 
 def read_response_fields(block: bytes) -> ResponseFields:
@@ -406,8 +424,26 @@ def read_response_fields(block: bytes) -> ResponseFields:
             kept.append(line)
     if fields.chunked and fields.length >= 0:
         raise BackendError("both Content-Length and Transfer-Encoding")
-    fields.kept = _join_kept(kept, nominated)
+    options = _options_in(nominated)
+    if options is None:
+        raise BackendError(f"Connection has more than {CONNECTION_OPTIONS_MAX} options")
+    fields.close, fields.persists = b"close" in options, b"keep-alive" in options
+    fields.kept = _join_kept(kept, options)
     return fields
+
+
+def _options_in(values: set[bytes]) -> set[bytes] | None:
+    """
+    Return the options in the values of Connection headers, or None if there are too many.
+
+    Ignoring the excess is not safe: a header that it names would be forwarded.
+    """
+    if not values:
+        return values
+    options = b",".join(values).lower().split(b",", CONNECTION_OPTIONS_MAX)
+    if len(options) > CONNECTION_OPTIONS_MAX:
+        return None
+    return {option.strip(b" \t") for option in options}
 
 
 def _claims_in(lines: list[bytes]) -> list[bytes]:
@@ -442,12 +478,7 @@ def status_of_call(value: bytes) -> int:
 
 def cookie_value(block: bytes, name: bytes) -> bytes | None:
     """Return the first cookie `name` that the block's Cookie fields hold (RFC 6265 5.4)."""
-    for line in field_values(block, b"cookie"):
-        for pair in line.split(b";"):
-            key, equals, value = pair.partition(b"=")
-            if equals and key.strip(b" \t") == name:
-                return value.strip(b" \t")
-    return None
+    return find_cookie(field_values(block, b"cookie"), name)
 
 
 def _lines(block: bytes) -> list[bytes] | None:
@@ -500,11 +531,8 @@ def _request_coding(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _request_connection(fields: RequestFields, value: bytes, nominated: set[bytes]) -> None:
-    if value == b"keep-alive":  # As nearly all say: it is so anyway.
-        return
-    options = {option.strip(b" \t") for option in value.lower().split(b",")}
-    nominated |= options
-    fields.close = fields.close or b"close" in options
+    if value != b"keep-alive":  # As nearly all say: it is so anyway.
+        nominated.add(value)
 
 
 def _request_upgrade(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
@@ -516,9 +544,7 @@ def _response_upgrade(fields: ResponseFields, value: bytes, _: set[bytes]) -> No
 
 
 def _request_te(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    codings = {each.strip(b" \t") for each in value.lower().split(b",")}
-    if b"trailers" in codings:
-        fields.te = b"trailers"
+    fields.te = fields.te + b"," + value if fields.te else value  # Reduced once all are read.
 
 
 def _trailer(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]) -> None:
@@ -558,10 +584,7 @@ def _response_coding(fields: ResponseFields, value: bytes, _: set[bytes]) -> Non
 
 
 def _response_connection(fields: ResponseFields, value: bytes, nominated: set[bytes]) -> None:
-    options = {option.strip(b" \t") for option in value.lower().split(b",")}
-    nominated |= options
-    fields.close = fields.close or b"close" in options
-    fields.persists = fields.persists or b"keep-alive" in options
+    nominated.add(value)
 
 
 def _response_keep_alive(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
@@ -658,5 +681,6 @@ def _response_rule(name: bytes) -> _ResponseRule | None:
 def _remember(rules: dict[bytes, R], name: bytes, rule: R) -> R:
     if len(rules) >= NAMES_KEPT_MAX:
         rules.clear()
-    rules[name] = rule
+    if len(name) <= NAME_KEPT_BYTES_MAX:
+        rules[name] = rule
     return rule

@@ -192,11 +192,19 @@ class Headers:
 
     def _drop_doubles(self, name: str) -> None:
         """Take out the fields that some take for those of a name."""
-        plain = folded(name.encode())
-        for line in self.kept.lower().split(b"\r\n")[1:]:
-            other = line.partition(b":")[0]
-            if other != name.encode() and folded(other) == plain:
-                self._write(self._places(other.decode("latin-1")), [])
+        own = name.encode()
+        plain = folded(own)
+        lines = self.kept.split(b"\r\n")
+        kept = [
+            line
+            for line in lines
+            if line.find(b":") != len(own)
+            or (other := line[: len(own)].lower()) == own
+            or folded(other) != plain
+        ]
+        if len(kept) < len(lines):
+            self.kept = b"\r\n".join(kept)
+            self.changed = True
 
 
 class _Name:

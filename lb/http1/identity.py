@@ -131,7 +131,9 @@ _FAMILIES_OF: Final = {
     first: tuple(family for family in FAMILIES if family[:1] == first)
     for first in {family[:1] for family in FAMILIES}
 }
-_ODD: Final = re.compile(rb"[^0-9a-z-]")
+_FOLDING: Final = bytes(
+    byte if byte in b"0123456789abcdefghijklmnopqrstuvwxyz" else ord("-") for byte in range(256)
+)
 
 
 def tells_who(name: bytes) -> bool:
@@ -160,4 +162,4 @@ def folded(name: bytes) -> bytes:
 
     To WSGI, CGI and PHP `_`, `.` and the like are `-`, as in X_Forwarded_For.
     """
-    return _ODD.sub(b"-", name)
+    return name.translate(_FOLDING)

@@ -7,7 +7,7 @@ those whom proxies name, trusted networks, and backends.
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final
 
 UNIX: Final = "unix:"  # Who comes by a socket file has no address.
@@ -31,7 +31,8 @@ def unmapped_network(network: IPv4Network | IPv6Network) -> IPv4Network | IPv6Ne
 
 def client_ip(text: str) -> IPv4Address | IPv6Address:
     """Read somebody's address; which of our links it is on is nothing to others. ValueError."""
-    return unmapped(ip_address(text.partition("%")[0]))
+    text = text.partition("%")[0]
+    return unmapped(IPv6Address(text)) if ":" in text else IPv4Address(text)
 
 
 def network_of(address: str) -> str:

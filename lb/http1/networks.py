@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from ipaddress import ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Final
 
 from lb.http1.ip import UNIX, client_ip, unmapped_network
@@ -49,9 +49,12 @@ class Networks:
         if client.startswith(UNIX):
             return self._has_unix
         try:
-            address = client_ip(client)
+            return self.has_address(client_ip(client))
         except ValueError:
             return False
+
+    def has_address(self, address: IPv4Address | IPv6Address) -> bool:
+        """Whether an address, as `client_ip` returns it, is in one of the networks."""
         number, family = int(address), address.version
         return any(
             version == family and number >> free in heads

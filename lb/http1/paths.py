@@ -9,24 +9,40 @@ a second form, `plainest`, in which all of that is read as the most eager ones d
 
 from __future__ import annotations
 
+import codecs
 import re
-from collections.abc import Iterator
+from functools import lru_cache
+from itertools import product
+from string import hexdigits
 from typing import Final
 
 from lb.errors import ClientError
 
 # What an authority asks for: 16 octets of chance or more, and no other letters (RFC 8555 8.1, 8.3).
 ACME_QUESTION: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
+# Routing, each plugin and static files all ask for the forms of the same path, one after the other.
+PATHS_KEPT_MAX: Final = 4
 _SPECIAL = re.compile(r"[%\\;]|//|/\.")
-_ESCAPE = re.compile(r"%([0-9A-Fa-f]{2})?")
-_SLASHES = re.compile("/{2,}")
+_MALFORMED_ESCAPE = re.compile(r"%(?![0-9A-Fa-f][0-9A-Fa-f])")
 _PARAMETERS = re.compile(r";[^/]*")
 _READ_IN_TWO_WAYS = re.compile(r"%(?:2[5F]|5C|3B|C0%A[EF]|(?:20|0[9A-D])(?:[./%]|\Z))")
-_ESCAPES_OF_ESCAPES = re.compile(r"%(?:25)*([0-9A-Fa-f]{2})")
-_SEPARATORS = re.compile(r"\\|%2F|%5C")
+_ESCAPED_PERCENTS = re.compile(r"%25(?:25)*(?=[0-9A-Fa-f]{2})")
+# A dot segment next to a backslash or a parameter, after encoded separators became backslashes.
+_HIDDEN_DOTS: Final = re.compile(r"\.(?:(?<=\\\.)\.?[/\\;]|(?<=/\.)\.?[\\;])")
 _BLANKS: Final = " \t\n\v\f\r"
-_BLANK = re.compile(f"[{_BLANKS}]")
-_UNRESERVED: Final = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~")
+_UNRESERVED: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~"
+
+
+def _escape_table(decoded: str) -> dict[str, str]:
+    """Map two hex digits to their character if it is in `decoded`, else to a canonical escape."""
+    chars = {high + low: chr(int(high + low, 16)) for high, low in product(hexdigits, repeat=2)}
+    return {key: char if char in decoded else f"%{key.upper()}" for key, char in chars.items()}
+
+
+_NORMAL_ESCAPES: Final = _escape_table(_UNRESERVED)
+_SEPARATING: Final = "/\\;" + _BLANKS  # Decoded only in the plainest form.
+_PLAIN_ESCAPES: Final = _escape_table(_UNRESERVED + _SEPARATING)
+_SEPARATING_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in _SEPARATING]
 
 
 def normalise(target_path: str) -> str:
@@ -39,48 +55,63 @@ def normalise(target_path: str) -> str:
         raise ClientError(400, "the path does not begin with /")
     if not _SPECIAL.search(target_path):
         return target_path
-    path = _ESCAPE.sub(_unescaped, target_path) if "%" in target_path else target_path
+    return _normalised(target_path)
+
+
+@lru_cache(maxsize=PATHS_KEPT_MAX)
+def _normalised(path: str) -> str:
+    # A path may have thousands of segments or escapes, so no function is called for each of them.
+    if "%" in path:
+        if _MALFORMED_ESCAPE.search(path):
+            raise ClientError(400, "the path has a % without two hex digits", "write % as %25")
+        if "%00" in path:
+            raise ClientError(400, "the path has %00 in it")
+        path = _replaced(path, _NORMAL_ESCAPES)
+    if "." in path:
+        ended = path.replace("%2F", "\\").replace("%5C", "\\") + "/"
+        if ("\\" in ended or ";" in ended) and _HIDDEN_DOTS.search(ended):
+            raise ClientError(400, "the path hides a dot segment")
+        if "/./" in ended or "/../" in ended:
+            path = _without_dot_segments(path)
+    return _merged(path)
+
+
+def _replaced(path: str, table: dict[str, str]) -> str:
+    """Replace each escape with its entry in `table`. All escapes must be well-formed."""
+    pieces = path.split("%")
+    return pieces[0] + "".join([table[piece[:2]] + piece[2:] for piece in pieces[1:]])
+
+
+def _without_dot_segments(path: str) -> str:
+    """Resolve `.` and `..`. An empty segment stays, to be seen by `..`."""
     kept: list[str] = []
-    *inner, last = path[1:].split("/")
-    for segment in inner:
-        _enter(kept, segment)
-    _enter(kept, last)
-    if last in ("", ".", ".."):
-        kept.append("")  # What these name is a folder.
-    return "/" + "/".join(_without_empty(kept))
+    for segment in path[1:].split("/"):
+        if segment == "..":
+            if not kept:
+                raise ClientError(400, "the path climbs above the root")
+            if not kept.pop():
+                # With slashes merged first this leads elsewhere than with dots resolved first.
+                raise ClientError(400, "the path has .. after an empty segment")
+        elif segment != ".":
+            kept.append(segment)
+    return "/" + "/".join(kept) + ("/" if path.endswith(("/.", "/..")) else "")
 
 
-def _unescaped(escape: re.Match[str]) -> str:
-    digits = escape[1]
-    if digits is None:
-        raise ClientError(400, "the path has a % without two hex digits", "write % as %25")
-    if digits == "00":
-        raise ClientError(400, "the path has %00 in it")
-    char = chr(int(digits, 16))
-    return char if char in _UNRESERVED else f"%{digits.upper()}"
+def _merged(path: str) -> str:
+    """Merge repeated slashes. Each round halves every run of them."""
+    while "//" in path:
+        path = path.replace("//", "/")
+    return path
 
 
-def _enter(kept: list[str], segment: str) -> None:
-    """Go from one folder to the next. An empty segment stays, to be seen by `..`."""
-    if segment == "..":
-        if not kept:
-            raise ClientError(400, "the path climbs above the root")
-        if not kept.pop():
-            # With slashes merged first this leads elsewhere than with dots resolved first.
-            raise ClientError(400, "the path has .. after an empty segment")
-    elif segment != ".":
-        if "\\" in segment or ";" in segment or "%" in segment:
-            for piece in _SEPARATORS.split(segment):
-                if piece.partition(";")[0] in (".", ".."):
-                    raise ClientError(400, "the path hides a dot segment")
-        kept.append(segment)
+def percent_decoded(text: str) -> bytes:
+    """
+    Return `text` in UTF-8 with its escapes decoded. A malformed escape becomes `?`.
 
-
-def _without_empty(segments: list[str]) -> Iterator[str]:
-    """Merge slashes: only an empty segment at the end says something."""
-    for index, segment in enumerate(segments):
-        if segment or index == len(segments) - 1:
-            yield segment
+    Unlike `urllib.parse.unquote`, this runs no Python code per escape.
+    """
+    data = text.encode().replace(b"\\", b"\\\\").replace(b"%", b"\\x")
+    return codecs.escape_decode(data, "replace")[0]
 
 
 def has_other_readings(path: str) -> bool:
@@ -92,7 +123,7 @@ def has_other_readings(path: str) -> bool:
 
 def without_parameters(path: str) -> str:
     """Return a normal path as servlet containers read it: `/a;b=c/d` is `/a/d`."""
-    return _SLASHES.sub("/", _PARAMETERS.sub("", path)) if ";" in path else path
+    return _merged(_PARAMETERS.sub("", path)) if ";" in path else path
 
 
 def plainest(path: str) -> str:
@@ -103,22 +134,35 @@ def plainest(path: str) -> str:
     parameters, nor dots (Windows) and blanks (many a `$` and `strip`) at a name's end. Only
     `/a%2Fb` and the like have such a reading.
     """
-    if not has_other_readings(path):
-        return path
+    return _plainest(path) if has_other_readings(path) else path
+
+
+@lru_cache(maxsize=PATHS_KEPT_MAX)
+def _plainest(path: str) -> str:
+    text = path
+    if "%25" in text and not _MALFORMED_ESCAPE.search(text):
+        text = _replaced(_ESCAPED_PERCENTS.sub("%", text), _PLAIN_ESCAPES)
+    elif "%" in text:  # Without nested escapes, the normal form has only one spelling of each.
+        for escape, char in _SEPARATING_ESCAPES:
+            text = text.replace(escape, char)
+    text = text.replace("\\", "/").replace("%C0%AF", "/").replace("%C0%AE", ".")
+    text = _merged(_PARAMETERS.sub("", text))
+    blanks = [blank for blank in _BLANKS if blank in text]
+    if any(last + "/" in text or text.endswith(last) for last in [".", *blanks]):
+        text = _trimmed(text)
+    for blank in blanks:
+        text = text.replace(blank, f"%{ord(blank):02X}")
+    return text
+
+
+def _trimmed(path: str) -> str:
+    """Remove dots and blanks from the end of each segment, and resolve `..`."""
     kept: list[str] = []
-    name = ""
-    text = _ESCAPES_OF_ESCAPES.sub(_decoded, path).replace("\\", "/")
-    text = text.replace("%C0%AF", "/").replace("%C0%AE", ".")
-    for segment in _PARAMETERS.sub("", text)[1:].split("/"):
-        name = segment.rstrip(_BLANKS)
-        if name == "..":
-            del kept[-1:]
-        name = name.rstrip(_BLANKS + ".")
+    name, ignored = "", _BLANKS + "."
+    for segment in path[1:].split("/"):
+        name = segment.rstrip(ignored)
         if name:
-            kept.append(_BLANK.sub(lambda blank: f"%{ord(blank[0]):02X}", name))
+            kept.append(name)
+        elif kept and segment.rstrip(_BLANKS) == "..":
+            kept.pop()
     return "/" + "/".join(kept) + ("/" if kept and not name else "")
-
-
-def _decoded(escape: re.Match[str]) -> str:
-    char = chr(int(escape[1], 16))
-    return char if char in _UNRESERVED or char in "/\\;" + _BLANKS else f"%{escape[1].upper()}"

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 from lb.http1.head import (
     CONDITIONS,
     LENGTH_DIGITS_MAX,
+    NAME_KEPT_BYTES_MAX,
     NAMES_KEPT_MAX,
     REPLY_FIELDS_MAX,
     WITH_RULES,
@@ -141,7 +142,8 @@ def _sort_of(name: bytes, asks: bool) -> int:
         what = plain.get(lower, _ODD if ruled else _OTHER)
         if len(known) >= NAMES_KEPT_MAX:
             known.clear()
-        known[name] = what
+        if len(name) <= NAME_KEPT_BYTES_MAX:
+            known[name] = what
     return what
 
 

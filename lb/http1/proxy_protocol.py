@@ -23,6 +23,7 @@ from lb.http1.ip import unmapped
 
 V1_BYTES_MAX: Final = 107  # the longest that the protocol has, CRLF included
 V2_BYTES_MAX: Final = 4096  # with all TLVs; addresses take 52 of them
+TLVS_MAX: Final = 128  # Proxies send fewer than ten.
 V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
 V1_WORD: Final = b"PROXY "
 UNKNOWN: Final = b"PROXY UNKNOWN\r\n"
@@ -136,14 +137,18 @@ def _read_v2(data: bytes) -> ProxyHeader | None:
 
 def _tell_of_tls(data: bytes) -> bool:
     """Whether one of the TLVs says that the client spoke TLS with the proxy."""
-    tls = False
-    while data:
-        if len(data) < 3 or len(data) < 3 + int.from_bytes(data[1:3], "big"):
+    tls, at, count = False, 0, 0
+    while at < len(data):
+        count += 1
+        if count > TLVS_MAX:
+            raise ProxyHeaderError(f"a PROXY header with more than {TLVS_MAX} TLVs")
+        start = at + 3
+        end = start + int.from_bytes(data[at + 1 : start], "big")
+        if end > len(data):
             raise ProxyHeaderError("a PROXY header whose fields overlap its end")
-        kind, value = data[0], data[3 : 3 + int.from_bytes(data[1:3], "big")]
-        if kind == _TLV_OF_TLS and value:
-            tls = bool(value[0] & _SPOKE_TLS)
-        data = data[3 + len(value) :]
+        if data[at] == _TLV_OF_TLS and end > start:
+            tls = bool(data[start] & _SPOKE_TLS)
+        at = end
     return tls
 
 

@@ -11,27 +11,21 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from lb.http1.head import RequestHead, ResponseHead
+from lb.http1.head import RequestHead, ResponseHead, field_values
+from lb.http1.lists import list_items
+
+MEDIA_TYPE_BYTES_MAX: Final = 256  # Examined of one media type, with its parameters.
+PATH_TAIL_MAX: Final = 512  # Bytes at the end of a path that are searched for a well-known API.
 
 # Types of bodies that are messages, one after the other, as something happens.
-_MESSAGES: Final = (
+_MESSAGES: Final = re.compile(
     rb"(?:(?:text|application)/(?:x-)?(?:dom-)?event-stream|multipart/(?:x-mixed-replace|mixed)|application/(?:grpc|connect\+"
     rb"|vnd\.amazon\.eventstream|vnd\.docker\.|stream\+json|(?:[\w.-]+\+)?(?:x-)?(?:json|cbor)-seq)"
     rb"|(?:application|text)/(?:[\w.-]+\+)?(?:x-)?(?:[nl]d-?json|json-?l|json-stream"
     rb"|concat(?:enated)?-json)"
     rb"|(?:application|text)/[^\r,]*;[ \t]*stream=watch)"
 )
-# The second is how an application says so of an answer of any type.
-_ANSWERS: Final = re.compile(
-    rb"\r\n(?:content-type:[ \t]*" + _MESSAGES + rb"|x-accel-buffering:[ \t]*no[ \t]*(?:\r|\Z))",
-    re.IGNORECASE,
-)
-# SignalR may be anywhere, and is known by the name of its clients.
-_REQUESTS: Final = re.compile(
-    rb"\r\n(?:accept:[^\r]*" + _MESSAGES + rb"|content-type:[ \t]*application/(?:grpc|connect\+)"
-    rb"|connect-protocol-version:|prefer:[^\r]*\bwait=|[^\r]*: Microsoft SignalR/)",
-    re.IGNORECASE,
-)
+_WAITS: Final = re.compile(rb"wait=(?<!\wwait=)")
 _FOLLOWS: Final = re.compile(rb"&(?:watch|follow)=(?:1|[Tt]rue)(?:&|\Z)")
 _DOCKERS: Final = re.compile(
     rb"/v\d+\.[\d.]+/(?:libpod/)?(?:events|build|containers/[^/]+/(?:attach|logs|stats|wait))\Z"
@@ -58,7 +52,15 @@ _MODELS: Final = re.compile(
 
 def brings_messages(head: ResponseHead) -> bool:
     """Whether an answer says that it tells what happens, as it happens."""
-    return _ANSWERS.search(head.fields.kept) is not None
+    lines = head.fields.kept
+    # X-Accel-Buffering is how an application says so for a response of any type.
+    return _names_messages(field_values(lines, b"content-type")) or b"no" in list_items(
+        field_values(lines, b"x-accel-buffering")
+    )
+
+
+def _names_messages(values: list[bytes]) -> bool:
+    return any(_MESSAGES.match(item[:MEDIA_TYPE_BYTES_MAX]) for item in list_items(values))
 
 
 def may_pause(request: RequestHead, head: ResponseHead) -> bool:
@@ -70,8 +72,16 @@ def may_pause(request: RequestHead, head: ResponseHead) -> bool:
 
 def may_be_late(request: RequestHead) -> bool:
     """Whether a request may be answered only once something happens, or all is written."""
+    lines = request.fields.kept.lower()
     return (
-        _REQUESTS.search(request.fields.kept) is not None
+        _names_messages(field_values(lines, b"accept"))
+        or any(
+            value.startswith((b"application/grpc", b"application/connect+"))
+            for value in field_values(lines, b"content-type")
+        )
+        or b"\r\nconnect-protocol-version:" in lines
+        or any(_WAITS.search(value) for value in field_values(lines, b"prefer"))
+        or b": microsoft signalr/" in lines  # SignalR may use any path; its clients name it.
         or polls(request.target)
         or _asks_a_model(request)
     )
@@ -79,7 +89,7 @@ def may_be_late(request: RequestHead) -> bool:
 
 def _asks_a_model(request: RequestHead) -> bool:
     path = request.target.partition(b"?")[0]
-    return request.method == b"POST" and _MODELS.search(path) is not None
+    return request.method == b"POST" and _MODELS.search(path[-PATH_TAIL_MAX:]) is not None
 
 
 def follows(target: bytes) -> bool:
@@ -97,7 +107,7 @@ def follows(target: bytes) -> bool:
         return b"&feed=" in b"&" + query
     if path.endswith((b"/rest/events", b"/rest/events/disk")):
         return b"&since=" in b"&" + query
-    return _DOCKERS.search(path) is not None
+    return _DOCKERS.search(path[-PATH_TAIL_MAX:]) is not None
 
 
 def polls(target: bytes) -> bool:
@@ -109,7 +119,7 @@ def polls(target: bytes) -> bool:
     A number called `index` may be a page's elsewhere; `wait` beside it, or Consul's paths, tell.
     """
     path, _, query = target.partition(b"?")
-    if _POLLED.search(path):
+    if _POLLED.search(path[-PATH_TAIL_MAX:]):
         return True
     query = b"&" + query
     if b"/_" in path and b"&wait_for_" in query:

@@ -15,7 +15,6 @@ from lb.errors import BackendError, ClientError
 HOST = re.compile(  # RFC 3986 3.2.2, and a zone
     rb"(?:\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9._~%-]+)?\]|[A-Za-z0-9._~!$&'()*+,;=%-]*)(?::[0-9]{0,5})?"
 )
-_ZONE = re.compile(rb"%[^\]]*\]")
 _ABSOLUTE = re.compile(rb"[Hh][Tt][Tt][Pp][Ss]?://([^/?#]+)([^#]*)")
 # No `#` in a target (RFC 9112 3.2): who cuts it there sees another path than who does not.
 _REQUEST_LINE = re.compile(
@@ -26,13 +25,13 @@ _STATUS_LINE = re.compile(rb"HTTP/1\.([01]) ([1-9][0-9][0-9])(?: [\t -~\x80-\xff
 _REQUEST_LINE_BEGUN = re.compile(
     rb"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+(?: (?:[!\"$-~\x80-\xff]+(?: [HTP/0-9.]{0,8})?)?)?)?\r?"
 )
+_IN_METHOD = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]*")
 _IN_TARGET = re.compile(rb"[!\"$-~\x80-\xff]*")
 # What a refused one asked for, as far as it says: for the log, which begins with the method.
 _ASKED = re.compile(rb"([A-Z]+) (.+?)(?: HTTP/[0-9.]*)?")
 _SHOWN_MAX: Final = 256  # Octets of it in the log.
-_BEYOND_ASCII = re.compile(rb"[\x80-\xff]")
+_ENCODED: Final = [chr(byte) if byte < 0x80 else f"%{byte:02X}" for byte in range(256)]
 _STATUS_LINE_BEGINS: Final = b"HTTP/1."
-_BARE = re.compile(rb"(?<!\r)\n|\r(?=[^\n])|\0")  # No line end, and one to other readers.
 _HEAD_IN_LF: Final = re.compile(rb"[^\r\0]*?\n\n")
 
 
@@ -72,7 +71,8 @@ def without_zone(host: bytes) -> bytes:
 
     aiohttp and Node send `[fe80::1%eth0]` where they were given such an address.
     """
-    return _ZONE.sub(b"]", host) if host[:1] == b"[" else host
+    zoned = host[:1] == b"[" and b"%" in host
+    return host[: host.find(b"%")] + host[host.find(b"]") :] if zoned else host
 
 
 def encoded(target: bytes) -> bytes:
@@ -83,7 +83,7 @@ def encoded(target: bytes) -> bytes:
     """
     if target[:1] != b"/":
         split_absolute(target)
-    return _BEYOND_ASCII.sub(lambda octet: b"%%%02X" % ord(octet[0]), target)
+    return target.decode("latin-1").translate(_ENCODED).encode()
 
 
 def read_status_line(head: bytes) -> tuple[int, int, int]:
@@ -102,22 +102,41 @@ def judge_request_begun(octets: bytes, seen: int) -> None:
     """
     line_end = octets.find(b"\r")  # Which is found in no time, unlike two octets.
     if octets[line_end + 1 : line_end + 2] != b"\n" or line_end < 0:
-        # A long target may come in small pieces: what has passed is not looked at again.
+        # A long method or target may come in small pieces: what has passed is not scanned again.
         space = octets.find(b" ", 0, seen)
-        within = 0 <= space == octets.rfind(b" ", 0, seen) and _IN_TARGET.fullmatch(octets, seen)
+        part = _IN_METHOD if space < 0 else _IN_TARGET
+        within = octets.find(b" ", space + 1, seen) < 0 and part.fullmatch(octets, seen)
         if not within and _REQUEST_LINE_BEGUN.fullmatch(octets) is None:
             raise ClientError(400, _instead_of_request(octets))
     elif line_end + 2 > seen:
         read_request_line(octets)
-    if _BARE.search(octets, seen):
+    if _has_bare(octets, seen):
         raise ClientError(400, "bare CR, LF or NUL in the head")
 
 
-def judge_response_begun(octets: bytes) -> None:
-    """See whether a head can still become of these: BackendError if waiting is in vain."""
+def _has_bare(octets: bytes, start: int) -> bool:
+    """Whether a NUL, or a CR or LF that is not part of a CRLF, occurs at or after `start`."""
+    if start and octets[start - 1 : start + 1] == b"\r\n":
+        start += 1
+    new = octets[start:].removesuffix(b"\r")  # Its LF may still arrive.
+    pairs = new.count(b"\r\n")
+    return 0 in new or new.count(b"\r") != pairs or new.count(b"\n") != pairs
+
+
+def judge_response_begun(octets: bytes, seen: int = 0) -> None:
+    """
+    Raise BackendError if an incomplete response head can no longer become a valid one.
+
+    The first `seen` bytes have passed this check before, and are not scanned again.
+    """
     if not octets.startswith(_STATUS_LINE_BEGINS[: len(octets)]):
         raise BackendError(_instead_of_response(octets))
-    if _BARE.search(octets) and re.search(rb"\r|\0|\n\n", octets):  # Else see `in_crlf`.
+    start, first_cr = max(seen - 1, 0), octets.find(b"\r")
+    if first_cr < 0:  # Lines that all end in LF are accepted: see `in_crlf`.
+        bare = octets.find(b"\0", start) >= 0 or octets.find(b"\n\n", start) >= 0
+    else:
+        bare = _has_bare(octets, start if first_cr < seen else 0)
+    if bare:
         raise BackendError("bare CR, LF or NUL in the response head")
 
 

@@ -27,7 +27,7 @@ ADDRESSES_REMEMBERED = 32_768
 Resolved = Mapping[str, tuple[str, ...]]  # A backend's address by name, its endpoints' addresses.
 Weights = Mapping[str, Mapping[str, float]]  # The same, and theirs beside each other, if any.
 
-_SERVICE = re.compile(r"(?:_[^.]*\.)+")  # The labels of a service, before who offers it.
+_SERVICE = re.compile(r"(?<![^.])(?:_[^.]*\.)+")  # The labels of a service, before who offers it.
 
 
 class BackendRow(NamedTuple):

@@ -6,7 +6,6 @@ nothing. Where it writes JSON those are its lines, which no garbage collection l
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Sequence
@@ -27,7 +26,6 @@ CLIENTS_MAX: Final = 100  # Named of those who ask most.
 NOW_S: Final = 10.0  # Who has asked in so many seconds asks now.
 SPAN_MIN_S: Final = 0.1  # Shorter ones say nothing of a second.
 ERROR_STATUS: Final = 400
-_WHO: Final = re.compile(rb'"client":"([^"]*)".*?"status":(\d)')
 FAILED_STATUS: Final = 500  # From here on; besides all that did not end well.
 
 
@@ -95,9 +93,9 @@ def _who(each: bytes | Record) -> tuple[str, bool]:
     """Return who asked, and whether it came to an error."""
     if not isinstance(each, bytes):
         return each.client_address, each.status >= ERROR_STATUS
-    found = _WHO.search(each)
-    assert found is not None, "we wrote it"
-    return found[1].decode(), found[2] >= b"4"
+    # Quotes inside JSON strings are escaped, so a client cannot forge these keys.
+    client, _, rest = each.partition(b'"client":"')[2].partition(b'"')
+    return client.decode(), rest.partition(b'"status":')[2][:1] >= b"4"
 
 
 def _when(each: bytes | Record) -> float:

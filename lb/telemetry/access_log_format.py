@@ -40,8 +40,10 @@ from lb.telemetry.record import Record
 
 CUTS = (512, 128, 32)  # What is left of a client's long fields, where a line must be short.
 CUT_TRIES_MAX = 4
+CUT_LINES_MAX = 256  # Lines of a request head that a shortened log line can take headers from.
 MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
-UNSAFE = re.compile(rb"[^ !#-\[\]-~]")  # All but printable ASCII, and of that `"` and `\`.
+# The unsafe ASCII characters, the backslash first: the others are replaced with text that has one.
+UNSAFE_ASCII: Final = [(bytes([byte]), b"\\x%02x" % byte) for byte in (*b'\\"\x7f', *range(0x20))]
 
 
 class Format(Protocol):
@@ -244,7 +246,12 @@ def check_format(text: str) -> None:
 
 def escape(value: bytes) -> bytes:
     """Return `value` with all that could end a field or line, or steer a terminal, as `\\xNN`."""
-    return UNSAFE.sub(lambda match: b"\\x%02x" % match[0][0], value)
+    if not value.translate(None, PLAIN):
+        return value
+    for unsafe, escaped in UNSAFE_ASCII:
+        if unsafe in value:
+            value = value.replace(unsafe, escaped)
+    return _ascii(value).encode()
 
 
 def _text_of(value: object) -> bytes:
@@ -260,7 +267,8 @@ def _text_of(value: object) -> bytes:
 
 
 def _ascii(value: bytes) -> str:
-    return value.decode("ascii", "backslashreplace")
+    # Decoding with this error handler would call it once per byte; encoding does not.
+    return value.decode("latin-1").encode("ascii", "backslashreplace").decode()
 
 
 def _ms(seconds: float | None) -> float | None:
@@ -380,7 +388,8 @@ def _cut(record: Record, longest: int) -> Record:
     path, mark, query = record.target.partition(b"?")
     short.target = cut(path) + mark + cut(query)
     short.tries = record.tries[-CUT_TRIES_MAX:]
-    short.octets = b"\n".join(map(cut, record.octets.splitlines()))
+    lines = record.octets.split(b"\n", CUT_LINES_MAX)[:CUT_LINES_MAX]
+    short.octets = b"\n".join(map(cut, lines))
     return short
 
 
@@ -394,5 +403,5 @@ def _header_in(head: bytes, folded: bytes, name: bytes) -> bytes:
     if name not in folded:
         return b""
     # In what is no request, it may look otherwise.
-    match = re.search(rb"(?:\A|\n)%b[ \t]*:[ \t]*([^\r\n]*)" % re.escape(name), folded)
-    return b"" if match is None else head[match.start(1) : match.end(1)].rstrip(b" \t")
+    match = re.search(rb"\n%b[ \t]*+:[ \t]*([^\r\n]*)" % re.escape(name), b"\n" + folded)
+    return b"" if match is None else head[match.start(1) - 1 : match.end(1) - 1].rstrip(b" \t")

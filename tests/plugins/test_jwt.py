@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import OperatorError
+from lb.http1.lists import COOKIES_MAX
 from lb.testing import Bench, call, make
 from plugins.jwt_kit import (
     PLUGIN,
@@ -299,6 +300,12 @@ def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> N
         ("Cookie: login={mine}\nCookie: LOGIN={forged}", "login={mine}"),
         ("Cookie: login={mine}; a=1, login={forged}; b=2 login={forged}", "login={mine}"),
         ("Cookie: login={mine}; log%69n={forged}; relogin=1", "login={mine}; relogin=1"),
+        ("Cookie: login={mine}; a=%%20LOGIN={forged}; b=1", "login={mine}; b=1"),
+        pytest.param(
+            "Cookie: login={mine}" + ";a" * 300 + ";log%69n={forged}",
+            "login={mine}" + ";a" * (COOKIES_MAX - 1),
+            id="behind many cookies",
+        ),
         ("Authorization: Basic YTpi\nCookie: login={mine}", "login={mine}"),
         ("Authorization: Bearer {mine}\nCookie: login={forged}", None),
         ("Authorization: Bearer {mine}\nCookie: login={mine}; a=1", "login={mine}; a=1"),
@@ -321,7 +328,9 @@ def test_another_token_by_another_scheme() -> None:
         assert call(made(cookie="login"), asked).got.status == 401
 
 
-@pytest.mark.parametrize("name", ["access_token", "%61ccess%5Ftoken", "a=1;Access_Token"])
+@pytest.mark.parametrize(
+    "name", ["access_token", "%61ccess%5Ftoken", "a=1;Access_Token", "a=%&access_token"]
+)
 def test_a_second_token_in_the_query(name: str) -> None:
     mine = secret_token()
     bearer = f"\nAuthorization: Bearer {mine}"

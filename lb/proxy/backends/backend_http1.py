@@ -151,6 +151,8 @@ class BackendConnection(Backend):
             data = self._buffer + data if self._buffer else data
             while data and self._phase is _HEAD:  # Interim ones are as many as it likes.
                 data = self._take_head(data)
+                if data:  # Otherwise each head in bare LFs would scan all those that follow it.
+                    data = in_crlf(data)
         else:
             self.close()  # An answer that nobody asked for (RFC 9112 9.2).
 
@@ -424,11 +426,12 @@ class BackendConnection(Backend):
         """Read a head that is not the last one again, None while it is not whole. BackendError."""
         head = None if self._buffer else begun_response(data, self._head)
         if head is None or len(head.octets) > REPLY_HEAD_BYTES_MAX:
-            end = data.find(END_OF_HEAD)
+            seen = len(self._buffer)
+            end = data.find(END_OF_HEAD, max(seen - 3, 0))
             if end > REPLY_HEAD_BYTES_MAX or (end < 0 and len(data) > REPLY_HEAD_BYTES_MAX):
                 raise BackendError(f"the response head is over {REPLY_HEAD_BYTES_MAX} bytes")
             if end < 0:
-                judge_response_begun(data)
+                judge_response_begun(data, seen)
                 return None
             head = read_response(data[: end + 4], self._head)
         self._head = head if len(head.octets) <= HEAD_REMEMBERED_MAX else None

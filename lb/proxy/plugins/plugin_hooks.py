@@ -21,6 +21,7 @@ from lb.balance.retry import REPLAY_BYTES_MAX, Failure
 from lb.http1.error_pages import on_page
 from lb.http1.framing import BodyReader, Octets
 from lb.http1.head import RequestHead, ResponseHead, altered, field_values, made_head
+from lb.http1.lists import without_cookies
 from lb.http1.replies import REASONS, Reply, body_of, has_body
 from lb.http2.grpc import converses
 from lb.plugin import End, Request, Response, Transform, Try
@@ -66,12 +67,9 @@ def open_with_plugins(
 
 def _drop_cookies(req: Request, names: Collection[bytes]) -> None:
     """Keep from a backend what would open other doors to it."""
-    pairs = [pair.strip() for line in req.headers.all("cookie") for pair in line.split(";")]
-    kept = [
-        pair for pair in pairs if pair.partition("=")[0].rstrip().encode("latin-1") not in names
-    ]
-    if kept:
-        req.headers.set("Cookie", "; ".join(kept))
+    kept = without_cookies(req.headers.all("cookie"), [name.decode() for name in names])
+    if kept is not None:
+        req.headers.set("Cookie", kept)
     else:
         req.headers.remove("cookie")
 
