@@ -84,8 +84,8 @@ class Limits:
 class Connection(Sender):
     """One end; what the other one sends is taken here."""
 
-    __slots__ = ("_block", "_block_flags", "_block_of", "_block_size", "_decoder", "_greeted",
-                 "_judged", "_length", "_limits", "_partial", "_preface")  # fmt: skip
+    __slots__ = ("_block_flags", "_block_frames", "_block_of", "_block_size", "_decoder",
+                 "_greeted", "_judged", "_length", "_limits", "_partial", "_preface")  # fmt: skip
 
     def __init__(
         self, settings: Mapping[int, int], limits: Limits, promises: Promises, *, server: bool
@@ -96,7 +96,7 @@ class Connection(Sender):
         self._greeted = False
         self._preface = PREFACE if server else b""  # that is still to come
         self._partial = b""  # a frame that is not whole
-        self._block: list[bytes] = []  # of a head that goes on
+        self._block_frames = 0  # of a header block that continues
         self._block_of = self._block_size = 0
         self._block_flags = 0
         self._judged: tuple[Field, ...] | None = None  # the last request that was right
@@ -252,20 +252,28 @@ class Connection(Sender):
                 self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "a priority that can't be")
         else:
             self._block_of, self._block_flags = number, flags
-            self._block, self._block_size = [payload], len(payload)
+            self._block_frames, self._block_size = 1, len(payload)
+            self._take_fragment(payload)
 
     def _take_more(self, flags: int, payload: bytes) -> None:
         if not self._block_of:
             raise BreachError(ErrorCode.PROTOCOL_ERROR, "a CONTINUATION of nothing")
-        self._block.append(payload)
+        self._block_frames += 1
         self._block_size += len(payload)
         limits = self._limits
-        if self._block_size > limits.block_bytes or len(self._block) > limits.continuations:
+        if self._block_size > limits.block_bytes or self._block_frames > limits.continuations:
             raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "a head without an end")
         if flags & END_HEADERS:
-            number, block = self._block_of, b"".join(self._block)
-            self._block_of, self._block = 0, []
-            self._take_block(number, block, ends=self._block_flags & END_STREAM != 0)
+            number, self._block_of = self._block_of, 0
+            self._take_block(number, payload, ends=self._block_flags & END_STREAM != 0)
+        else:
+            self._take_fragment(payload)
+
+    def _take_fragment(self, payload: bytes) -> None:
+        try:
+            self._decoder.feed(payload)
+        except HpackError as error:
+            raise BreachError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
 
     def _take_block(self, number: int, block: bytes, *, ends: bool) -> None:
         try:

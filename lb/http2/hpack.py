@@ -20,7 +20,14 @@ Field = tuple[bytes, bytes]
 TABLE_BYTES_MAX: Final = 4096  # of each of the two tables
 FIELD_BYTES: Final = 32  # that each field counts for, beyond its octets
 REPEATED_BYTES_MAX: Final = 4096  # of a block that is kept in case that it comes again
+ENTRIES_MAX: Final = 256 * 1024  # fields and table size updates that are read of one block
 _NUMBER_BYTES_MAX: Final = 4
+# A longer string cannot fit into the table, because a Huffman code has at most 30 bits.
+_INDEXABLE_BYTES_MAX: Final = TABLE_BYTES_MAX * 4
+# What comes next in a block.
+_FIELD: Final = 0
+_NAME_STRING: Final = 1
+_VALUE_STRING: Final = 2
 _FIRST_FIELDS: Final = (
     b":authority=|:method=GET|:method=POST|:path=/|:path=/index.html|:scheme=http|:scheme=https|"
     b":status=200|:status=204|:status=206|:status=304|:status=400|:status=404|:status=500|"
@@ -69,11 +76,28 @@ class HpackError(Exception):
     """A block that can't be read: from here on nobody knows what is in the table."""
 
 
+class _OpenBlock:
+    """The decoder's position within a header block that arrives in several fragments."""
+
+    __slots__ = ("begun", "entries", "expects", "fields", "indexed", "name", "rest", "size", "skip")
+
+    def __init__(self) -> None:
+        self.fields: list[Field] | None = []  # None once the block is over a limit
+        self.size = 0  # of `fields`, as RFC 9113 6.5.2 counts it
+        self.entries = 0
+        self.begun = False  # A field has been read, so no table size update may follow.
+        self.expects = _FIELD
+        self.indexed = False  # The current field is added to the table.
+        self.name: bytes | None = b""  # of the current field; None if it was skipped
+        self.rest = b""  # an incomplete integer or string
+        self.skip = 0  # bytes of a skipped string that are still to come
+
+
 class Decoder:
     """Reads what the other end has compressed."""
 
-    __slots__ = ("_block", "_bytes", "_count_max", "_size_max", "_sizes", "_table", "_table_max",
-                 "repeated")  # fmt: skip
+    __slots__ = ("_block", "_bytes", "_count_max", "_open", "_size_max", "_sizes", "_table",
+                 "_table_max", "repeated")  # fmt: skip
 
     def __init__(self, size_max: int, count_max: int) -> None:
         self._size_max = size_max
@@ -84,15 +108,114 @@ class Decoder:
         self._table_max = TABLE_BYTES_MAX
         self._block: bytes | None = None  # the last one, if it says the same again
         self.repeated: tuple[Field, ...] | None = None  # its fields, the very same each time
+        self._open: _OpenBlock | None = None
+
+    @property
+    def held(self) -> int:
+        """Bytes that are held for an unfinished block."""
+        return 0 if self._open is None else self._open.size + len(self._open.rest)
 
     def decode(self, block: bytes) -> tuple[Field, ...] | None:
-        """Return a block's fields, None where they are more than we take; HpackError."""
+        """
+        Return a block's fields, or None if they are over a limit. Raises HpackError.
+
+        After `feed`, `block` is the last fragment.
+        """
+        if self._open is not None or len(block) > _INDEXABLE_BYTES_MAX:
+            return self._finish(block)
         if block == self._block:
             return self.repeated
         try:
             return self._read(block)
         except IndexError:
             raise HpackError("a field that is not whole") from None
+
+    def feed(self, fragment: bytes) -> None:
+        """
+        Decode a fragment of a block that continues. Raises HpackError.
+
+        A block that is over a limit must still be read, because later blocks depend on its changes
+        to the table (RFC 9113 4.3). Its fields are dropped and its long strings are skipped, so
+        memory use depends on the limits and not on the size of the block.
+        """
+        state = self._open
+        if state is None:
+            state = self._open = _OpenBlock()
+            self._block = self.repeated = None
+        data, at = state.rest + fragment, state.skip
+        try:
+            while at < len(data):
+                if state.expects == _FIELD:
+                    at = self._begin_field(state, data, at)
+                else:
+                    at = self._continue_field(state, data, at)
+        except IndexError:
+            pass  # The next fragment completes what begins at `at`.
+        state.rest, state.skip = data[at:], max(0, at - len(data))
+
+    def _finish(self, fragment: bytes) -> tuple[Field, ...] | None:
+        self.feed(fragment)
+        state, self._open = self._open, None
+        assert state is not None, "`feed` opens a block"
+        if state.rest or state.skip or state.expects != _FIELD:
+            raise HpackError("a field that is not whole")
+        return None if state.fields is None else tuple(state.fields)
+
+    def _begin_field(self, state: _OpenBlock, data: bytes, at: int) -> int:
+        """Read up to the first string of a field. IndexError leaves all state unchanged."""
+        octet = data[at]
+        if 0x20 <= octet < 0x40:
+            at = self._resize(data, at, first=not state.begun)
+        else:
+            most = 0x7F if octet >= 0x80 else 0x3F if octet >= 0x40 else 0x0F
+            number, at = octet & most, at + 1
+            if number == most:
+                number, at = _number(data, at, most)
+            state.begun, state.indexed = True, octet >= 0x40
+            if octet >= 0x80:
+                self._collect(state, self._field(number))
+            elif number:
+                state.name, state.expects = self._field(number)[0], _VALUE_STRING
+            else:
+                state.expects = _NAME_STRING
+        state.entries += 1
+        if state.entries > ENTRIES_MAX:
+            raise HpackError(f"a header block with more than {ENTRIES_MAX} fields")
+        return at
+
+    def _continue_field(self, state: _OpenBlock, data: bytes, at: int) -> int:
+        """Read or skip a name or a value. IndexError leaves all state unchanged."""
+        size, start = data[at] & 0x7F, at + 1
+        if size == 0x7F:
+            size, start = _number(data, start, 0x7F)
+        text: bytes | None = None
+        wanted = state.fields is not None and size <= self._size_max - state.size
+        if wanted or (state.indexed and size <= _INDEXABLE_BYTES_MAX):
+            if start + size > len(data):
+                raise IndexError
+            text = _string(data, at)[0]
+        if state.expects == _NAME_STRING:
+            state.name = text if text is None or text in _names or _learn(text) else b""
+            state.expects = _VALUE_STRING
+            return start + size
+        name, state.name, state.expects = state.name, b"", _FIELD
+        if name is None or text is None:
+            state.fields, state.size = None, 0
+            if state.indexed:
+                self._evict(0)  # An entry that is larger than the table empties it (RFC 7541 4.4).
+        else:
+            field = (name, text) if name else BAD
+            if state.indexed:
+                self._add(field, len(name) + len(text) + FIELD_BYTES)
+            self._collect(state, field)
+        return start + size
+
+    def _collect(self, state: _OpenBlock, field: Field) -> None:
+        if state.fields is not None:
+            state.fields.append(field)
+            state.size += len(field[0]) + len(field[1]) + FIELD_BYTES
+            if state.size > self._size_max or len(state.fields) > self._count_max:
+                state.fields, state.size = None, 0
 
     def _read(self, block: bytes) -> tuple[Field, ...] | None:
         self._block = self.repeated = None

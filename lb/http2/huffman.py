@@ -88,13 +88,13 @@ def decode(octets: bytes) -> bytes | None:
     text = _texts.get(octets)
     if text is not None:
         return text
-    place, pieces = _places[0], []
+    place, found = _places[0], bytearray()  # Joining a list would take 90 bytes per input byte.
     for octet in octets:
         place, piece = place[octet]
-        pieces.append(piece)
+        found += piece
     if place.node not in _ENDS:
         return None
-    text = b"".join(pieces)
+    text = bytes(found)
     if len(octets) < TEXT_BYTES_MAX:
         if len(_texts) >= TEXTS_MAX:
             _texts.clear()

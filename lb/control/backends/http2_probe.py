@@ -78,6 +78,7 @@ async def ask(
         writer.write(engine.data_to_send())
         if any(answer.take(event) for event in engine.events()):
             break
+        await writer.drain()  # Otherwise replies pile up for a backend that does not read.
     return answer
 
 
