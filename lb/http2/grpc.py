@@ -7,7 +7,6 @@ kind, in which nobody recognises a busy upstream.
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
@@ -19,7 +18,6 @@ from lb.http2.heads import Fields
 HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"
 UNKNOWN: Final = 2
 UNAVAILABLE: Final = 14
-_DEADLINE: Final = re.compile(rb"\r\n(?i:grpc-timeout|connect-timeout-ms):")
 # As the protocol has clients read an HTTP status, and limits by their own word.
 _STATUSES: Final = {
     400: 13,  # INTERNAL
@@ -44,11 +42,6 @@ def converses(block: bytes) -> bool:
     Then its client may wait for an answer before it says more, or say nothing for an hour.
     """
     return b"application/grpc" in block or b"application/connect+" in block
-
-
-def is_timed(block: bytes) -> bool:
-    """Whether a call's client has set a deadline, by which servers end it as well."""
-    return _DEADLINE.search(block) is not None
 
 
 def is_call(head: RequestHead | None) -> bool:

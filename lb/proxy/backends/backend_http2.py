@@ -12,13 +12,14 @@ import asyncio
 import os
 import select
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.blame import end_of_stream
 from lb.balance.retry import Failure
 from lb.errors import BackendError, ClientError
+from lb.http1.client_timeout import client_timeout
 from lb.http1.forwarding import request_block
 from lb.http1.framing import ChunkedBody, Octets
 from lb.http1.head import RequestHead, ResponseHead
@@ -28,6 +29,7 @@ from lb.http2 import events as happened
 from lb.http2 import grpc
 from lb.http2.codes import ErrorCode, Setting
 from lb.http2.heads import Fields, lines_of, metadata_of, read_response, request_fields, trailers_of
+from lb.http2.hpack import FIELD_BYTES
 from lb.http2.sending import EngineError
 from lb.http2.stream import QUEUED_MAX
 from lb.pem import HTTP2
@@ -50,7 +52,18 @@ if TYPE_CHECKING:
 
 SILENT_S: Final = 330.0  # with open streams, until we ask: four pings within 5 minutes are punished
 
-DOUBT_S: Final = 3.0  # without any octet since a request that is given up
+# A connection is presumed dead if it has been silent for this long since its first unanswered
+# write, and a request on it has been given up. Not Final, as tests set it.
+DOUBT_S = 3.0
+# Servers close a connection that resets too many streams (CVE-2023-44487), which fails the requests
+# of all other clients on it. Netty allows 200 resets in 30 s, and Jetty 128 in a second. Every open
+# stream may still be reset, so open streams count towards this limit too. Not Final, as above.
+RESETS_MAX = 100
+RESETS_MIN: Final = 8  # The limit is not lowered below this for a backend that tolerates fewer.
+RESETS_FORGOTTEN_S: Final = 30.0  # after the last one
+UNSENT_MAX: Final = 1024 * 1024  # bytes for a backend that does not read; then no stream is opened
+INTERIM_BYTES_MAX: Final = 128 * 1024  # of the 1xx responses that are forwarded for one request
+PIECE_MIN: Final = 4096  # bytes of a response that are queued at a time for a slow client
 HEADS_SURELY_TAKEN: Final = 4096  # octets
 HEADS_USUALLY_TAKEN: Final = 8192  # by those who do not say how much they take
 # That one connection carries. After 1,000 hypercorn ends it with all that runs, and nginx with more
@@ -62,8 +75,9 @@ class Http2BackendConnection(Http2Socket):
     """Stands between a pool's backend and the streams that run on it. Nothing in it awaits."""
 
     __slots__ = ("_asked", "_block", "_fields", "_head_said", "_heard", "_longest", "_poll",
-                 "_said_goodbye", "_scheme", "_streams_max", "deadline", "expires",
-                 "head", "head_max", "lagging", "pool", "quiet_since", "streams")  # fmt: skip
+                 "_reset_at", "_resets", "_said_goodbye", "_scheme", "_streams_max",
+                 "_unanswered_since", "deadline", "doubted_at", "expires", "head", "head_max",
+                 "lagging", "pool", "quiet_since", "streams")  # fmt: skip
 
     def __init__(self, pool: Http2Pool, loop: asyncio.AbstractEventLoop, expires: float) -> None:
         super().__init__(engines.with_backend(), loop)
@@ -81,6 +95,10 @@ class Http2BackendConnection(Http2Socket):
         self._scheme = b"http"
         self._streams_max = -1  # until the backend's SETTINGS come
         self._heard = 0.0
+        self._unanswered_since = NEVER  # the first write of a request since `_heard`
+        self.doubted_at = NEVER  # see DOUBT_S
+        self._resets = 0  # streams that either end has reset recently
+        self._reset_at = 0.0
         self._asked = False  # whether it is there
         self._said_goodbye = False
         self._block = b""  # what the last request said, to compare with
@@ -108,9 +126,12 @@ class Http2BackendConnection(Http2Socket):
             self._lose("the backend speaks no HTTP/2 there: leave out `protocol`, or the port")
             return
         self.engine.receive_data(data)
-        self._heard = monotonic()
-        self._asked = False
-        self._take(self.engine.events(), self._heard)
+        now, events = monotonic(), self.engine.events()
+        if events or not self.engine.reads_head:  # An unfinished header block stalls all streams.
+            self._heard = now
+            self._asked = False
+            self._unanswered_since = self.doubted_at = NEVER
+        self._take(events, now)
         self.write()
 
     def eof_received(self) -> bool:
@@ -129,6 +150,8 @@ class Http2BackendConnection(Http2Socket):
 
     def on_deadline(self, now: float) -> None:
         """Be idle no longer, or ask a backend that has been silent with open streams."""
+        if now >= self.doubted_at:
+            self.pool.learn_silence(self._unanswered_since)
         if not self.streams:
             self.deadline = NEVER
             self.close()
@@ -145,18 +168,37 @@ class Http2BackendConnection(Http2Socket):
 
     def takes(self, now: float) -> bool:
         """Whether one more exchange may begin here."""
+        pool = self.pool
+        if now >= self.doubted_at:
+            pool.learn_silence(self._unanswered_since)
         return (
             len(self.streams) < self._streams_max
             and now < self.expires
             and not self.end_reason
+            and now < self.doubted_at
+            and self._heard >= pool.silent_since
+            and (not self._resets or self._resets_left(now) > len(self.streams))
+            and len(self.streams) < pool.resets_max
+            and not (self.clogged and self.engine.unsent > UNSENT_MAX)
             and self.engine.sends > 0  # Else a body waits for what others' handlers do not read.
             and (bool(self.streams) or self._is_there())
         )
 
-    def given_up(self, written_at: float) -> None:
-        """Begin no more exchanges here if nothing at all has come since: it may be dead."""
-        if self._heard < written_at < monotonic() - DOUBT_S:
-            self.expires = 0.0
+    def is_spent(self, now: float) -> bool:
+        """Whether this idle connection can take so little that a new one would serve better."""
+        if self._streams_max == 0 or self.engine.sends <= 0:
+            return True
+        return self._resets > 0 and self._resets_left(now) <= self._resets
+
+    def _resets_left(self, now: float) -> int:
+        """Return how many more streams may be reset before the backend might object."""
+        if now > self._reset_at + RESETS_FORGOTTEN_S:
+            self._resets = 0
+        most = self.pool.resets_max
+        if self._streams_max < engines.BACKEND_STREAMS_MAX:
+            # Go and Kestrel allow only a multiple of their stream limit.
+            most = min(most, 2 * self._streams_max)
+        return most - self._resets
 
     def _is_there(self) -> bool:
         """Ask the kernel: what has ended in this turn of the loop would lose a request."""
@@ -189,6 +231,26 @@ class Http2BackendConnection(Http2Socket):
     def has_parted(self) -> bool:
         """Whether the backend has answered here, and then said goodbye."""
         return self._said_goodbye and self.head is not None
+
+    def wrote(self, now: float) -> None:
+        """Note that part of a request was sent."""
+        self._unanswered_since = min(self._unanswered_since, now)
+
+    def given_up(self) -> None:
+        """Note that a request was given up: see DOUBT_S."""
+        self.doubted_at = self._unanswered_since + DOUBT_S
+
+    def soon(self, action: Callable[[], None]) -> None:
+        """Call `action` in the next iteration of the event loop."""
+        self._loop.call_soon(action)
+
+    def count_reset(self, code: int, now: float) -> None:
+        """Count a stream that was reset. Servers also count the resets that a peer provokes."""
+        self._resets_left(now)
+        if code == ErrorCode.REFUSED_STREAM and self._resets:
+            self.expires = 0.0  # The handlers of cancelled streams may still occupy its slots.
+        self._resets += 1
+        self._reset_at = now
 
     def watch(self, stream: Http2BackendStream) -> None:
         self.pool.watch(stream)
@@ -251,10 +313,7 @@ class Http2BackendConnection(Http2Socket):
             if isinstance(event, happened.SettingsReceived):
                 self._adopt(event.settings, now)
             elif isinstance(event, happened.GoAwayReceived):
-                self.expires = 0.0  # Streams above its last id are closed as refused ones.
-                self._said_goodbye = True
-                if event.error_code == ErrorCode.ENHANCE_YOUR_CALM:
-                    self.meets_calm(now)
+                self._take_goaway(event.error_code, now)
             elif isinstance(event, happened.ConnectionClosed):
                 broken = f"the backend breaks HTTP/2: {event.why}"
                 self._lose(broken if event.why else "the backend ended the connection")
@@ -269,6 +328,14 @@ class Http2BackendConnection(Http2Socket):
                     self.acknowledge(event.stream_id, len(event.data))
             else:
                 self.learn_distance(event, now)
+
+    def _take_goaway(self, code: int, now: float) -> None:
+        self.expires = 0.0  # Streams above its last id are closed as refused ones.
+        self._said_goodbye = True
+        if code == ErrorCode.ENHANCE_YOUR_CALM:
+            self.meets_calm(now)
+        if code and self._resets >= RESETS_MIN:  # Servers differ in the code that they use.
+            self.pool.learn_resets_max(max(RESETS_MIN, self._resets // 4), now)
 
     def _adopt(self, settings: Mapping[int, int], now: float) -> None:
         """Go by what the backend takes."""
@@ -299,7 +366,10 @@ class Http2BackendConnection(Http2Socket):
         self.end_reason = why
         self.deadline = NEVER
         self.engine.release()
-        self._transport.close()
+        if self._transport.get_write_buffer_size():
+            self._transport.abort()  # `close` would wait for a backend that may never read.
+        else:
+            self._transport.close()
         streams, self.streams = self.streams, {}
         self.lagging.clear()
         self.pool.gone(self, why)
@@ -313,8 +383,9 @@ class Http2BackendStream(Backend):
     """One exchange on a connection to a backend."""
 
     __slots__ = (
-        "_body", "_connection", "_exchange", "_head", "_is_call", "_paused", "_paused_at",
-        "_response_s", "_stall_s", "_unread", "_whole", "_written_at", "deadline", "id",
+        "_body", "_connection", "_exchange", "_head", "_held", "_interim_bytes", "_is_call",
+        "_paused", "_paused_at", "_response_s", "_stall_s", "_unread", "_whole", "_written_at",
+        "deadline", "id",
     )  # fmt: skip
 
     def __init__(
@@ -334,6 +405,8 @@ class Http2BackendStream(Backend):
         self._paused = False  # in reading: the client is slow
         self._paused_at = 0.0
         self._unread = 0  # octets that its client has not taken: the window lacks them
+        self._held = b""  # of these, the last ones: see `_hold`
+        self._interim_bytes = 0
         self._response_s = response_s
         self._stall_s = stall_s
 
@@ -371,6 +444,7 @@ class Http2BackendStream(Backend):
             return
         connection.streams[self.id] = self
         self._written_at = now
+        connection.wrote(now)
         if self.id >= 2 * STREAMS_CARRIED_MAX:
             connection.expires = 0.0
         connection.watch(self)
@@ -404,6 +478,7 @@ class Http2BackendStream(Backend):
             return  # It has been closed, which is the next thing that we learn.
         connection.write_soon()
         self._written_at = monotonic()
+        connection.wrote(self._written_at)
         self._set_clock()
 
     def _clog(self) -> None:
@@ -430,6 +505,7 @@ class Http2BackendStream(Backend):
 
     def end_writing(self) -> None:
         # There is no half of a stream to end but with its request, which is whole.
+        self._connection.given_up()
         self._stall_s = min(self._stall_s, self._connection.stall_timeout)
         if self.deadline != NEVER:
             patience = self._stall_s if self.answered else self._response_s
@@ -446,6 +522,8 @@ class Http2BackendStream(Backend):
 
     def resume_reading(self) -> None:
         self._paused = False
+        if self._held:
+            self._connection.soon(self._flush)
         self._give_back(flows=monotonic() < self._paused_at + BRIEF_S)
         self._set_clock()
 
@@ -456,7 +534,7 @@ class Http2BackendStream(Backend):
         self._exchange = None
         self._give_back()
         if self.id in self._connection.streams:
-            self._connection.given_up(self._written_at)
+            self._connection.given_up()
             self._connection.reset(self.id, ErrorCode.CANCEL)
 
     # Called by the connection.
@@ -465,23 +543,34 @@ class Http2BackendStream(Backend):
         """Take what came for this stream."""
         if isinstance(event, happened.DataReceived):
             self._take_data(event.data, now, last=event.end_stream)
-        elif isinstance(event, happened.ResponseReceived):
+            return
+        if self._held:
+            self._flush()
+        if isinstance(event, happened.ResponseReceived):
             self._take_head(event.headers, now, whole=event.end_stream)
         elif isinstance(event, happened.TrailersReceived):
             self._take_trailers(lines_of(event.headers))
             self._end(now)
         elif isinstance(event, happened.InformationalResponseReceived):
-            if self._exchange is not None:
-                self._set_clock()
-                head = read_response(event.headers, None, self._exchange.method, whole=True)
-                self._exchange.interim(head)
+            self._take_interim(event.headers)
         elif isinstance(event, happened.StreamClosed):
             self._take_end(event, now)
+
+    def _take_interim(self, fields: HttpFields) -> None:
+        """Forward a 1xx response, up to a limit: flow control does not apply to headers."""
+        exchange = self._exchange
+        if exchange is None or self._interim_bytes > INTERIM_BYTES_MAX:
+            return
+        self._interim_bytes += sum([len(name) + len(value) + FIELD_BYTES for name, value in fields])
+        self._set_clock()
+        exchange.interim(read_response(fields, None, exchange.method, whole=True))
 
     def _take_end(self, event: happened.StreamClosed, now: float) -> None:
         """Learn that the stream is no more."""
         if event.error_code == ErrorCode.ENHANCE_YOUR_CALM:
             self._connection.meets_calm(now, self)
+        if event.error_code:
+            self._connection.count_reset(event.error_code, now)
         self._connection.finished(self, now)
         if self._exchange is not None and self._exchange.method == b"HEAD" and self.answered:
             self._end(now)  # It sent a body all the same (granian), which is an error.
@@ -498,7 +587,7 @@ class Http2BackendStream(Backend):
         return end_of_stream(
             code,
             answered=self.answered,
-            timed=grpc.is_timed(fields),
+            timed=client_timeout(fields) != NEVER,
         )
 
     def _take_head(self, fields: HttpFields, now: float, *, whole: bool) -> None:
@@ -522,14 +611,30 @@ class Http2BackendStream(Backend):
         if exchange is not None and data:
             if not self._paused:
                 self.deadline = now + self._stall_s
-            exchange.response_continued(data)
+            if self._paused or self._held:
+                self._hold(data)
+            else:
+                exchange.response_continued(data)
         if self._paused and self._exchange is not None and not last:
             self._unread += len(data)
         else:
             flows = exchange is not None and exchange.worker.room > 0
             self._connection.acknowledge(self.id, len(data), flows=flows)
         if last:
+            if self._held:
+                self._flush()
             self._end(now)
+
+    def _hold(self, data: bytes) -> None:
+        """Join small pieces for a slow client: queued singly, each costs many times its size."""
+        self._held += data
+        if len(self._held) >= PIECE_MIN or not self._paused:
+            self._flush()
+
+    def _flush(self) -> None:
+        held, self._held = self._held, b""
+        if held and self._exchange is not None:
+            self._exchange.response_continued(held)
 
     def _take_trailers(self, trailers: bytes) -> None:
         if self._body is not None:
@@ -561,6 +666,7 @@ class Http2BackendStream(Backend):
 
     def fail(self, failure: Failure, why: str) -> None:
         """Have the exchange go elsewhere, or end."""
+        self._flush()
         exchange, self._exchange = self._exchange, None
         self.deadline = NEVER
         if exchange is not None:

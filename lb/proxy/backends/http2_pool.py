@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.retry import Failure
 from lb.errors import OurError
 from lb.http2.engine import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
+from lb.proxy.backends import backend_http2
 from lb.proxy.backends.backend import ANY, Backend, Opening
 from lb.proxy.backends.backend_http2 import Http2BackendConnection, Http2BackendStream
 from lb.proxy.backends.pool import CONNECTS_MAX, Awaited, Pool, in_words
@@ -83,6 +84,9 @@ class Http2Pool(Pool):
         self._places: dict[StreamWaiter, None] = {}  # at most CONNECTS_MAX
         self._dials: set[Dial] = set()
         self._head_max = HEAD_BYTES_MAX, 0.0  # and until when we go by it
+        self.resets_max = backend_http2.RESETS_MAX  # on each connection
+        self._resets_max_until = NEVER  # when a lower limit expires
+        self.silent_since = 0.0  # Connections that have received nothing since are presumed dead.
         self.watch = deadlines.watch
         self.unwatch = deadlines.forget
         super().__init__(address, loop, deadlines, rng)
@@ -122,15 +126,17 @@ class Http2Pool(Pool):
 
     def _serve(self) -> None:
         """Give streams to those who wait, the first first; make connections for the others."""
-        now = monotonic()
+        now, full = monotonic(), False
         for place in tuple(self._places):
             if place.exchange is None:
                 self._leave(place)
-            elif (stream := self.take(now)) is not None:
+            elif not full and (stream := self.take(now)) is not None:
                 exchange = self._leave(place)
                 if exchange is not None:
                     exchange.connected(stream, now - place.started)
-        while len(self._dials) * BACKEND_STREAMS_MAX < len(self._places):
+            else:
+                full = True
+        while len(self._dials) * min(BACKEND_STREAMS_MAX, self.resets_max) < len(self._places):
             dial = Dial(self, self.connect_timeout)
             self._dials.add(dial)
             self.watch(dial)
@@ -139,6 +145,8 @@ class Http2Pool(Pool):
 
     def make_shared(self) -> Http2BackendConnection:
         """Make the protocol of a connection to come."""
+        if monotonic() >= self._resets_max_until:
+            self.resets_max, self._resets_max_until = backend_http2.RESETS_MAX, NEVER
         return Http2BackendConnection(self, self._loop, monotonic() + self.age())
 
     def head_max(self, now: float) -> int:
@@ -151,6 +159,15 @@ class Http2Pool(Pool):
         self._head_max = size, now + LEARNT_S
         for connection in self._connections:
             connection.learn_head_max(size)
+
+    def learn_resets_max(self, count: int, now: float) -> None:
+        """Lower the limit on resets, after the backend has closed a connection over them."""
+        self.resets_max = min(self.resets_max, count)
+        self._resets_max_until = now + LEARNT_S
+
+    def learn_silence(self, since: float) -> None:
+        """Avoid every connection that is as silent as a dead one: an outage often cuts all."""
+        self.silent_since = max(self.silent_since, since)
 
     def dial_failed(self, dial: Dial, error: BaseException | None) -> None:
         """Learn that there is no connection; None: it took too long."""
@@ -186,10 +203,11 @@ class Http2Pool(Pool):
     def rested(self, connection: Http2BackendConnection, now: float) -> None:
         """Learn that no stream is open on a connection."""
         connection.quiet_since = now
-        if self._closing or now >= connection.expires:
+        if self._closing or now >= connection.expires or connection.is_spent(now):
             connection.close()
         else:
-            connection.deadline = now + min(self._idle_s, self._limit.allowed(now))
+            idle_s = min(self._idle_s, self._limit.allowed(now))
+            connection.deadline = min(now + idle_s, connection.doubted_at)
 
     def has_room(self) -> None:
         """Learn that a stream has ended."""

@@ -1,0 +1,269 @@
+"""What a backend or one client does on a shared HTTP/2 connection costs other clients nothing."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import Counter
+from dataclasses import replace
+from time import monotonic
+
+import pytest
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.events import RequestReceived, StreamReset
+from h2.settings import SettingCodes
+
+from http2.kit import connect, frame, say, speaking
+from lb.model import Route, Upstream, UpstreamTimeouts
+from lb.proxy.backends.backend_http2 import INTERIM_BYTES_MAX, PIECE_MIN, RESETS_MAX
+from lb.proxy.clients.client_http2 import Http2Connection
+from lb.proxy.exchange import Exchange
+from wire.ends import CLIENTS
+from wire.kit import DEADLINE_S, LISTENER, Connection, Origin, Proxy, until
+
+H2 = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
+BATCH = 40
+
+
+class Guarded:
+    """A backend that closes a connection after `limit` resets. It holds `/held` until `release`."""
+
+    def __init__(self, limit: int = RESETS_MAX) -> None:
+        self.limit = limit
+        self.resets: Counter[int] = Counter()
+        self.paths: list[bytes] = []
+        self.open: set[int] = set()
+        self._lock = threading.Lock()
+        self._held: list[tuple[Connection, H2Connection, RequestReceived]] = []
+
+    def script(self, connection: Connection, number: int) -> None:
+        h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
+        h2.initiate_connection()
+        connection.send(h2.data_to_send())
+        self.open.add(number)
+        try:
+            while data := connection.sock.recv(65536):
+                with self._lock:
+                    for event in h2.receive_data(data):
+                        self.resets[number] += isinstance(event, StreamReset)
+                        if isinstance(event, RequestReceived):
+                            self._take(connection, h2, event, number)
+                    if self.resets[number] >= self.limit:
+                        h2.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
+                        connection.send(h2.data_to_send())
+                        return
+                    connection.send(h2.data_to_send())
+        finally:
+            self.open.discard(number)
+
+    def _take(
+        self, connection: Connection, h2: H2Connection, event: RequestReceived, number: int
+    ) -> None:
+        path = dict(event.headers)[b":path"]
+        self.paths.append(path)
+        if path == b"/held":
+            self._held.append((connection, h2, event))
+        elif path == b"/rejected":
+            h2.reset_stream(event.stream_id, ErrorCodes.PROTOCOL_ERROR)
+            self.resets[number] += 1
+
+    def release(self) -> None:
+        with self._lock:
+            connection, h2, event = self._held.pop()
+            say(h2, event)
+            connection.send(h2.data_to_send())
+
+
+def expire_requests(proxy: Proxy) -> None:
+    """Have the timeout pass for all requests whose route has one."""
+    for each in proxy.server.worker.deadlines.watched:
+        if isinstance(each, Exchange):
+            each.deadline = 0.0
+
+
+def cancel_some(proxy: Proxy, backend: Guarded, how: str) -> None:
+    """Have BATCH requests reach the backend, and end early."""
+    expected, before = len(backend.paths) + BATCH, proxy.running
+    with connect(proxy) as client:
+        path = b"/" + how.encode()
+        streams = [client.send(path, method=b"POST", end=how == "timeout") for _ in range(BATCH)]
+        until(lambda: len(backend.paths) >= expected, "the requests")
+        for stream in streams:
+            if how == "reset":
+                client.h2.reset_stream(stream)
+            elif how == "limit":
+                client.h2.send_data(stream, b"too long")
+        client.flush()
+        if how == "timeout":
+            proxy.call(lambda: expire_requests(proxy))
+        if how == "close":
+            client.sock.shutdown(socket.SHUT_RDWR)
+        until(lambda: proxy.running == before, "their end")
+
+
+@pytest.mark.parametrize("how", ["reset", "close", "timeout", "limit", "rejected"])
+def test_cancellations_cost_no_other_request(how: str) -> None:
+    backend = Guarded()
+    routes = [Route("all", upstream="app", body_max=1, timeout=600.0)]
+    listener = replace(LISTENER, upstream="")
+    plain = [replace(routes[0], timeout=0.0)]
+    with (
+        Origin(backend.script) as origin,
+        Proxy([origin], upstream=H2, routes=plain, listener=listener) as proxy,
+        connect(proxy) as other,
+    ):
+        held = other.send(b"/held", method=b"POST")
+        until(lambda: backend.paths, "the other request")
+        proxy.install(replace(proxy._plans, routes=tuple(routes)))
+        for _ in range(6):
+            cancel_some(proxy, backend, how)
+
+        until(lambda: backend.resets.total() == len(backend.paths) - 1, "all cancellations")
+        assert max(backend.resets.values()) < RESETS_MAX
+        backend.release()
+        assert other.wait(held).body == b"ok"
+        until(lambda: len(backend.open) <= 1, "the end of the spent connections")
+
+
+def test_a_lower_limit_of_a_backend_is_learnt() -> None:
+    backend = Guarded(limit=20)
+    with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy:
+        cancel_some(proxy, backend, "reset")
+        until(lambda: not backend.open and not proxy.idle + proxy.busy, "the GOAWAY")
+        with connect(proxy) as other:
+            held = other.send(b"/held", method=b"POST")
+            until(lambda: b"/held" in backend.paths, "the other request")
+            cancel_some(proxy, backend, "reset")
+            backend.release()
+            assert other.wait(held).body == b"ok"
+
+
+@pytest.mark.parametrize("protocol", CLIENTS)
+def test_dead_connections_are_left_however_short_the_deadlines(
+    protocol: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No request waits as long as DOUBT_S. One dead connection is enough to leave all three."""
+    monkeypatch.setattr("lb.proxy.backends.backend_http2.DOUBT_S", 0.5)
+    waiting = threading.Barrier(3, timeout=DEADLINE_S)
+    dead: list[int] = []
+    served: list[int] = []
+
+    def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
+        if dict(event.headers)[b":path"] == b"/first":
+            waiting.wait()
+            say(h2, event)
+        else:
+            (dead if number <= 3 else served).append(number)
+
+    two = {SettingCodes.MAX_CONCURRENT_STREAMS: 2}
+    with Origin(speaking(handle, two)) as origin, Proxy([origin], upstream=H2) as proxy:
+        with connect(proxy) as client:
+            for stream in [client.send(b"/first") for _ in range(6)]:
+                assert client.wait(stream).status == 200
+        with CLIENTS[protocol](proxy.connect()) as impatient:
+            impatient.send(b"/")
+            until(lambda: dead, "the request")
+        end = monotonic() + 0.5
+        until(lambda: monotonic() > end, "DOUBT_S")
+
+        with connect(proxy) as client:
+            client.send()
+            until(lambda: len(dead) + len(served) == 2, "the next request")
+        assert served == [4]
+
+
+def test_a_connection_that_takes_no_more_streams_is_not_kept() -> None:
+    """Otherwise a backend could make each request leave an idle connection behind."""
+
+    def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
+        h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 0})
+        say(h2, event)
+
+    with (
+        Origin(speaking(handle)) as origin,
+        Proxy([origin], upstream=H2) as proxy,
+        connect(proxy) as client,
+    ):
+        assert [client.ask().body for _ in range(3)] == [b"ok"] * 3
+        assert proxy.idle == 0
+
+
+def test_a_slow_response_alone_does_not_retire_a_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("lb.proxy.backends.backend_http2.DOUBT_S", 0.0)
+    backend = Guarded()
+    with (
+        Origin(backend.script) as origin,
+        Proxy([origin], upstream=H2) as proxy,
+        connect(proxy) as client,
+    ):
+        client.send()
+        until(lambda: backend.paths, "the first request")
+        client.send()
+        until(lambda: len(backend.paths) == 2, "the second request")
+        assert len(origin.connections) == 1
+
+
+@pytest.mark.parametrize("protocol", CLIENTS)
+def test_interim_responses_are_limited(protocol: str) -> None:
+    """They are outside flow control, and a few bytes on the wire expand to kilobytes."""
+
+    def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
+        for _ in range(200):
+            h2.send_headers(event.stream_id, [(b":status", b"103"), (b"link", b"a" * 2000)])
+        say(h2, event)
+
+    with (
+        Origin(speaking(handle)) as origin,
+        Proxy([origin], upstream=H2) as proxy,
+        CLIENTS[protocol](proxy.connect()) as client,
+    ):
+        answer = client.ask(b"/")
+        assert answer.body == b"ok"
+        assert 0 < len(answer.interim) <= INTERIM_BYTES_MAX // 2000
+
+
+def clients_of(proxy: Proxy) -> list[Http2Connection]:
+    watched = proxy.server.worker.deadlines.watched
+    return [each for each in watched if isinstance(each, Http2Connection)]
+
+
+@pytest.mark.parametrize("end", ["data", "trailers", "none"])
+def test_small_pieces_for_a_slow_client_are_joined(end: str) -> None:
+    """A frame of another kind between two DATA frames keeps the engine from joining them."""
+    count, last = 3000, b"x" * 16_000
+    asked, go, sent = threading.Event(), threading.Event(), threading.Event()
+
+    def script(connection: Connection, number: int) -> None:
+        connection.send(frame(4, 0, 0))
+        assert asked.wait(DEADLINE_S)
+        connection.send(frame(1, 4, 1, b"\x88") + frame(0, 0, 1, last) * 3)
+        assert go.wait(DEADLINE_S)
+        connection.send((frame(0, 0, 1, b"ab") + frame(4, 1, 0)) * count)
+        ends = {"data": frame(0, 1, 1), "trailers": frame(1, 5, 1, b"\x00\x01a\x01b"), "none": b""}
+        connection.send(ends[end] + frame(6, 0, 0, b"the last"))
+        seen = b""
+        while data := connection.sock.recv(65536):
+            seen += data
+            if b"the last" in seen:
+                sent.set()
+
+    with Origin(script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
+        client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+        stream = client.send()
+        until(lambda: proxy.busy, "the request")
+        asked.set()
+        (front,) = proxy.call(lambda: clients_of(proxy))
+        until(lambda: front.engine.queued == 3 * len(last), "the first pieces")
+        go.set()
+        assert sent.wait(DEADLINE_S)
+
+        assert len(front.engine.streams[stream].queue) < 10 + 2 * count // PIECE_MIN
+        client.h2.increment_flow_control_window(65535, stream)
+        client.flush()
+        while len(client.answers[stream].body) < 3 * len(last) + 2 * count:
+            client.read()
+        assert client.answers[stream].body == last * 3 + b"ab" * count
