@@ -26,6 +26,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.blame import LOWEST_STATUS, Blame, whose
+from lb.balance.missed_deadlines import is_missed
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
     ANSWERS,
@@ -38,6 +39,7 @@ from lb.balance.retry import (
 )
 from lb.errors import OurError
 from lb.http1.client_info import ClientInfo
+from lb.http1.client_timeout import client_timeout
 from lb.http1.conditional import is_of_another, wanting_all
 from lb.http1.error_pages import on_page
 from lb.http1.forwarding import (
@@ -609,14 +611,36 @@ class Exchange(RunningExchange):
         blame = _NOBODY if self.left else _WELL
         if endpoint is not None:
             if endpoint.in_a_row or self.verdict >= LOWEST_STATUS:
-                blame = whose(self.verdict)
-                self._upstream.judge(endpoint, blame, STATUS, now)
+                blame = self._judge_response(endpoint, now)
+            if now < self._upstream.missed.watching_until and self.verdict < 400:
+                self._note_deadline_met(endpoint, now)
             reusable = reusable and self._leaves_clean(endpoint, now)
         self._drop_backend("ok", now, reusable, blame)
         if self.stages:
             self.stages[0].send_end(now)
         else:
             self.send_end(now)
+
+    def _judge_response(self, endpoint: LiveEndpoint, now: float) -> Blame:
+        """Return what the response's status says about its endpoint, and count it."""
+        blame = whose(self.verdict)
+        if self.verdict >= 500 and self._is_excused(endpoint, self.verdict, now):
+            blame = _NOBODY
+        self._upstream.judge(endpoint, blame, STATUS, now)
+        return blame
+
+    def _is_excused(self, endpoint: LiveEndpoint, end: Failure | int, now: float) -> bool:
+        """Whether an attempt failed only because of the deadline that its client had set."""
+        timeout = client_timeout(self.head.fields.kept)
+        if not is_missed(end, now - self._try_started, timeout):
+            return False
+        path = self.target.partition(b"?")[0]
+        return self._upstream.missed.excuses(endpoint.id, path, timeout, now, end=end)
+
+    def _note_deadline_met(self, endpoint: LiveEndpoint, now: float) -> None:
+        timeout = client_timeout(self.head.fields.kept)
+        if timeout != NEVER:
+            self._upstream.missed.met(endpoint.id, self.target.partition(b"?")[0], timeout, now)
 
     def _leaves_clean(self, endpoint: LiveEndpoint, now: float) -> bool:
         """Whether nothing of this request is left on its connection for the next one's."""
@@ -689,6 +713,8 @@ class Exchange(RunningExchange):
             self._drop_backend("client_closed", now, reusable=False, blame=_NOBODY)
             self._finish("client_closed", now, cut=True)
             return
+        if self._is_excused(endpoint, failure, now):
+            failure = Failure.DEADLINE
         blame = self._judge_failure(endpoint, failure, now)
         self._backend = None
         self._leave_endpoint(endpoint, failure.value, now, blame)
@@ -701,9 +727,7 @@ class Exchange(RunningExchange):
     def _judge_failure(self, endpoint: LiveEndpoint, failure: Failure, now: float) -> Blame:
         """Return whose failure it is, and count it if it is the endpoint's."""
         if failure is Failure.STATUS:  # That was an answer, and is counted as one.
-            blame = whose(self.verdict)
-            self._upstream.judge(endpoint, blame, STATUS, now)
-            return blame
+            return self._judge_response(endpoint, now)
         backend, dialogue = self._backend, converses(self.head.fields.kept)
         if failure is Failure.TLS:
             strange = endpoint.pool.by_host  # Only this client may have thought of that name.
@@ -787,9 +811,11 @@ class Exchange(RunningExchange):
         if not parts and self.verdict not in upstream.passed_over:
             return False
         ends = [*(each[2] for each in self.tries), Failure.STATUS.value]
+        timeout = client_timeout(self.head.fields.kept)
         if (
             not self.is_whole
             or self.left  # Then nobody else is asked.
+            or is_missed(self.verdict, now - self._try_started, timeout)
             or self._judge(Failure.STATUS, ends, now) is TryAgain.NO
         ):
             return False
@@ -1109,6 +1135,5 @@ class Exchange(RunningExchange):
     def dismiss_backend(self, now: float) -> None:
         blame = _NOBODY
         if self._endpoint is not None:  # Else it comes from inside us, or all of it has come.
-            blame = whose(self.verdict)
-            self._upstream.judge(self._endpoint, blame, STATUS, now)
+            blame = self._judge_response(self._endpoint, now)
         self._drop_backend("ok", now, reusable=False, blame=blame)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from lb.balance import Balancer, make
 from lb.balance.blame import Blame
 from lb.balance.health import eligible
+from lb.balance.missed_deadlines import MissedDeadlines
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, is_outlier
 from lb.balance.retry import RetryBudget
 from lb.balance.slow_start import warm_weights
@@ -101,6 +102,7 @@ class LiveUpstream:
         self._queue: OrderedDict[Waiting, None] = OrderedDict()
         self.policy = Upstream(name)
         self.budget = RetryBudget(self.policy.retries.budget)
+        self.missed = MissedDeadlines()
         self.active = 0
         self.expected = 0  # exchanges of which plugins want something, before they are active
         self.panicking = False

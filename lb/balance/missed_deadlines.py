@@ -1,0 +1,64 @@
+"""
+Decides whether a failure at the client's own deadline counts against a backend.
+
+A server that honours a deadline fails the request when it passes, usually with a 504. That says
+nothing about the server, because the client chose the deadline. But if all clients send deadlines,
+a backend that hangs fails in the same way. So such a failure counts only if another backend has
+just served the same path within a deadline that was no longer.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from lb.balance.retry import Failure
+
+MARGIN: Final = 0.9  # of a timeout: servers and proxies subtract a little, and clocks are coarse
+LATE_S: Final = 1.0  # A connection or stream that ends longer after a deadline has another cause.
+HUNG_S: Final = 0.9  # A 504 that comes sooner shows that a backend is slower, not that it hangs.
+EVIDENCE_S: Final = 10.0  # for which a success is remembered, and successes after a miss are noted
+PATHS_MAX: Final = 256
+
+_ABORTS: Final = frozenset({Failure.CLOSED, Failure.RESET, Failure.STREAM})
+
+
+def is_missed(end: Failure | int, waited: float, timeout: float) -> bool:
+    """Whether an attempt that ended with `end` after `waited` seconds ran into `timeout`."""
+    if waited < timeout * MARGIN:
+        return False
+    if isinstance(end, Failure):
+        return end in _ABORTS and waited < timeout + LATE_S
+    return end >= 500
+
+
+class MissedDeadlines:
+    """What one worker knows about the deadlines that the backends of one upstream have met."""
+
+    __slots__ = ("_met", "watching_until")
+
+    def __init__(self) -> None:
+        self.watching_until = 0.0  # Until then, successes are to be reported to `met`.
+        # By the hash of a path: which endpoint served it last, within which timeout, and when.
+        self._met: dict[int, tuple[str, float, float]] = {}
+
+    def met(self, endpoint: str, path: bytes, timeout: float, now: float) -> None:
+        """Note that an endpoint has served a request whose client had set `timeout`."""
+        if len(self._met) >= PATHS_MAX:
+            self._met.clear()
+        self._met[hash(path)] = endpoint, timeout, now
+
+    def excuses(
+        self, endpoint: str, path: bytes, timeout: float, now: float, *, end: Failure | int
+    ) -> bool:
+        """Note a missed deadline; return False if it counts against the endpoint."""
+        self.watching_until = now + EVIDENCE_S
+        found = self._met.get(hash(path))
+        if found is None:
+            return True
+        other, sufficed, when = found
+        if other == endpoint:  # It serves some of these requests, so it depends on the request.
+            del self._met[hash(path)]
+            return True
+        if end == 504 and timeout < HUNG_S:
+            return True
+        return now > when + EVIDENCE_S or timeout < sufficed * MARGIN
