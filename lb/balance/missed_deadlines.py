@@ -10,6 +10,7 @@ just served the same path within a deadline that was no longer.
 from __future__ import annotations
 
 from typing import Final
+from zlib import crc32
 
 from lb.balance.retry import Failure
 
@@ -38,26 +39,26 @@ class MissedDeadlines:
 
     def __init__(self) -> None:
         self.watching_until = 0.0  # Until then, successes are to be reported to `met`.
-        # By the hash of a path: which endpoint served it last, within which timeout, and when.
+        # By the checksum of a path: which endpoint served it last, within which timeout, and when.
         self._met: dict[int, tuple[str, float, float]] = {}
 
     def met(self, endpoint: str, path: bytes, timeout: float, now: float) -> None:
         """Note that an endpoint has served a request whose client had set `timeout`."""
         if len(self._met) >= PATHS_MAX:
             self._met.clear()
-        self._met[hash(path)] = endpoint, timeout, now
+        self._met[crc32(path)] = endpoint, timeout, now
 
     def excuses(
         self, endpoint: str, path: bytes, timeout: float, now: float, *, end: Failure | int
     ) -> bool:
         """Note a missed deadline; return False if it counts against the endpoint."""
         self.watching_until = now + EVIDENCE_S
-        found = self._met.get(hash(path))
+        found = self._met.get(crc32(path))
         if found is None:
             return True
         other, sufficed, when = found
         if other == endpoint:  # It serves some of these requests, so it depends on the request.
-            del self._met[hash(path)]
+            del self._met[crc32(path)]
             return True
         if end == 504 and timeout < HUNG_S:
             return True

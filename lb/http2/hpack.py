@@ -110,11 +110,6 @@ class Decoder:
         self.repeated: tuple[Field, ...] | None = None  # its fields, the very same each time
         self._open: _OpenBlock | None = None
 
-    @property
-    def held(self) -> int:
-        """Bytes that are held for an unfinished block."""
-        return 0 if self._open is None else self._open.size + len(self._open.rest)
-
     def decode(self, block: bytes) -> tuple[Field, ...] | None:
         """
         Return a block's fields, or None if they are over a limit. Raises HpackError.

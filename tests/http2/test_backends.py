@@ -533,7 +533,7 @@ class Unwanted:
 
 def test_answers_that_nobody_wants_cost_the_others_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """They take all of the connection's window."""
-    monkeypatch.setattr("lb.proxy.backends.backend_http2.RESETS_MAX", 1000)  # One connection.
+    monkeypatch.setattr("lb.http2.resets.RESETS_MAX", 1000)  # One connection.
     backend = Unwanted(within=210, after=60)
     with (
         Origin(backend.script) as origin,

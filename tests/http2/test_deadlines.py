@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from math import inf
+from time import monotonic
 
 import pytest
 from h2.connection import H2Connection
@@ -16,7 +16,7 @@ from lb.balance.missed_deadlines import EVIDENCE_S, MissedDeadlines, is_missed
 from lb.balance.retry import Failure
 from lb.http1.client_timeout import client_timeout
 from lb.model import Retries
-from wire.kit import Connection, Origin, Proxy, answering, response
+from wire.kit import Connection, Origin, Proxy, answering, response, until
 
 SHORT = (b"connect-timeout-ms", b"20")
 LONG = (b"connect-timeout-ms", b"600000")
@@ -72,11 +72,16 @@ def test_a_miss_counts_only_if_another_backend_meets_the_same_deadline() -> None
     assert not missed.excuses("a", b"/x", 0.02, 4.0, end=503)
 
 
+def let_the_deadline_pass() -> None:
+    deadline = monotonic() + int(SHORT[1]) / 1000
+    until(lambda: monotonic() >= deadline, "the deadline")
+
+
 def failing(how: str) -> Origin:
     """Return a backend that fails each request after 20 ms: by a status, or by an abort."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
-        time.sleep(0.02)
+        let_the_deadline_pass()
         if how == "h2 reset":
             h2.reset_stream(event.stream_id, ErrorCodes.INTERNAL_ERROR)
         else:
@@ -85,7 +90,7 @@ def failing(how: str) -> Origin:
 
     def script(connection: Connection, number: int) -> None:
         while connection.request() is not None:
-            time.sleep(0.02)
+            let_the_deadline_pass()
             if how == "close":
                 return
             connection.send(response(status=how.encode() + b" Failed"))

@@ -16,8 +16,10 @@ from h2.events import RequestReceived, StreamReset
 from h2.settings import SettingCodes
 
 from http2.kit import connect, frame, say, speaking
+from lb.http2.resets import FORGOTTEN_S, RESETS_MAX, Resets
 from lb.model import Route, Upstream, UpstreamTimeouts
-from lb.proxy.backends.backend_http2 import INTERIM_BYTES_MAX, PIECE_MIN, RESETS_MAX
+from lb.proxy.backends.backend_http2 import INTERIM_BYTES_MAX, PIECE_MIN
+from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.clients.client_http2 import Http2Connection
 from lb.proxy.exchange import Exchange
 from wire.ends import CLIENTS
@@ -127,6 +129,16 @@ def test_cancellations_cost_no_other_request(how: str) -> None:
         until(lambda: len(backend.open) <= 1, "the end of the spent connections")
 
 
+def test_resets_are_forgotten_after_a_quiet_period() -> None:
+    resets = Resets()
+    for now in (100.0, 120.0):
+        resets.add(now)
+
+    assert resets.left(100, 100, 120.0 + FORGOTTEN_S) == 98
+    assert resets.left(100, 10, 120.0) == 18
+    assert resets.left(100, 100, 121.0 + FORGOTTEN_S) == 100
+
+
 def test_a_lower_limit_of_a_backend_is_learnt() -> None:
     backend = Guarded(limit=20)
     with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy:
@@ -165,8 +177,13 @@ def test_dead_connections_are_left_however_short_the_deadlines(
         with CLIENTS[protocol](proxy.connect()) as impatient:
             impatient.send(b"/")
             until(lambda: dead, "the request")
-        end = monotonic() + 0.5
-        until(lambda: monotonic() > end, "DOUBT_S")
+        pool = proxy.backends[0].pool
+        assert isinstance(pool, Http2Pool)
+        connections = pool._connections
+        until(
+            lambda: pool.silent_since or any(monotonic() > each.doubted_at for each in connections),
+            "DOUBT_S after the client has left",
+        )
 
         with connect(proxy) as client:
             client.send()

@@ -9,9 +9,7 @@ so an idle connection is never asked whether it lives.
 from __future__ import annotations
 
 import asyncio
-import os
 import select
-import socket
 from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Final
@@ -30,6 +28,7 @@ from lb.http2 import grpc
 from lb.http2.codes import ErrorCode, Setting
 from lb.http2.heads import Fields, lines_of, metadata_of, read_response, request_fields, trailers_of
 from lb.http2.hpack import FIELD_BYTES
+from lb.http2.resets import Resets
 from lb.http2.sending import EngineError
 from lb.http2.stream import QUEUED_MAX
 from lb.pem import HTTP2
@@ -44,6 +43,7 @@ from lb.proxy.sockets.http2_socket import (
     Http2Socket,
     HttpFields,
 )
+from lb.proxy.sockets.unread import has_unread
 
 if TYPE_CHECKING:
     from lb.proxy.backends.http2_pool import Http2Pool
@@ -55,13 +55,6 @@ SILENT_S: Final = 330.0  # with open streams, until we ask: four pings within 5 
 # A connection is presumed dead if it has been silent for this long since its first unanswered
 # write, and a request on it has been given up. Not Final, as tests set it.
 DOUBT_S = 3.0
-# Servers close a connection that resets too many streams (CVE-2023-44487), which fails the requests
-# of all other clients on it. Netty allows 200 resets in 30 s, and Jetty 128 in a second. Every open
-# stream may still be reset, so open streams count towards this limit too. Not Final, as above.
-RESETS_MAX = 100
-RESETS_MIN: Final = 8  # The limit is not lowered below this for a backend that tolerates fewer.
-RESETS_FORGOTTEN_S: Final = 30.0  # after the last one
-UNSENT_MAX: Final = 1024 * 1024  # bytes for a backend that does not read; then no stream is opened
 INTERIM_BYTES_MAX: Final = 128 * 1024  # of the 1xx responses that are forwarded for one request
 PIECE_MIN: Final = 4096  # bytes of a response that are queued at a time for a slow client
 HEADS_SURELY_TAKEN: Final = 4096  # octets
@@ -75,7 +68,7 @@ class Http2BackendConnection(Http2Socket):
     """Stands between a pool's backend and the streams that run on it. Nothing in it awaits."""
 
     __slots__ = ("_asked", "_block", "_fields", "_head_said", "_heard", "_longest", "_poll",
-                 "_reset_at", "_resets", "_said_goodbye", "_scheme", "_streams_max",
+                 "_resets", "_said_goodbye", "_scheme", "_streams_max",
                  "_unanswered_since", "deadline", "doubted_at", "expires", "head", "head_max",
                  "lagging", "pool", "quiet_since", "streams")  # fmt: skip
 
@@ -97,8 +90,7 @@ class Http2BackendConnection(Http2Socket):
         self._heard = 0.0
         self._unanswered_since = NEVER  # the first write of a request since `_heard`
         self.doubted_at = NEVER  # see DOUBT_S
-        self._resets = 0  # streams that either end has reset recently
-        self._reset_at = 0.0
+        self._resets = Resets()
         self._asked = False  # whether it is there
         self._said_goodbye = False
         self._block = b""  # what the last request said, to compare with
@@ -177,39 +169,23 @@ class Http2BackendConnection(Http2Socket):
             and not self.end_reason
             and now < self.doubted_at
             and self._heard >= pool.silent_since
-            and (not self._resets or self._resets_left(now) > len(self.streams))
+            and (not self._resets.count or self._resets_left(now) > len(self.streams))
             and len(self.streams) < pool.resets_max
-            and not (self.clogged and self.engine.unsent > UNSENT_MAX)
             and self.engine.sends > 0  # Else a body waits for what others' handlers do not read.
             and (bool(self.streams) or self._is_there())
         )
 
     def is_spent(self, now: float) -> bool:
         """Whether this idle connection can take so little that a new one would serve better."""
-        if self._streams_max == 0 or self.engine.sends <= 0:
-            return True
-        return self._resets > 0 and self._resets_left(now) <= self._resets
+        blocked = self._streams_max == 0 or self.engine.sends <= 0
+        return blocked or self._resets_left(now) <= self._resets.count
 
     def _resets_left(self, now: float) -> int:
-        """Return how many more streams may be reset before the backend might object."""
-        if now > self._reset_at + RESETS_FORGOTTEN_S:
-            self._resets = 0
-        most = self.pool.resets_max
-        if self._streams_max < engines.BACKEND_STREAMS_MAX:
-            # Go and Kestrel allow only a multiple of their stream limit.
-            most = min(most, 2 * self._streams_max)
-        return most - self._resets
+        return self._resets.left(self.pool.resets_max, self._streams_max, now)
 
     def _is_there(self) -> bool:
         """Ask the kernel: what has ended in this turn of the loop would lose a request."""
-        if not self._poll.poll(0):
-            return True
-        fd = self._transport.get_extra_info("socket").fileno()
-        try:
-            with socket.socket(fileno=os.dup(fd)) as twin:
-                return bool(twin.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
-        except OSError:  # It has, or there is no descriptor to look by.
-            return False
+        return not self._poll.poll(0) or has_unread(self._transport)
 
     def close(self) -> None:
         """Say goodbye and close; streams that run are reset."""
@@ -245,12 +221,10 @@ class Http2BackendConnection(Http2Socket):
         self._loop.call_soon(action)
 
     def count_reset(self, code: int, now: float) -> None:
-        """Count a stream that was reset. Servers also count the resets that a peer provokes."""
-        self._resets_left(now)
-        if code == ErrorCode.REFUSED_STREAM and self._resets:
+        """Count a stream that either end has reset."""
+        self._resets.add(now)
+        if code == ErrorCode.REFUSED_STREAM and self._resets.count > 1:
             self.expires = 0.0  # The handlers of cancelled streams may still occupy its slots.
-        self._resets += 1
-        self._reset_at = now
 
     def watch(self, stream: Http2BackendStream) -> None:
         self.pool.watch(stream)
@@ -334,8 +308,8 @@ class Http2BackendConnection(Http2Socket):
         self._said_goodbye = True
         if code == ErrorCode.ENHANCE_YOUR_CALM:
             self.meets_calm(now)
-        if code and self._resets >= RESETS_MIN:  # Servers differ in the code that they use.
-            self.pool.learn_resets_max(max(RESETS_MIN, self._resets // 4), now)
+        if code and (limit := self._resets.lower_limit()):  # Servers use various codes for it.
+            self.pool.learn_resets_max(limit, now)
 
     def _adopt(self, settings: Mapping[int, int], now: float) -> None:
         """Go by what the backend takes."""
@@ -544,8 +518,7 @@ class Http2BackendStream(Backend):
         if isinstance(event, happened.DataReceived):
             self._take_data(event.data, now, last=event.end_stream)
             return
-        if self._held:
-            self._flush()
+        self._flush()
         if isinstance(event, happened.ResponseReceived):
             self._take_head(event.headers, now, whole=event.end_stream)
         elif isinstance(event, happened.TrailersReceived):
@@ -621,8 +594,7 @@ class Http2BackendStream(Backend):
             flows = exchange is not None and exchange.worker.room > 0
             self._connection.acknowledge(self.id, len(data), flows=flows)
         if last:
-            if self._held:
-                self._flush()
+            self._flush()
             self._end(now)
 
     def _hold(self, data: bytes) -> None:
@@ -632,8 +604,8 @@ class Http2BackendStream(Backend):
             self._flush()
 
     def _flush(self) -> None:
-        held, self._held = self._held, b""
-        if held and self._exchange is not None:
+        if self._held and self._exchange is not None:
+            held, self._held = self._held, b""
             self._exchange.response_continued(held)
 
     def _take_trailers(self, trailers: bytes) -> None:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 
 from lb.balance.retry import Failure
 from lb.errors import OurError
+from lb.http2 import resets
 from lb.http2.engine import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
-from lb.proxy.backends import backend_http2
 from lb.proxy.backends.backend import ANY, Backend, Opening
 from lb.proxy.backends.backend_http2 import Http2BackendConnection, Http2BackendStream
 from lb.proxy.backends.pool import CONNECTS_MAX, Awaited, Pool, in_words
@@ -84,7 +84,7 @@ class Http2Pool(Pool):
         self._places: dict[StreamWaiter, None] = {}  # at most CONNECTS_MAX
         self._dials: set[Dial] = set()
         self._head_max = HEAD_BYTES_MAX, 0.0  # and until when we go by it
-        self.resets_max = backend_http2.RESETS_MAX  # on each connection
+        self.resets_max = resets.RESETS_MAX  # on each connection
         self._resets_max_until = NEVER  # when a lower limit expires
         self.silent_since = 0.0  # Connections that have received nothing since are presumed dead.
         self.watch = deadlines.watch
@@ -146,7 +146,7 @@ class Http2Pool(Pool):
     def make_shared(self) -> Http2BackendConnection:
         """Make the protocol of a connection to come."""
         if monotonic() >= self._resets_max_until:
-            self.resets_max, self._resets_max_until = backend_http2.RESETS_MAX, NEVER
+            self.resets_max, self._resets_max_until = resets.RESETS_MAX, NEVER
         return Http2BackendConnection(self, self._loop, monotonic() + self.age())
 
     def head_max(self, now: float) -> int:

@@ -33,3 +33,13 @@ def unread(transport: asyncio.Transport) -> list[bytes]:
             if not found[-1]:
                 break
     return found
+
+
+def has_unread(transport: asyncio.Transport) -> bool:
+    """Whether a readable socket has data, as opposed to having been closed or reset."""
+    fd = transport.get_extra_info("socket").fileno()
+    try:
+        with socket.socket(fileno=os.dup(fd)) as twin:
+            return bool(twin.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
+    except OSError:  # It was reset, or no file descriptor is left.
+        return False

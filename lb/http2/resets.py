@@ -1,0 +1,50 @@
+"""
+How many streams may be reset on one connection to a backend.
+
+Servers close a connection that resets too many streams (CVE-2023-44487), which fails the requests
+of all other clients on it. Netty allows 200 resets in 30 s, Jetty 128 in a second, and Go and
+Kestrel a multiple of their stream limit. A cancellation is never withheld. Instead, a stream is
+opened only if the connection could afford to reset it and all other open streams.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from lb.http2.engine import BACKEND_STREAMS_MAX
+
+RESETS_MAX = 100  # Not Final, as tests set it.
+RESETS_MIN: Final = 8  # The limit is not lowered below this for a backend that tolerates fewer.
+FORGOTTEN_S: Final = 30.0  # after the last reset
+
+
+class Resets:
+    """Counts those of both ends, because servers also count the resets that a peer provokes."""
+
+    __slots__ = ("_last_at", "count")
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._last_at = 0.0
+
+    def add(self, now: float) -> None:
+        """Count one more."""
+        self._expire(now)
+        self.count += 1
+        self._last_at = now
+
+    def left(self, limit: int, streams_max: int, now: float) -> int:
+        """Return how many more are safe on a connection that takes `streams_max` streams."""
+        self._expire(now)
+        if streams_max < BACKEND_STREAMS_MAX:
+            limit = min(limit, max(2 * streams_max, RESETS_MIN))
+        return limit - self.count
+
+    def lower_limit(self) -> int:
+        """Return the limit to use after a GOAWAY with an error, or 0 if there were few resets."""
+        # A quarter, because the backend may have objected early in a burst.
+        return max(RESETS_MIN, self.count // 4) if self.count >= RESETS_MIN else 0
+
+    def _expire(self, now: float) -> None:
+        if now > self._last_at + FORGOTTEN_S:
+            self.count = 0
