@@ -20,7 +20,8 @@ Field = tuple[bytes, bytes]
 TABLE_BYTES_MAX: Final = 4096  # of each of the two tables
 FIELD_BYTES: Final = 32  # that each field counts for, beyond its octets
 REPEATED_BYTES_MAX: Final = 4096  # of a block that is kept in case that it comes again
-ENTRIES_MAX: Final = 256 * 1024  # fields and table size updates that are read of one block
+# Limits the CPU time for one block. A field, a table size update and 4 decoded bytes each count 1.
+WORK_MAX: Final = 256 * 1024
 _NUMBER_BYTES_MAX: Final = 4
 # A longer string cannot fit into the table, because a Huffman code has at most 30 bits.
 _INDEXABLE_BYTES_MAX: Final = TABLE_BYTES_MAX * 4
@@ -79,12 +80,12 @@ class HpackError(Exception):
 class _OpenBlock:
     """The decoder's position within a header block that arrives in several fragments."""
 
-    __slots__ = ("begun", "entries", "expects", "fields", "indexed", "name", "rest", "size", "skip")
+    __slots__ = ("begun", "expects", "fields", "indexed", "name", "rest", "size", "skip", "work")
 
     def __init__(self) -> None:
         self.fields: list[Field] | None = []  # None once the block is over a limit
         self.size = 0  # of `fields`, as RFC 9113 6.5.2 counts it
-        self.entries = 0
+        self.work = 0  # see WORK_MAX
         self.begun = False  # A field has been read, so no table size update may follow.
         self.expects = _FIELD
         self.indexed = False  # The current field is added to the table.
@@ -173,9 +174,9 @@ class Decoder:
                 state.name, state.expects = self._field(number)[0], _VALUE_STRING
             else:
                 state.expects = _NAME_STRING
-        state.entries += 1
-        if state.entries > ENTRIES_MAX:
-            raise HpackError(f"a header block with more than {ENTRIES_MAX} fields")
+        state.work += 1
+        if state.work > WORK_MAX:
+            raise HpackError("a header block with far too many fields")
         return at
 
     def _continue_field(self, state: _OpenBlock, data: bytes, at: int) -> int:
@@ -189,6 +190,7 @@ class Decoder:
             if start + size > len(data):
                 raise IndexError
             text = _string(data, at)[0]
+            state.work += size // 4
         if state.expects == _NAME_STRING:
             state.name = text if text is None or text in _names or _learn(text) else b""
             state.expects = _VALUE_STRING

@@ -11,7 +11,7 @@ import pytest
 from http2.kit import SETTINGS, frame
 from lb.http2.engine import HEAD_BYTES_MAX, with_backend
 from lb.http2.events import ResponseReceived, StreamClosed
-from lb.http2.hpack import ENTRIES_MAX, Decoder, HpackError
+from lb.http2.hpack import WORK_MAX, Decoder, HpackError
 from lb.http2.sending import END_HEADERS, FRAME_BYTES_MAX, HEADERS, MORE
 
 GET = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
@@ -95,9 +95,10 @@ def test_fragments_decode_like_whole_blocks(seed: int) -> None:
         b"\x00\x01a" + string(2000, huffman=False)[:-1],
         b"\x88\x20",
         b"\xbe",
-        b"\x20" * (ENTRIES_MAX + 1),
+        b"\x20" * (WORK_MAX + 1),
+        (b"\x41" + string(4000, huffman=False)) * (WORK_MAX // 1000 + 1),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_a_malformed_block_in_fragments(block: bytes) -> None:
     decoder = Decoder(1000, 100)
