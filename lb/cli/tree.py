@@ -35,7 +35,7 @@ class CommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Load the command that the words name, or say which one was probably meant."""
         name, names = args[0], self.list_commands(ctx)
-        if name not in names and not name.startswith("-"):
+        if not name.startswith("-") and self.get_command(ctx, name) is None:
             from difflib import get_close_matches  # noqa: PLC0415 - 10 ms that no good word needs
 
             known = [each for each in names if each not in self.NEVER_GUESSED]
@@ -63,6 +63,7 @@ class LazyGroup(CommandGroup):
     """A group whose commands are known by name, place and one line; the rest is loaded late."""
 
     PLACES: ClassVar[dict[str, tuple[str, str]]] = {}
+    HIDDEN: ClassVar[dict[str, str]] = {}  # Commands for programs; help does not list them.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """All names, in the order in which a newcomer needs them."""
@@ -70,9 +71,10 @@ class LazyGroup(CommandGroup):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Load one command."""
-        if cmd_name not in self.PLACES:
+        target = self.PLACES[cmd_name][0] if cmd_name in self.PLACES else self.HIDDEN.get(cmd_name)
+        if target is None:
             return None
-        module, _, attribute = self.PLACES[cmd_name][0].partition(":")
+        module, _, attribute = target.partition(":")
         command = getattr(import_module(f"lb.cli.{module}"), attribute)
         assert isinstance(command, click.Command)
         return command
@@ -113,6 +115,7 @@ class Lb(LazyGroup):
         "completion": ("shell:completion", "Print the shell's completion script."),
         "version": ("shell:version", "Print the version."),
     }
+    HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "upgrade_preflight:upgrade_preflight"}
     MEANT: ClassVar[dict[str, str]] = {
         "start": "run",
         "serve": "run",

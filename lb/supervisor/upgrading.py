@@ -9,6 +9,7 @@ end. Whatever fails before that ends the new program, and we go on as if nothing
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import signal
@@ -33,21 +34,6 @@ from lb.supervisor.stopping import Stopping
 
 log = logging.getLogger(__name__)
 
-# How many workers the file wants is asked here, for the edition has what they were started with.
-TRY = """\
-import os, sys
-import lb.cli.running, lb.control.__main__, lb.control.controller, lb.proxy.worker
-import lb.supervisor.taking_over
-from lb.ipc.build import BUILD
-from lb.config.load import load
-from lb.errors import AccordError
-workers = 0
-try:
-    workers = load(sys.argv[1], dict(os.environ), at_start=True).config.node.worker_count()
-except AccordError:
-    pass
-print(BUILD, workers)
-"""
 TRY_SECONDS = 60.0  # For the new program to be imported, however busy the machine is,
 WORKERS_SECONDS = 30.0  # for its workers to serve: the machine is busy with ours,
 READY_SECONDS = 10.0  # and for its controller to be ready, while ours is gone.
@@ -125,8 +111,8 @@ class Upgrading:
         return ""
 
     async def _try(self) -> None:
-        """Import what is installed: what cannot be imported says why, and costs nothing."""
-        words = [sys.executable, "-c", TRY, self._instance.config_path]
+        """Run the installed version's preflight check, and start that version if it passes."""
+        words = [sys.executable, "-m", "lb.cli", "upgrade-preflight", self._instance.config_path]
         try:
             done = await asyncio.to_thread(_run, words)
         except subprocess.TimeoutExpired:
@@ -142,8 +128,14 @@ class Upgrading:
             last = done.stderr.strip().splitlines()[-1:] or [f"exit status {done.returncode}"]
             self._fail(f"what is installed cannot be started: {last[0][:REASON_MAX]}")
             return
-        build, workers = done.stdout.split()[-2:]
-        self._workers_wanted = int(workers) or len(self._instance.slots)
+        try:
+            # Plugins run while the config is parsed, and may print lines before the report.
+            report = json.loads(done.stdout.splitlines()[-1])
+            build, workers = str(report["build"]), int(report["workers"])
+        except (ValueError, KeyError, TypeError):
+            self._fail("the installed version printed an invalid preflight report; reinstall it")
+            return
+        self._workers_wanted = workers or len(self._instance.slots)
         self._start_program(build)
 
     # The new program

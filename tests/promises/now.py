@@ -17,6 +17,7 @@ import click
 
 import lb.plugin
 import lb.testing
+from lb.cli.tree import Lb
 from lb.cli.tree import lb as command
 from lb.config.doc import describe, keys
 from lb.control.admin.problems import KINDS
@@ -122,6 +123,11 @@ def _commands() -> Iterator[tuple[str, str]]:
                 yield from ((f"command{path} {name}", "an option") for name in each.opts)
 
     yield from walk(command, "")
+    # A running version calls these in the next version during an upgrade.
+    for name in Lb.HIDDEN:
+        hidden = command.get_command(click.Context(command), name)
+        assert hidden is not None
+        yield from walk(hidden, f" {name}")
 
 
 def _plugins() -> Iterator[tuple[str, str]]:

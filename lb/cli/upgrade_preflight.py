@@ -1,0 +1,44 @@
+"""The hidden command that a running instance calls before it upgrades to this version.
+
+The running version and the installed version can be different releases. The command's name, its
+argument and its output are therefore a compatibility promise; internal module names are not.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from importlib import import_module
+from typing import Final
+
+import click
+
+from lb.config.load import load
+from lb.errors import AccordError
+from lb.ipc.build import BUILD
+
+# Importing these finds a broken installation before any running process is disturbed.
+ENTRY_MODULES: Final = (
+    "lb.cli.running",
+    "lb.control.__main__",
+    "lb.control.controller",
+    "lb.proxy.worker",
+    "lb.supervisor.taking_over",
+)
+
+
+@click.command(hidden=True)
+@click.argument("config")
+def upgrade_preflight(config: str) -> None:
+    """Check that this version can start, and print a JSON report on the last line.
+
+    The report has the keys "build" (this version's build ID) and "workers" (the number of workers
+    that CONFIG specifies, or 0 if CONFIG is invalid and the current number should be kept).
+    """
+    for name in ENTRY_MODULES:
+        import_module(name)
+    try:
+        workers = load(config, dict(os.environ), at_start=True).config.node.worker_count()
+    except AccordError:
+        workers = 0
+    print("\n" + json.dumps({"build": BUILD, "workers": workers}))
