@@ -54,6 +54,7 @@ from lb.http2.windows import Promises
 
 ODD_MAX: Final = 1000  # frames that serve nothing, without one that does
 ACKNOWLEDGEMENTS_MAX: Final = 100  # of SETTINGS and PING, that have not been written
+UNWRITTEN_MAX: Final = 20_000  # frame headers and payloads that wait for a peer that keeps sending
 SETTINGS_MAX: Final = 32  # in one frame
 
 _SIZES: Final = {PRIORITY: 5, RESET: 4, PING: 8, WINDOW: 4}
@@ -107,6 +108,23 @@ class Connection(Sender):
         """Whether a head has begun that goes on."""
         return self._block_of != 0
 
+    @property
+    def held(self) -> int:
+        """The bytes of memory in queued bodies, unwritten frames and incomplete input."""
+        block = self._block_size if self._block_of else 0
+        return self._queues_held + self.backlog + len(self._partial) + block
+
+    def discard(self) -> None:
+        """Close, and free all that `held` counts. No further frame is sent or received."""
+        self._closed = True
+        for stream in self.streams.values():
+            stream.queue.clear()
+            stream.trailers = None
+            stream.queued = stream.held = 0
+        self._ready.clear()
+        self._out, self._block, self._partial = [], [], b""
+        self.queued = self._queues_held = self._out_size = self._block_of = 0
+
     # What comes.
 
     def receive_data(self, data: bytes) -> int:
@@ -129,6 +147,8 @@ class Connection(Sender):
                 self._take(kind, flags, number & WINDOW_MAX, data[at + 9 : end])
                 at = end
                 count += 1
+                if len(self._out) > UNWRITTEN_MAX:
+                    raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too many unread frames")
         except BreachError as breach:
             self._fail(breach.code, breach.why)
             return count

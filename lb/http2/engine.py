@@ -16,7 +16,9 @@ HEAD_FIELDS_MAX: Final = 256
 # backend it may be an error with a request's dump, and others have calls on the connection.
 CLIENT_BLOCK_MAX: Final = 256 * 1024
 BACKEND_BLOCK_MAX: Final = 16 * 1024 * 1024
-RESETS: Final = (500, 50)  # streams that a client may take back: at once, and each second
+# Token buckets of one client connection: the burst, and the refill per second.
+RESETS: Final = (500, 1000)  # for streams that are cancelled early
+NUISANCES: Final = (500, 50)  # for PING, SETTINGS and oversized headers
 BACKEND_STREAMS_MAX: Final = 100  # at once, where the backend does not say how many it takes
 
 _OF_CLIENTS: Final = Limits(STREAMS_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, CLIENT_BLOCK_MAX)

@@ -19,6 +19,7 @@ OPEN_WINDOW: Final = 2**30  # of a backend's connection: what its streams may se
 FIRST_SENDS: Final = 65535  # octets, until the other end says otherwise
 GONE_MAX: Final = 1024  # streams that are no more, and still known
 AHEAD_MAX: Final = 64 * 1024  # octets that are in frames before somebody writes them
+OBJECT_BYTES: Final = 64  # of memory that each piece in a queue takes in addition to its content
 READ_MIN: Final = 128  # octets that the other end reads at once, or more
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, MORE = range(10)
@@ -28,6 +29,11 @@ FRAME: Final = struct.Struct("!BHBBI")
 
 class EngineError(Exception):
     """There is no such stream any more, or no more may be said: an event tells why."""
+
+
+def size_in_memory(fields: Sequence[Field]) -> int:
+    """Return about how many bytes of memory decoded headers occupy."""
+    return sum([len(name) + len(value) + 2 * OBJECT_BYTES for name, value in fields])
 
 
 class Sender:
@@ -49,12 +55,14 @@ class Sender:
         "_out",
         "_out_size",
         "_promises",
+        "_queues_held",
         "_ready",
         "_server",
         "queued",
         "reach",
         "room",
         "sends",
+        "sent",
         "size",
         "spare",
         "streams",
@@ -80,6 +88,8 @@ class Sender:
         self._first_sends = FIRST_SENDS
         self.sends = FIRST_SENDS  # octets of all bodies that it has room for
         self.queued = 0  # octets that wait for that
+        self._queues_held = 0  # the sum of `Stream.held`
+        self.sent = 0  # bytes of all bodies that have been put into frames
         # Windows for what comes: see `windows`.
         self._promises = promises
         self._charged = 0
@@ -148,6 +158,7 @@ class Sender:
             stream.queue.append(bytes(data))  # And not all that it was read with.
             stream.queued += size
             self.queued += size
+            self._hold(stream, size + OBJECT_BYTES)
             if stream.sends > 0:
                 self._ready[number] = stream
         elif end_stream and not stream.queued:
@@ -159,6 +170,7 @@ class Sender:
         stream.ends = True
         if stream.queued:
             stream.trailers = list(fields)
+            self._hold(stream, size_in_memory(stream.trailers))
         else:
             self._send_head(stream, fields, ends=True)
 
@@ -175,6 +187,20 @@ class Sender:
     def unsent(self) -> int:
         """Octets that nobody has written yet: bodies that wait, and frames."""
         return self.queued + self._out_size
+
+    @property
+    def backlog(self) -> int:
+        """The bytes of memory taken by frames that wait for `data_to_send`."""
+        return self._out_size + OBJECT_BYTES * len(self._out)
+
+    @property
+    def flows(self) -> bool:
+        """Whether the peer's windows would let a new body be sent immediately."""
+        return self.sends > 0 and not self._ready and self._first_sends >= FRAME_BYTES_MAX
+
+    def _hold(self, stream: Stream, size: int) -> None:
+        stream.held += size
+        self._queues_held += size
 
     def queued_body_size(self, number: int | None = None) -> int:
         """Return how many octets wait for the other end, of one body or of all."""
@@ -210,17 +236,21 @@ class Sender:
         if size <= 0:
             return  # Until its window opens.
         queue = stream.queue
-        piece = queue.popleft()
-        if len(piece) < size:
-            pieces, found = [piece], len(piece)
-            while found < size:
-                pieces.append(queue.popleft())
-                found += len(pieces[-1])
-            piece = b"".join(pieces)
-        if len(piece) > size:
-            rest = memoryview(piece)  # Cut without a copy: a large piece makes many frames.
-            piece = rest[:size]
-            queue.appendleft(rest[size:])
+        pieces: list[bytes | memoryview] = []
+        missing = size
+        while missing:
+            first, start = queue[0], stream.offset
+            end = min(len(first), start + missing)
+            missing -= end - start
+            # A view keeps all of its piece in memory, so only a full frame is worth one.
+            large = end - start == FRAME_BYTES_MAX
+            pieces.append(memoryview(first)[start:end] if large else first[start:end])
+            stream.offset = end
+            if end == len(first):
+                queue.popleft()
+                stream.offset = 0
+                self._hold(stream, -end - OBJECT_BYTES)
+        piece = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         stream.queued -= size
         self.queued -= size
         self._send_frame(stream, piece, size)
@@ -230,6 +260,8 @@ class Sender:
     def _send_frame(self, stream: Stream, piece: bytes | memoryview, size: int) -> None:
         stream.sends -= size
         self.sends -= size
+        stream.sent += size
+        self.sent += size
         # The other end says what it has read, as it reads it: Go's servers in pieces of 512 octets.
         self._odd -= 4 + 2 * size // READ_MIN
         ends = stream.ends and not stream.queued
@@ -255,6 +287,7 @@ class Sender:
         del self.streams[number]
         self._ready.pop(number, None)
         self.queued -= stream.queued
+        self._queues_held -= stream.held
         self.unread -= stream.unread
         self._invited -= stream.room
         if stream.extra:
@@ -286,10 +319,10 @@ class Sender:
         """Say that we are leaving, while requests may be on their way."""
         self._say_goodbye(WINDOW_MAX, ErrorCode.NO_ERROR)
 
-    def send_goaway(self) -> None:
-        """Say that no further stream is taken."""
-        self._say_goodbye(self._last, ErrorCode.NO_ERROR)
-        self._last_taken = self._last
+    def send_goaway(self, code: int = ErrorCode.NO_ERROR) -> None:
+        """Refuse further streams, and let the open ones finish."""
+        self._last_taken = min(self._last, self._last_taken)
+        self._say_goodbye(self._last_taken, code)
         self._leaves = True
         if not self.streams:
             self._rest()
@@ -312,6 +345,7 @@ class Sender:
     def _say_goodbye(self, last: int, code: int, why: str = "") -> None:
         if self._closed:
             raise EngineError("the connection has ended")
+        last = min(last, self._last_taken)  # It must never grow (RFC 9113 6.8).
         self._frame(GOAWAY, 0, 0, struct.pack("!II", last, code) + why.encode())
 
     # Windows for what comes.

@@ -27,8 +27,9 @@ _WITHOUT_BODY: Final = frozenset({b"204", b"304"})
 class Stream:
     """What is on its way, in both directions."""
 
-    __slots__ = ("began", "came", "ended", "ends", "expected", "extra", "id", "is_head", "queue",
-                 "queued", "room", "sends", "size", "trailers", "unread", "whole")  # fmt: skip
+    __slots__ = ("began", "came", "ended", "ends", "expected", "extra", "held", "id", "is_head",
+                 "offset", "queue", "queued", "room", "sends", "sent", "size", "trailers", "unread",
+                 "whole")  # fmt: skip
 
     def __init__(self, number: int, sends: int, *, whole: bool) -> None:
         self.id = number
@@ -42,8 +43,11 @@ class Stream:
         self.extra = 0  # of that, promised by the worker
         self.is_head = False  # it asks for no body
         self.sends = sends  # octets that the other end has room for
-        self.queue: deque[bytes | memoryview] = deque()  # of our message: see QUEUED_MAX
+        self.queue: deque[bytes] = deque()  # of our message: see QUEUED_MAX
         self.queued = 0
+        self.offset = 0  # bytes of the queue's first piece that have been sent
+        self.held = 0  # bytes of memory that the queue and the trailers occupy
+        self.sent = 0  # bytes of our body that have been put into frames
         self.trailers: list[Field] | None = None  # that come behind these
         self.ends = False  # nothing is to follow
         self.ended = False  # and that has been said

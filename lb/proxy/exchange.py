@@ -387,6 +387,18 @@ class Exchange(RunningExchange):
     def is_whole(self) -> bool:
         return self._body is None or self._body.whole
 
+    @property
+    def body_held(self) -> int:
+        return 0 if self._body is None else self._body.held
+
+    @property
+    def body_unsent(self) -> int:
+        return 0 if self._backend is None else self._backend.unsent
+
+    @property
+    def reads_ahead(self) -> bool:
+        return self.worker.room > 0 and self._client.reads_ahead
+
     def hold_request(self) -> None:
         if not self.is_whole or self.tunnels:
             self._client.hold()
@@ -511,6 +523,8 @@ class Exchange(RunningExchange):
         if not upstream.plain:
             head, via = self._by_policy(upstream.policy, head, via)
         connection.begin(self, head, host, via, body, now)
+        if self._client.clogged:
+            self.pause_response()
         if body is not None and not body.last and not connection.clogged:
             self.release_request()
             if head.fields.expects_continue and head.minor:
@@ -584,11 +598,17 @@ class Exchange(RunningExchange):
         self.body_out += octets
 
     def pause_response(self) -> None:
-        if not any(stage.pause() for stage in reversed(self.stages)):
+        if self.unanswered:  # The stages have no body yet; `send_head` pauses them.
+            if self._route.cache is None:  # Else other clients may be waiting for this response.
+                self.pause_backend()
+        elif not any(stage.pause() for stage in reversed(self.stages)):
             self.pause_backend()
 
     def resume_response(self) -> None:
-        resumed = any(stage.resume() for stage in reversed(self.stages))
+        if self.unanswered:
+            resumed = self.hooks is not None and self.hooks.holds_response
+        else:
+            resumed = any(stage.resume() for stage in reversed(self.stages))
         if not resumed and not self._client.clogged:
             self.resume_backend()
 
@@ -866,6 +886,8 @@ class Exchange(RunningExchange):
         """Return for how long the backend has owed an answer that it should not take long for."""
         if self._endpoint is None or not self.unanswered or may_be_late(self.head):
             return 0.0  # Those are left whenever their client goes, or its own deadline has come.
+        if self._client.clogged:
+            return 0.0  # The response may be there already: we are not reading it.
         return now - self._try_started if self._backend is None else self._backend.waited(now)
 
     def client_stalled(self, end: str, detail: str) -> None:

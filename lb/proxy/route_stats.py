@@ -10,6 +10,7 @@ from time import CLOCK_REALTIME, clock_gettime, monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from lb.http1.replies import Reply, render
+from lb.http2.budget import Budget
 from lb.model import UPGRADE, Listener, Route
 from lb.proxy.accesslog import AccessLogWriter
 from lb.proxy.plugins.plugin_chain import Chain
@@ -65,6 +66,7 @@ class WorkerState:
         self.log_wants_head = False
         self.error_pages: dict[tuple[str, int], str] = {}  # by listener and status
         self.room = HELD_BYTES_MAX  # for bodies: what is left of it, or less than nothing
+        self.budget = Budget()  # for all that HTTP/2 clients make us hold
         self.date = b""
         # By which somebody's connection began last, and where.
         self.begun: tuple[Listener | None, RequestHead | None] = None, None
@@ -90,6 +92,7 @@ class WorkerState:
         wall = clock_gettime(CLOCK_REALTIME)
         self.wall_offset = wall - now
         self.date = formatdate(wall, usegmt=True).encode()
+        self.budget.review(now)
         self.meters.show()
         self._failures.clear()  # What left may lose its place to another.
         if self.log is not None:

@@ -68,6 +68,21 @@ class RunningExchange(Record, ABC):
 
     @property
     @abstractmethod
+    def body_held(self) -> int:
+        """The bytes of memory that hold the request body for a backend or a retry."""
+
+    @property
+    @abstractmethod
+    def body_unsent(self) -> int:
+        """The bytes of the request body that wait for the backend to read them."""
+
+    @property
+    @abstractmethod
+    def reads_ahead(self) -> bool:
+        """Whether the backend may get a larger window than its first."""
+
+    @property
+    @abstractmethod
     def has_backend(self) -> bool:
         """Whether a backend takes it, or what follows of its body."""
 

@@ -60,6 +60,11 @@ class Backend(ABC):
     clogged: bool  # It reads slower than we send.
     rests_for: float  # before the next exchange
 
+    @property
+    def unsent(self) -> int:
+        """The bytes of the request that are buffered because the backend has not read them."""
+        return 0
+
     @abstractmethod
     def begin(
         self,

@@ -324,6 +324,10 @@ class BackendConnection(Backend):
         self._transport.write(self._framed(payload, body))
         self._set_response_clock()
 
+    @property
+    def unsent(self) -> int:
+        return self._transport.get_write_buffer_size()
+
     def bare_transport(self) -> asyncio.Transport | None:
         transport = self._transport
         waits = self.clogged or transport.is_closing() or transport.get_write_buffer_size()

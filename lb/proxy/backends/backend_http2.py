@@ -171,6 +171,7 @@ class Http2BackendConnection(Http2Socket):
             and self._heard >= pool.silent_since
             and (not self._resets.count or self._resets_left(now) > len(self.streams))
             and len(self.streams) < pool.resets_max
+            and not self.backlogged
             and self.engine.sends > 0  # Else a body waits for what others' handlers do not read.
             and (bool(self.streams) or self._is_there())
         )
@@ -425,7 +426,7 @@ class Http2BackendStream(Backend):
         if body is None:
             self._whole = True
             # Who waits for news has no use for a large window, and we have none without room.
-            if b"event-stream" not in block and exchange.worker.room > 0:
+            if b"event-stream" not in block and exchange.reads_ahead:
                 connection.engine.widen(self.id)
             self.deadline = now + self._response_s
             connection.write_soon()
@@ -470,6 +471,11 @@ class Http2BackendStream(Backend):
         waited = now - self._written_at
         return waited if self._whole or self.clogged else -waited
 
+    @property
+    def unsent(self) -> int:
+        stream = self._connection.engine.streams.get(self.id)
+        return 0 if stream is None else stream.held
+
     def relay(self, data: bytes) -> None:
         """No tunnel leads through a stream: nobody asks for one."""
 
@@ -498,7 +504,8 @@ class Http2BackendStream(Backend):
         self._paused = False
         if self._held:
             self._connection.soon(self._flush)
-        self._give_back(flows=monotonic() < self._paused_at + BRIEF_S)
+        ahead = self._exchange is not None and self._exchange.reads_ahead
+        self._give_back(flows=ahead and monotonic() < self._paused_at + BRIEF_S)
         self._set_clock()
 
     def release(self, exchange: RunningExchange, now: float) -> None:
@@ -591,7 +598,7 @@ class Http2BackendStream(Backend):
         if self._paused and self._exchange is not None and not last:
             self._unread += len(data)
         else:
-            flows = exchange is not None and exchange.worker.room > 0
+            flows = exchange is not None and exchange.reads_ahead
             self._connection.acknowledge(self.id, len(data), flows=flows)
         if last:
             self._flush()

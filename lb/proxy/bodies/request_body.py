@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.retry import REPLAY_BYTES_MAX
 from lb.http1.framing import Octets
 from lb.http1.head import RequestFields
+from lb.http2.sending import OBJECT_BYTES
 
 if TYPE_CHECKING:
     from lb.proxy.backends.backend import Backend
@@ -53,6 +54,11 @@ class RequestBody:
             self._pieces.append(payload)
             self._held += len(payload)
             self._worker.room -= len(payload)
+
+    @property
+    def held(self) -> int:
+        """The bytes of memory that it occupies, not counting `upstream.buffer`."""
+        return self._held + OBJECT_BYTES * len(self._pieces)
 
     def passed(self, octets: int, *, whole: bool) -> None:
         """Learn of more of it that went past us."""

@@ -130,6 +130,11 @@ class Client(ABC):
     def send_switch(self, head: ResponseHead) -> int:
         """Send a 101: what is sent from here on are octets of a tunnel."""
 
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether there is memory for much more of the response than the client has read."""
+        return True
+
     def bare_transport(self) -> asyncio.Transport | None:
         """Return where more of a body may go as it is, past us; None where it may not now."""
         return None

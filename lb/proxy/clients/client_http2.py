@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Final
 
 from lb.errors import ClientError
 from lb.http1.client_info import ClientInfo
-from lb.http1.head import RequestHead, ResponseHead
+from lb.http1.head import HEAD_REMEMBERED_MAX, RequestHead, ResponseHead
 from lb.http1.proxy_protocol import Ends
 from lb.http1.replies import Reply
 from lb.http2 import engine as engines
+from lb.http2.budget import PROGRESS_BYTES_MIN, SHARE_BYTES_MAX, UNCOUNTED_BYTES_MAX, Account
 from lb.http2.codes import ErrorCode
 from lb.http2.events import (
     ConnectionClosed,
@@ -31,23 +32,24 @@ from lb.http2.events import (
     TrailersReceived,
 )
 from lb.http2.heads import Fields, fields_of, read_request
-from lb.http2.sending import EngineError
-from lb.http2.windows import FIRST_WINDOW
+from lb.http2.sending import OBJECT_BYTES, WINDOW_MAX, EngineError, size_in_memory
+from lb.http2.windows import FIRST_WINDOW, OF_THIS_WORKER, PROMISED_BYTES_MAX
 from lb.model import Listener
 from lb.proxy.clients.addresses import proxy_header_of
 from lb.proxy.clients.client_http2_stream import Http2Stream
 from lb.proxy.clients.connection_limits import BLAMED, TURNED_AWAY_MAX, ConnectionLimits
 from lb.proxy.route_stats import WRITE_HIGH, WRITE_LOW
 from lb.proxy.sockets.deadlines import NEVER, TICK_S, Watched
-from lb.proxy.sockets.http2_socket import ANSWER_S, Http2Socket, HttpFields
-from lb.proxy.sockets.progress import FIRST_LOOK_S, UNKNOWN, moves, unacknowledged
+from lb.proxy.sockets.http2_socket import ANSWER_S, WRITTEN_AT_ONCE, Http2Socket, HttpFields
+from lb.proxy.sockets.progress import FIRST_LOOK_S, UNKNOWN, unacknowledged
 
 if TYPE_CHECKING:
     from lb.proxy.clients.client import Server
     from lb.proxy.clients.client_http1 import ClientConnection
     from lb.proxy.running import RunningExchange
 
-UNSENT_MAX: Final = 1024 * 1024  # octets of answers that wait, until no further request begins
+STREAM_BYTES: Final = 2048  # of memory, for the objects of a stream that waits for its client
+TIGHT_WRITE_BYTES: Final = 32 * 1024  # are written at a time while the budget is tight
 # Octets of uploads that are held and spare the others: all that wait for a backend, or one that
 # has its backend could wait for these.
 HELD_MAX: Final = engines.STREAMS_MAX * FIRST_WINDOW
@@ -67,19 +69,52 @@ PARTS_S: Final = 2.0  # that a client has to close after our last word
 # only once the client has heard that it has room, a round trip later.
 PARTING_S = 1.0
 PARTING_MAX_S: Final = 5.0  # in all, while more of it comes
-# Taken back later than this they are no flood: there are no more of them than of others in all.
+# A reset costs one token of `engine.RESETS` at first, and nothing once its request has run for this
+# long: from then on the limit on concurrent streams keeps the rate down.
 SOON_S: Final = 0.1
-CONTROL_COST: Final = 0.05  # of a SETTINGS or PING, where a request for nothing costs 1
+CONTROL_COST: Final = 0.05  # of a SETTINGS or PING, in tokens of `engine.NUISANCES`
 LONG_HEAD_COST: Final = 10.0
+
+
+class _Account(Account):
+    """Connects one client's connection to the worker's memory budget."""
+
+    __slots__ = ("connection",)
+
+    def __init__(self, now: float) -> None:
+        super().__init__(now)
+        self.connection: Http2Connection | None = None  # while it is open
+
+    def measure(self) -> int:
+        return 0 if self.connection is None else self.connection.recount()
+
+    def transferred(self) -> int:
+        return 0 if self.connection is None else self.connection.transferred()
+
+    def invited(self) -> int:
+        connection = self.connection
+        if connection is None:
+            return 0
+        return min(connection.body_bytes, connection.engine.size + WRITE_HIGH)
+
+    def shed(self, size: int) -> None:
+        if self.connection is not None:
+            self.connection.shed(size)
+
+
+def _sent_of(stream: Http2Stream) -> int:
+    return stream.sent
 
 
 class Http2Connection(Http2Socket):
     """Stands between one client's socket and its streams. Nothing in it awaits."""
 
     __slots__ = (
+        "_account",
         "_answer",
         "_answer_key",
         "_asked",
+        "_calmed",
         "_draining_since",
         "_fields",
         "_frail",
@@ -89,18 +124,24 @@ class Http2Connection(Http2Socket):
         "_held",
         "_holds",
         "_host",
+        "_idle_since",
         "_noticed_at",
         "_partial",
         "_patience",
+        "_reset_at",
+        "_resets",
         "_tried_at",
         "_unread",
         "_unsent",
         "_waiting",
         "_whole",
         "address",
+        "body_bytes",
         "connection_limits",
         "deadline",
         "ends",
+        "forwarded",
+        "header_bytes",
         "info",
         "lagging",
         "listener",
@@ -108,6 +149,7 @@ class Http2Connection(Http2Socket):
         "refusal",
         "server",
         "streams",
+        "throttled",
         "worker",
     )  # fmt: skip
 
@@ -118,6 +160,10 @@ class Http2Connection(Http2Socket):
         super().__init__(engine, server.worker.loop)
         self._held = 0  # octets that exchanges have not taken yet
         self._unsent = 0  # of answers, as the worker knows
+        self._account = _Account(now)
+        self.header_bytes = self.body_bytes = 0  # the sums over all streams
+        self.forwarded = 0  # bytes of request bodies that backends took without delay
+        self.throttled = False  # No response is read, because too much waits for the client.
         self.server = server
         self.worker = server.worker
         self.address = before.address
@@ -136,13 +182,16 @@ class Http2Connection(Http2Socket):
         self._frail = False  # A goodbye costs it all that runs.
         self._holds = False  # So its next requests wait until nothing does.
         self._heard = now  # when a frame last came, or a stream ended
+        self._idle_since = now  # when the last stream ended
         self._partial = False  # octets came since, and no whole frame
         self._asked = False  # whether it is there
         self._unread = UNKNOWN
         self._draining_since = now if before.draining or before.refusal else NEVER
         self._noticed_at = NEVER
-        self._patience = float(engines.RESETS[0])  # with what serves nobody
-        self._tried_at = now
+        self._patience = float(engines.NUISANCES[0])  # with what serves nobody
+        self._resets = float(engines.RESETS[0])  # tokens that are left
+        self._tried_at = self._reset_at = now
+        self._calmed = False  # It has been sent a GOAWAY for too many resets.
         # The last request's head and the last answer's, to compare with.
         self._fields: HttpFields = ()
         self._whole = False
@@ -175,6 +224,7 @@ class Http2Connection(Http2Socket):
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
+        self._account.connection = self
         transport.set_write_buffer_limits(WRITE_HIGH, WRITE_LOW)
         self._began = monotonic()
         self.deadline = self._began + self.listener.timeouts.header
@@ -204,10 +254,18 @@ class Http2Connection(Http2Socket):
             self._partial = self._asked = False
             if events:
                 self._take(self._without_withdrawn(events, now), now)
+                if self.header_bytes or self.body_bytes:
+                    self._free_shed_requests()
         elif not self._partial:
             self._partial = True
             self._heard = now
             self.deadline = min(self.deadline, now + self.listener.timeouts.header)
+
+    def _free_shed_requests(self) -> None:
+        """Enforce the budget, and end shed requests before another connection is read."""
+        for account in self._report():
+            if isinstance(account, _Account) and account.connection is not None:
+                account.connection.write()
 
     def eof_received(self) -> bool:
         return False  # The transport closes itself, connection_lost follows.
@@ -219,6 +277,8 @@ class Http2Connection(Http2Socket):
         self.server.closed(self)
         self._lose("client_closed")
         self.engine.release()
+        self._account.connection = None
+        self.worker.budget.report(self._account, 0, monotonic())
 
     def pause_writing(self) -> None:
         self.clogged = True
@@ -242,7 +302,12 @@ class Http2Connection(Http2Socket):
         elif self._draining_since != NEVER:
             self._part(now)
         elif not self.streams:
-            self.deadline = self._heard + wait
+            # Only a request renews the idle timeout; PING, SETTINGS and the like do not.
+            self.deadline = self._idle_since + timeouts.idle
+            if not self._greeted:
+                self.deadline = self._heard + wait
+            elif self._partial:
+                self.deadline = min(self.deadline, self._heard + wait)
             if now >= self.deadline:
                 self.end("idle" if self._greeted else "preface")
         elif self._asked:
@@ -272,7 +337,7 @@ class Http2Connection(Http2Socket):
             if isinstance(event, RequestReceived) and event.stream_id in codes:
                 self.worker.view[self.connection_limits.streams] += 1
                 self.connection_limits.count_reset(engines.reason(codes[event.stream_id]))
-                self._bear(1.0, now)
+                self._count_reset(1.0, now)
             else:
                 kept.append(event)
         return kept
@@ -289,6 +354,8 @@ class Http2Connection(Http2Socket):
                 elif self._waiting and stream in self._waiting:
                     self._waiting[stream][1].append(event)
                     self.hold(len(event.data))
+                    size = len(event.data) + 3 * OBJECT_BYTES
+                    stream.charge(stream.header_bytes, stream.body_bytes + size)
                 else:
                     stream.take(event.data, whole=event.end_stream)
             else:
@@ -298,6 +365,8 @@ class Http2Connection(Http2Socket):
         if isinstance(event, TrailersReceived):
             if (stream := self.streams.get(event.stream_id)) in self._waiting:
                 self._waiting[stream][1].append(event)
+                size = size_in_memory(event.headers)
+                stream.charge(stream.header_bytes + size, stream.body_bytes)
             elif stream is not None:
                 stream.take_trailers(event.headers)
         elif isinstance(event, SettingsReceived | PingReceived):
@@ -328,6 +397,7 @@ class Http2Connection(Http2Socket):
             or ((self.lagging or self.clogged) and not self._has_room())
         ):
             self._waiting[stream] = fields, []
+            stream.charge(size_in_memory(fields), 0)
         else:
             stream.begin(fields, now)
 
@@ -337,8 +407,17 @@ class Http2Connection(Http2Socket):
 
         What it does not read of one answer keeps no other from it, as long as the worker has room.
         """
+        self._report()
         unsent = self.engine.unsent + self._transport.get_write_buffer_size()
-        return unsent < UNSENT_MAX or (self.worker.room > 0 and not self.clogged)
+        if self.worker.budget.tight:
+            return self._is_within_share(unsent)
+        return unsent < SHARE_BYTES_MAX or (self.worker.room > 0 and not self.clogged)
+
+    def _is_within_share(self, unsent: int) -> bool:
+        """Whether more responses may be read while the budget is tight."""
+        # A client that has paused one download must still get its other responses.
+        flows = self.engine.flows and not self.clogged
+        return unsent < (SHARE_BYTES_MAX if flows else self.worker.budget.share)
 
     def _forget(self, number: int, code: int, now: float) -> None:
         """Count a stream that is no more, and have its exchange end if it runs."""
@@ -348,17 +427,37 @@ class Http2Connection(Http2Socket):
         self.lagging.discard(stream)
         if code:
             self.connection_limits.count_reset(engines.reason(code))
+        else:
+            self._resets += 1.0  # A hedging client cancels one attempt for each that completes.
         if stream in self._waiting:
             self._catch_up(self._waiting.pop(stream)[1], now)
-        if stream.exchange is not None and now < stream.exchange.started + SOON_S:
-            self._bear(1.0, now)  # However it made us end it, somebody worked for nothing.
+        # However the client made the stream end, a backend may have worked for nothing.
+        ran = SOON_S if stream.exchange is None or stream.is_shed else now - stream.exchange.started
         stream.closed()
         if not self.streams:
             self._rest(now)
+        if ran < SOON_S:
+            self._count_reset(1.0 - max(ran, 0.0) / SOON_S, now)
+
+    def _count_reset(self, cost: float, now: float) -> None:
+        """Accept no more streams from a client that cancels too many; running ones may finish."""
+        burst, rate = engines.RESETS
+        self._resets = min(self._resets + (now - self._reset_at) * rate, burst) - cost
+        self._reset_at = now
+        if self._resets >= 0 or self._calmed or self.end_reason:
+            return
+        if not self.engine.streams:
+            self.end("enhance_your_calm")
+            return
+        self.connection_limits.count_goaway("enhance_your_calm", self.info.address)
+        self._calmed = True
+        with suppress(EngineError):  # The connection is ending already.
+            self.engine.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
+        self.write_soon()
 
     def _bear(self, cost: float, now: float) -> None:
         """Put up with what serves nobody, as long as it is not too much."""
-        burst, rate = engines.RESETS
+        burst, rate = engines.NUISANCES
         self._patience = min(self._patience + (now - self._tried_at) * rate, burst) - cost
         self._tried_at = now
         if self._patience < 0:
@@ -366,7 +465,7 @@ class Http2Connection(Http2Socket):
 
     def _rest(self, now: float) -> None:
         """No stream is open."""
-        self._heard = now
+        self._heard = self._idle_since = now
         if self._draining_since != NEVER:
             self.deadline = min(self.deadline, now)
         else:
@@ -390,7 +489,10 @@ class Http2Connection(Http2Socket):
                 raise ClientError(431, "the head is too long", "limits.header_size")
             if head.fields.host != self._host:
                 self._judge_host(head.fields.host or b"")
-            self._head, self._fields, self._whole = head, fields, whole
+            if len(head.octets) <= HEAD_REMEMBERED_MAX:  # Else each idle connection holds it.
+                self._head, self._fields, self._whole = head, fields, whole
+            else:
+                self._head, self._fields = None, ()
         return head
 
     def _judge_host(self, host: bytes) -> None:
@@ -458,25 +560,120 @@ class Http2Connection(Http2Socket):
     def proxy_header(self, version: str, address: str) -> bytes:
         return proxy_header_of(self._transport, self.ends, version, address)
 
+    # Memory: see `lb.http2.budget`.
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether a backend may get a large window, whose bytes we could not refuse later."""
+        budget = self.worker.budget
+        promised = PROMISED_BYTES_MAX - OF_THIS_WORKER.left
+        return self.engine.sends > 0 and (budget.held + promised) * 2 < budget.stalled_limit
+
+    def _measure(self) -> int:
+        size = self.engine.held + self._transport.get_write_buffer_size()
+        if self.end_reason:
+            return 0 if self.end_reason == "memory" else size
+        streams = len(self.lagging) + len(self._waiting)
+        return size + self.header_bytes + self.body_bytes + streams * STREAM_BYTES
+
+    def _report(self) -> list[Account]:
+        """Tell the budget what is held now; return the accounts that it has shed."""
+        size = self._measure()
+        if size <= UNCOUNTED_BYTES_MAX and not self._account.held:
+            return []
+        return self.worker.budget.report(self._account, size, monotonic())
+
+    def recount(self) -> int:
+        """Return the bytes of memory that are held for this client, after updating each stream."""
+        if self.body_bytes:
+            for stream in self.streams.values():
+                stream.count_body()
+        if self.throttled or self._waiting:
+            self.write_soon()  # Other clients may have freed memory.
+        return self._measure()
+
+    def transferred(self) -> int:
+        """Return about how many body bytes the client has acknowledged or backends have taken."""
+        if self._transport.is_closing():
+            return 0
+        unread = self.engine.backlog + unacknowledged(self._transport)
+        return self.engine.sent - unread + self.forwarded
+
+    def shed(self, size: int) -> None:
+        """
+        Free `size` bytes: reset the largest streams, or close the connection if that is too little.
+
+        This may be called from within any exchange, so exchanges are only ended by a later `write`.
+        """
+        self.connection_limits.met("http2_memory")
+        goal = self._measure() - size
+        if not self.end_reason:
+            for stream in sorted(self.streams.values(), key=self._held_by, reverse=True):
+                if not self._held_by(stream) or self._measure() <= goal:
+                    break
+                # A request that has not begun is safe to retry (RFC 9113 8.7).
+                begun = stream not in self._waiting
+                self.reset(
+                    stream.id, ErrorCode.ENHANCE_YOUR_CALM if begun else ErrorCode.REFUSED_STREAM
+                )
+                stream.charge(0, 0)
+                stream.is_shed = True
+                self.lagging.discard(stream)
+        if self._measure() > max(goal, UNCOUNTED_BYTES_MAX):
+            if not self.end_reason:
+                self.connection_limits.count_goaway("memory", self.info.address)
+            self.end_reason = "memory"
+            self.engine.discard()
+            self._transport.abort()
+
+    def _held_by(self, stream: Http2Stream) -> int:
+        queue = self.engine.streams.get(stream.id)
+        if queue is None:
+            return 0
+        objects = STREAM_BYTES if stream in self.lagging else 0
+        return queue.held + objects + stream.header_bytes + stream.body_bytes
+
+    def _throttle(self) -> None:
+        """Stop reading responses while more than this client's share waits for it."""
+        self._report()
+        tight = self.worker.budget.tight
+        if not tight and self._write_size == WRITTEN_AT_ONCE:
+            return  # Nothing has changed.
+        self._write_size = TIGHT_WRITE_BYTES if tight else WRITTEN_AT_ONCE
+        unsent = self.engine.queued + (WRITE_HIGH if self.clogged else 0)
+        self.throttled = tight and not self._is_within_share(unsent)
+        if self.throttled:
+            for stream in tuple(self.streams.values()):
+                stream.throttle()
+
     # Writing.
 
     def _written(self) -> None:
+        self._throttle()
         if (unsent := self.engine.queued) != self._unsent and not self.end_reason:
             self.worker.room -= unsent - self._unsent
             self._unsent = unsent
+        if self._waiting:
+            self._begin_waiting()
         if self.lagging and not self.clogged:
-            for stream in tuple(self.lagging):
-                stream.look()
+            # Where there is not room for all, the responses that have had the least go first.
+            for stream in sorted(self.lagging, key=_sent_of):
+                if stream.look():
+                    self._throttle()
             if not self._writes:  # Else the end of an answer may not be out yet.
                 now = monotonic()
                 for stream in tuple(self.lagging):
                     stream.part(now)
         if self._holds and self._is_untouched():
             self._loop.call_later(SETTLE_S, self._end_untouched)
+
+    def _begin_waiting(self) -> None:
         while self._waiting and not self._holds and self._has_room() and not self.end_reason:
             now, stream = monotonic(), next(iter(self._waiting))
             fields, later = self._waiting.pop(stream)
-            stream.begin(fields, now)
+            stream.charge(0, 0)
+            if not stream.is_shed:
+                stream.begin(fields, now)
             self._catch_up(later, now)
 
     def _end_untouched(self) -> None:
@@ -497,7 +694,7 @@ class Http2Connection(Http2Socket):
     def _cut_unless_it_reads(self, now: float) -> None:
         """Go on waiting for a client that takes what we wrote, however slowly."""
         unread = unacknowledged(self._transport)
-        if unread and moves(self._unread, unread):
+        if unread and (self._unread == UNKNOWN or self._unread - unread >= PROGRESS_BYTES_MIN):
             self._unread = unread
             self.deadline = now + self.listener.timeouts.stall
         else:
@@ -588,16 +785,18 @@ class Http2Connection(Http2Socket):
         untouched = next(iter(self._waiting)).id if self._waiting else 0
         try:
             self.engine.terminate_connection(code, untouched)
-            last = self.engine.data_to_send()
+            last = self.engine.data_to_send(0 if why in BLAMED else WINDOW_MAX)
         except EngineError:
             last = b""  # It has said so already.
         self._leave(why, last)
         self._lose(lost)
+        self._report()
 
     def _leave(self, why: str, last: bytes) -> None:
         self.end_reason = why
         self._unread = UNKNOWN
-        self.connection_limits.count_goaway(why, self.info.address)
+        if not self._calmed:
+            self.connection_limits.count_goaway(why, self.info.address)
         transport = self._transport
         if last and not transport.is_closing():
             transport.write(last)
@@ -612,6 +811,7 @@ class Http2Connection(Http2Socket):
         streams, self.streams = self.streams, {}
         self.lagging.clear()
         self._waiting.clear()
+        self.engine.discard()
         for stream in streams.values():
             exchange, stream.exchange = stream.exchange, None
             stream.closed()

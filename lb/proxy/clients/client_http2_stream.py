@@ -8,16 +8,17 @@ What several streams share (the socket, the order in which they write, floods, g
 from __future__ import annotations
 
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from lb.errors import ClientError, OurError
 from lb.http1.framing import BodyReader, Octets
 from lb.http1.head import RequestFields, RequestHead, ResponseHead, connection_login, field_values
 from lb.http1.replies import Reply
 from lb.http2 import grpc
+from lb.http2.budget import PROGRESS_BYTES_MIN
 from lb.http2.codes import ErrorCode
 from lb.http2.heads import HTTP2, Fields, fields_of, lines_of, trailers_of
-from lb.http2.sending import EngineError
+from lb.http2.sending import OBJECT_BYTES, EngineError
 from lb.http2.stream import QUEUED_MAX
 from lb.proxy.clients.client import Client
 from lb.proxy.sockets.deadlines import NEVER
@@ -26,13 +27,18 @@ from lb.proxy.sockets.http2_socket import BRIEF_S, QUEUE_LOW, QUIET_CALL_S, Http
 if TYPE_CHECKING:
     from lb.proxy.clients.client_http2 import Http2Connection
 
+# Headers up to this size are part of what every request costs. The budget counts the rest.
+ORDINARY_HEADER_BYTES: Final = 1024
+HEADER_COPIES: Final = 3  # as received, as parsed, and as forwarded
+
 
 class Http2Stream(Client):
     """Stands between a stream and its exchange."""
 
     __slots__ = (
-        "_answered", "_body", "_connection", "_converses", "_held", "_held_at", "_queued",
-        "_request", "_trailers", "_unread", "_unseen", "_whole", "goes_on", "id",
+        "_answered", "_body", "_connection", "_converses", "_held", "_held_at", "_request",
+        "_sent", "_sent_by_all", "_trailers", "_unread", "_unseen", "_whole",
+        "body_bytes", "goes_on", "header_bytes", "id", "is_shed",
     )  # fmt: skip
 
     def __init__(self, connection: Http2Connection, number: int, *, whole: bool) -> None:
@@ -55,7 +61,9 @@ class Http2Stream(Client):
         self._converses = False  # It may say nothing for long.
         self._body: BodyReader | None = None  # the response's
         self._answered = False  # the response's end is written, or queued
-        self._queued = 0  # octets of it, when we last looked
+        self._sent = self._sent_by_all = 0  # body bytes when the stall timeout last started
+        self.header_bytes = self.body_bytes = 0  # of the request, as charged to the budget
+        self.is_shed = False
         self._unseen = 0  # at most so many are queued now
         self.goes_on = False  # More of the request has come, though nobody reads it.
 
@@ -69,6 +77,37 @@ class Http2Stream(Client):
         exchange = self.exchange
         return not (self._whole or self._held) and exchange is not None and exchange.has_backend
 
+    @property
+    def sent(self) -> int:
+        """The bytes of the response body that had been sent when the stream last had to wait."""
+        return self._sent
+
+    @property
+    def reads_ahead(self) -> bool:
+        return self._connection.reads_ahead
+
+    # Called by the connection: memory.
+
+    def charge(self, header_bytes: int, body_bytes: int) -> None:
+        """Set how many bytes of memory the request occupies."""
+        if not self.is_shed:
+            self._connection.header_bytes += header_bytes - self.header_bytes
+            self._connection.body_bytes += body_bytes - self.body_bytes
+            self.header_bytes, self.body_bytes = header_bytes, body_bytes
+
+    def count_body(self) -> None:
+        """Update the charge for the request body, which its exchange frees without notice."""
+        exchange = self.exchange
+        if exchange is not None:
+            # The unacknowledged bytes are among the others, unless a plugin holds them.
+            held = exchange.body_held + exchange.body_unsent
+            self.charge(self.header_bytes, max(held, self._unread))
+
+    def throttle(self) -> None:
+        """Read no more of the response until `look` finds that the connection has room."""
+        if not self.clogged and self.exchange is not None:
+            self._clog()
+
     # Called by the connection: what the client sends.
 
     def begin(self, fields: HttpFields, now: float) -> None:
@@ -76,6 +115,8 @@ class Http2Stream(Client):
         connection = self._connection
         try:
             head = self._request = connection.read_head(fields, whole=self._whole)
+            if len(head.octets) > ORDINARY_HEADER_BYTES:
+                self.charge(HEADER_COPIES * (len(head.octets) - ORDINARY_HEADER_BYTES), 0)
             if not head.fields.length:
                 self._whole = True  # Whatever frame is still to say so.
             if not self._whole:
@@ -98,6 +139,8 @@ class Http2Stream(Client):
 
     def take(self, payload: bytes, *, whole: bool) -> None:
         """Take octets of the request's body."""
+        if not payload and not whole:
+            return  # An empty frame is no progress, so it must not renew any timeout.
         exchange, known = self.exchange, self._whole
         self._whole = known or whole
         if exchange is None or known:
@@ -117,17 +160,21 @@ class Http2Stream(Client):
             self._unread += len(payload)
             self._connection.hold(len(payload))
         else:
+            if exchange.has_backend:
+                self._connection.forwarded += len(payload)
             # Only what goes on may come in larger numbers.
             self._connection.acknowledge(self.id, len(payload), flows=exchange.has_backend)
+        self.count_body()
 
     def take_trailers(self, fields: HttpFields) -> None:
         """Take what ends the request's body."""
-        try:
-            self._trailers = lines_of(fields)
-        except ClientError as error:
-            if self.exchange is not None:
+        if self.exchange is not None:
+            try:
+                self._trailers = lines_of(fields)
+            except ClientError as error:
                 self.exchange.malformed(error.message)
-            return
+                return
+            self.charge(self.header_bytes + 2 * len(self._trailers), self.body_bytes)
         self.take(b"", whole=True)
 
     def closed(self) -> None:
@@ -135,23 +182,28 @@ class Http2Stream(Client):
         self.deadline = NEVER
         self._connection.unwatch(self)
         self._give_back()
+        self._drop_request()
         self.clogged = False
         exchange, self.exchange = self.exchange, None
         if exchange is not None:
             exchange.client_lost()
 
-    def look(self) -> None:
-        """See whether a client that lagged has caught up, after some of the answer was written."""
+    def look(self) -> bool:
+        """Resume the response if the client has caught up with it; return whether it has."""
         connection = self._connection
-        if self.clogged and connection.engine.queued_body_size(self.id) < QUEUE_LOW:
-            self.clogged = False
-            self.deadline = NEVER
-            if not self._answered:
-                connection.lagging.discard(self)
-            if not self._whole and not self._held:
-                self._await_body()
-            if self.exchange is not None:
-                self.exchange.resume_response()
+        if not self.clogged or self.is_shed or (connection.throttled and not self._answered):
+            return False
+        if connection.engine.queued_body_size(self.id) >= QUEUE_LOW:
+            return False
+        self.clogged = False
+        self.deadline = NEVER
+        if not self._answered:
+            connection.lagging.discard(self)
+        if not self._whole and not self._held:
+            self._await_body()
+        if self.exchange is not None:
+            self.exchange.resume_response()
+        return True
 
     def part(self, now: float) -> None:
         """End a stream whose answer is out, though its request may go on; all is written now."""
@@ -161,22 +213,37 @@ class Http2Stream(Client):
         if not queued:
             self._connection.part_soon(self)  # Nobody reads what the request still lacks.
         elif self.deadline == NEVER:
-            self._queued = queued
+            self._await_reading(now)
+
+    def _await_reading(self, now: float) -> None:
+        """Give the client one stall timeout to read more of the response."""
+        engine = self._connection.engine
+        if (stream := engine.streams.get(self.id)) is not None:
+            self._sent, self._sent_by_all = stream.sent, engine.sent
             self.deadline = now + self.listener.timeouts.stall
             self._connection.watch(self)
+
+    def _is_stalled(self) -> bool:
+        """Whether the client has made no real progress since `_await_reading`."""
+        connection = self._connection
+        stream = connection.engine.streams.get(self.id)
+        if stream is None or not stream.queued or stream.sent - self._sent >= PROGRESS_BYTES_MIN:
+            return False
+        # A stream with an open window only waits for its turn. A full socket has its own timeout.
+        moves = connection.engine.sent - self._sent_by_all >= PROGRESS_BYTES_MIN
+        return stream.sends < min(stream.queued, PROGRESS_BYTES_MIN) or not (
+            moves or connection.clogged
+        )
 
     def on_deadline(self, now: float) -> None:
         """Give up waiting for the client: to read, or to send more."""
         self.deadline = NEVER
         exchange = self.exchange
         if self.clogged or exchange is None:
-            connection = self._connection
-            queued = connection.engine.queued_body_size(self.id)
-            if queued < self._queued or connection.clogged:  # That has a clock of its own.
-                self._queued = queued
-                self.deadline = now + self.listener.timeouts.stall
-            else:
+            if self._is_stalled():
                 self._reset(ErrorCode.CANCEL)
+            else:
+                self._await_reading(now)
         elif self._held or self._whole:
             return
         elif self._awaits_silence:
@@ -213,6 +280,8 @@ class Http2Stream(Client):
         connection = self._connection
         fields, size = connection.response_fields(head)
         self._body = body
+        if self.body_bytes:
+            self.count_body()
         self._answered = body is None
         try:
             connection.engine.send_response(self.id, fields, end_stream=body is None)
@@ -228,21 +297,19 @@ class Http2Stream(Client):
             engine.send_data(self.id, payload)
         except EngineError:
             return 0
-        self._unseen += len(payload)
-        if self._unseen > QUEUED_MAX:
+        self._unseen += len(payload) + OBJECT_BYTES
+        if self._unseen > QUEUED_MAX or (engine.queued and connection.worker.budget.tight):
             connection.write()
             queued = self._unseen = engine.queued_body_size(self.id)
             if queued > QUEUED_MAX and not self.clogged:
-                self._clog(queued)
+                self._clog()
         else:
             connection.write_soon()
         return len(payload)
 
-    def _clog(self, queued: int) -> None:
+    def _clog(self) -> None:
         self.clogged = True
-        self._queued = queued
-        self.deadline = monotonic() + self.listener.timeouts.stall
-        self._connection.watch(self)
+        self._await_reading(monotonic())
         self._connection.lagging.add(self)
         if self.exchange is not None:
             self.exchange.pause_response()
@@ -304,14 +371,17 @@ class Http2Stream(Client):
         if not self.clogged:
             self.deadline = NEVER  # It was for more of the request.
         self._give_back()
+        self._drop_request()
         self._connection.finished(self)
 
     def cut(self) -> None:
         self.exchange = None
         self._give_back()
+        is_call = grpc.is_call(self._request)
+        self._drop_request()
         if self._answered:
             return
-        if grpc.is_call(self._request):
+        if is_call:
             self._answered = True
             fields = [
                 (b"grpc-status", b"%d" % grpc.UNAVAILABLE),
@@ -369,10 +439,19 @@ class Http2Stream(Client):
 
     # Within.
 
+    def _drop_request(self) -> None:
+        """Free the request: the stream may stay open for long if its response is not read."""
+        self._request = None
+        self._trailers = b""
+        if self.header_bytes or self.body_bytes:
+            self.charge(0, 0)
+
     def _give_back(self, *, flows: bool = False) -> None:
         """Let the client send as much as we held."""
         unread, self._unread = self._unread, 0
         if unread:
+            if flows:
+                self._connection.forwarded += unread
             self._connection.hold(-unread)
             self._connection.acknowledge(self.id, unread, flows=flows)
 

@@ -191,6 +191,11 @@ class PluginHooks(ResponseStage):
         headers = self._state._headers
         return () if headers is None else headers.claimed
 
+    @property
+    def holds_response(self) -> bool:
+        """Whether the backend is paused until a hook has finished with the response headers."""
+        return self._aside is not None
+
     def request_data(self, payload: bytes, *, whole: bool) -> None:
         """Take octets of the request's body, through the plugins that change it."""
         exchange, req = self._exchange, self._req

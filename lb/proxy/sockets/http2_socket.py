@@ -12,6 +12,9 @@ from lb.http2.events import Event, SettingsAcknowledged
 from lb.http2.windows import window_for
 
 WRITTEN_AT_ONCE: Final = 256 * 1024  # octets, before we see whether the other end still reads
+# Bytes of unwritten frames at which we stop reading from a peer that does not read. Stopping as
+# soon as writing is paused would deadlock two peers that both do so while both send bodies.
+BACKLOG_MAX: Final = 256 * 1024
 QUEUE_LOW: Final = 16 * 1024
 QUIET_CALL_S: Final = 3600.0  # that a call of gRPC's may say nothing
 BRIEF_S: Final = 0.25  # of a pause: who reads on by then is not slow, and windows may grow
@@ -24,13 +27,16 @@ class Http2Socket(ABC):
     """One connection; what its events mean is for those who derive from it."""
 
     __slots__ = (
-        "_began", "_looks", "_loop", "_transport", "_writes", "clogged", "end_reason", "engine",
+        "_began", "_looks", "_loop", "_transport", "_write_size", "_writes", "backlogged",
+        "clogged", "end_reason", "engine",
     )  # fmt: skip
 
     def __init__(self, engine: Connection, loop: asyncio.AbstractEventLoop) -> None:
         self.engine = engine
         self._began = 0.0  # when the other end was sent our SETTINGS
         self.clogged = False  # The other end does not read.
+        self.backlogged = False  # Reading is paused: see BACKLOG_MAX.
+        self._write_size = WRITTEN_AT_ONCE
         self.end_reason = ""  # why no frame is looked at any more
         self._loop = loop
         self._transport: asyncio.Transport = None  # type: ignore[assignment]  # until made
@@ -50,19 +56,32 @@ class Http2Socket(ABC):
             return
         self._writes = False
         engine, transport = self.engine, self._transport
-        while not self.clogged and not self.end_reason:
-            data = engine.data_to_send(WRITTEN_AT_ONCE)
+        size = self._write_size
+        while not self.end_reason:
+            data = b"" if self.clogged else engine.data_to_send(size)
             if data:
                 transport.write(data)
             if events := engine.events():
                 self._take(events, monotonic())
-            if len(data) < WRITTEN_AT_ONCE:
+            if len(data) < size:
                 break
+        if self.clogged or self.backlogged:
+            self._pace_reading()
         self._looks = True
         try:
             self._written()
         finally:
             self._looks = False
+
+    def _pace_reading(self) -> None:
+        """Read no frames that need replies while earlier replies cannot be written."""
+        backlogged = self.clogged and self.engine.backlog > BACKLOG_MAX
+        if backlogged is not self.backlogged and not self._transport.is_closing():
+            self.backlogged = backlogged
+            if backlogged:
+                self._transport.pause_reading()
+            else:
+                self._transport.resume_reading()
 
     def acknowledge(self, number: int, octets: int, *, flows: bool = True) -> None:
         """Let the other end send as much more; `flows`: it was taken as it came."""

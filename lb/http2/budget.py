@@ -1,0 +1,150 @@
+"""
+One memory budget for everything that the HTTP/2 clients of a worker make it hold.
+
+The budget acts in three steps:
+
+1. Above half of `STALLED_BYTES_MAX` it is *tight*. A connection that has more than its share of
+   responses waiting then starts no requests and reads from no backends.
+2. A connection has *credit* for the bytes that it has recently transferred, so a client that keeps
+   reading is not charged for its buffers. When the bytes without credit exceed
+   `STALLED_BYTES_MAX`, the largest and longest stalled holders lose streams.
+3. The same happens when all bytes, with or without credit, exceed `BUDGET_BYTES_MAX`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Final
+
+BUDGET_BYTES_MAX: Final = 128 * 1024 * 1024
+STALLED_BYTES_MAX: Final = 32 * 1024 * 1024
+UNCOUNTED_BYTES_MAX: Final = 8 * 1024  # per connection, so that ordinary requests skip the budget
+SHARE_BYTES_MAX: Final = 1024 * 1024  # of responses that wait for one client in a tight budget
+SHARE_BYTES_MIN: Final = 16 * 1024
+PROGRESS_BYTES_MIN: Final = 4096  # A client that reads less within a stall timeout is stalled.
+CREDIT_S: Final = 5.0  # Credit is about what a connection transfers in this time.
+NEWCOMER_S: Final = 0.1  # is added to each stall time, so that size decides among newcomers
+
+
+class Account(ABC):
+    """The part of a `Budget` that one connection uses."""
+
+    __slots__ = ("_credit", "_moved", "_moved_at", "_reviewed_at", "charge", "held")
+
+    def __init__(self, now: float) -> None:
+        self.held = 0  # bytes, as last reported to the budget
+        self.charge = 0  # of these, the bytes without credit at the last review
+        self._credit = 0.0
+        self._moved = 0
+        self._moved_at = self._reviewed_at = now
+
+    @abstractmethod
+    def measure(self) -> int:
+        """Return the number of bytes that the connection holds now."""
+
+    @abstractmethod
+    def transferred(self) -> int:
+        """Return the number of body bytes that have reached the client or a backend so far."""
+
+    def invited(self) -> int:
+        """Return the number of held bytes that the client sent within a window that we granted."""
+        return 0
+
+    @abstractmethod
+    def shed(self, size: int) -> None:
+        """Free at least `size` bytes, by resetting streams or by closing the connection."""
+
+    def start(self, now: float) -> None:
+        """Note that the connection begins to hold memory, so it has not stalled yet."""
+        self._moved_at = now
+
+    def review(self, now: float) -> None:
+        """Update the credit and the charge."""
+        moved = self.transferred() - self._moved
+        if moved < PROGRESS_BYTES_MIN:
+            moved = 0
+        else:
+            self._moved += moved
+            self._moved_at = now
+        self._credit = (self._credit + moved) * CREDIT_S / (CREDIT_S + now - self._reviewed_at)
+        self._reviewed_at = now
+        self.charge = max(0, self.held - int(self._credit) - self.invited())
+
+    def stalled_for(self, now: float) -> float:
+        """Return the seconds since the connection last made progress."""
+        return now - self._moved_at + NEWCOMER_S
+
+
+class Budget:
+    """Adds up the accounts of one worker and keeps their sum within the limits, in bytes."""
+
+    __slots__ = ("_accounts", "_review_at", "held", "limit", "stalled_limit")
+
+    def __init__(
+        self, limit: int = BUDGET_BYTES_MAX, stalled_limit: int = STALLED_BYTES_MAX
+    ) -> None:
+        self.limit = limit
+        self.stalled_limit = stalled_limit
+        self.held = 0
+        self._accounts: dict[Account, None] = {}  # those that hold anything, oldest first
+        self._review_at = stalled_limit  # Up to this sum neither limit can be exceeded.
+
+    @property
+    def tight(self) -> bool:
+        """Whether connections have to keep to their share."""
+        return self.held * 2 > self.stalled_limit
+
+    @property
+    def share(self) -> int:
+        """The bytes of responses that may wait for one client while the budget is tight."""
+        share = self.stalled_limit // 4 // max(1, len(self._accounts))
+        return max(SHARE_BYTES_MIN, min(share, SHARE_BYTES_MAX))
+
+    def report(self, account: Account, size: int, now: float) -> list[Account]:
+        """Record that an account holds `size` bytes; return the accounts that were shed."""
+        self._record(account, size, now)
+        return self.review(now) if self.held > self._review_at else []
+
+    def review(self, now: float) -> list[Account]:
+        """
+        Measure all accounts and shed those that exceed the limits; return these.
+
+        Call this regularly too, because credit expires and socket buffers drain without a report.
+        """
+        for account in tuple(self._accounts):
+            self._record(account, account.measure(), now)
+            account.review(now)
+        charged = sum([each.charge for each in self._accounts])
+        shed: list[Account] = []
+        # A margin below each limit keeps the next few bytes from causing another review.
+        stalled_goal, goal = self.stalled_limit * 7 // 8, self.limit * 15 // 16
+        if charged > stalled_goal or self.held > goal:
+            for account in sorted(
+                self._accounts,
+                key=lambda each: (each.charge * each.stalled_for(now), each.held),
+                reverse=True,
+            ):
+                excess = max(min(charged - stalled_goal, account.charge), self.held - goal)
+                if excess <= 0:
+                    break
+                before = account.held
+                account.shed(excess)
+                self._record(account, account.measure(), now)
+                charged -= min(before - account.held, account.charge)
+                shed.append(account)
+        self._review_at = min(self.held + self.stalled_limit - charged, self.limit)
+        return shed
+
+    def _record(self, account: Account, size: int, now: float) -> None:
+        if size <= UNCOUNTED_BYTES_MAX:
+            size = 0
+            self._accounts.pop(account, None)
+        elif not account.held:
+            self._accounts[account] = None
+            account.start(now)
+        change = size - account.held
+        self.held += change
+        account.held = size
+        if change < 0:
+            # The freed bytes may have had credit, which the next ones will not have.
+            self._review_at = max(self._review_at + change, self.stalled_limit)
