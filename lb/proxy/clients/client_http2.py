@@ -36,6 +36,7 @@ from lb.http2.sending import OBJECT_BYTES, WINDOW_MAX, EngineError, size_in_memo
 from lb.http2.windows import FIRST_WINDOW, OF_THIS_WORKER, PROMISED_BYTES_MAX
 from lb.model import Listener
 from lb.proxy.clients.addresses import proxy_header_of
+from lb.proxy.clients.client_http2_account import ClientAccount
 from lb.proxy.clients.client_http2_stream import Http2Stream
 from lb.proxy.clients.connection_limits import BLAMED, TURNED_AWAY_MAX, ConnectionLimits
 from lb.proxy.route_stats import WRITE_HIGH, WRITE_LOW
@@ -74,32 +75,6 @@ PARTING_MAX_S: Final = 5.0  # in all, while more of it comes
 SOON_S: Final = 0.1
 CONTROL_COST: Final = 0.05  # of a SETTINGS or PING, in tokens of `engine.NUISANCES`
 LONG_HEAD_COST: Final = 10.0
-
-
-class _Account(Account):
-    """Connects one client's connection to the worker's memory budget."""
-
-    __slots__ = ("connection",)
-
-    def __init__(self, now: float) -> None:
-        super().__init__(now)
-        self.connection: Http2Connection | None = None  # while it is open
-
-    def measure(self) -> int:
-        return 0 if self.connection is None else self.connection.recount()
-
-    def transferred(self) -> int:
-        return 0 if self.connection is None else self.connection.transferred()
-
-    def invited(self) -> int:
-        connection = self.connection
-        if connection is None:
-            return 0
-        return min(connection.body_bytes, connection.engine.size + WRITE_HIGH)
-
-    def shed(self, size: int) -> None:
-        if self.connection is not None:
-            self.connection.shed(size)
 
 
 def _sent_of(stream: Http2Stream) -> int:
@@ -160,7 +135,7 @@ class Http2Connection(Http2Socket):
         super().__init__(engine, server.worker.loop)
         self._held = 0  # octets that exchanges have not taken yet
         self._unsent = 0  # of answers, as the worker knows
-        self._account = _Account(now)
+        self._account = ClientAccount(now)
         self.header_bytes = self.body_bytes = 0  # the sums over all streams
         self.forwarded = 0  # bytes of request bodies that backends took without delay
         self.throttled = False  # No response is read, because too much waits for the client.
@@ -264,7 +239,7 @@ class Http2Connection(Http2Socket):
     def _free_shed_requests(self) -> None:
         """Enforce the budget, and end shed requests before another connection is read."""
         for account in self._report():
-            if isinstance(account, _Account) and account.connection is not None:
+            if isinstance(account, ClientAccount) and account.connection is not None:
                 account.connection.write()
 
     def eof_received(self) -> bool:

@@ -27,7 +27,7 @@ class Http2Socket(ABC):
     """One connection; what its events mean is for those who derive from it."""
 
     __slots__ = (
-        "_began", "_looks", "_loop", "_transport", "_write_size", "_writes", "backlogged",
+        "_began", "_looks", "_loop", "_transport", "_write_size", "_writes",
         "clogged", "end_reason", "engine",
     )  # fmt: skip
 
@@ -35,7 +35,6 @@ class Http2Socket(ABC):
         self.engine = engine
         self._began = 0.0  # when the other end was sent our SETTINGS
         self.clogged = False  # The other end does not read.
-        self.backlogged = False  # Reading is paused: see BACKLOG_MAX.
         self._write_size = WRITTEN_AT_ONCE
         self.end_reason = ""  # why no frame is looked at any more
         self._loop = loop
@@ -57,6 +56,7 @@ class Http2Socket(ABC):
         self._writes = False
         engine, transport = self.engine, self._transport
         size = self._write_size
+        had_backlog = engine.backlog > BACKLOG_MAX
         while not self.end_reason:
             data = b"" if self.clogged else engine.data_to_send(size)
             if data:
@@ -65,7 +65,7 @@ class Http2Socket(ABC):
                 self._take(events, monotonic())
             if len(data) < size:
                 break
-        if self.clogged or self.backlogged:
+        if self.clogged or had_backlog:
             self._pace_reading()
         self._looks = True
         try:
@@ -73,12 +73,15 @@ class Http2Socket(ABC):
         finally:
             self._looks = False
 
+    @property
+    def backlogged(self) -> bool:
+        """Whether so many frames wait for the peer that reading from it is paused."""
+        return self.clogged and self.engine.backlog > BACKLOG_MAX
+
     def _pace_reading(self) -> None:
         """Read no frames that need replies while earlier replies cannot be written."""
-        backlogged = self.clogged and self.engine.backlog > BACKLOG_MAX
-        if backlogged is not self.backlogged and not self._transport.is_closing():
-            self.backlogged = backlogged
-            if backlogged:
+        if not self._transport.is_closing():
+            if self.backlogged:
                 self._transport.pause_reading()
             else:
                 self._transport.resume_reading()
