@@ -50,6 +50,7 @@ MANY_BOOLS: dict[str, str] = {
 COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
 AWAITED: dict[str, str] = {}  # Modules whose user comes with the next part.
 BROAD_EXCEPTS: dict[str, str] = {
+    "lb/control/backends/dns.py DnsClient._run": "stored, and raised to the caller that waits",
     "lb/balance/guarded.py Guarded.follow": "a plugin's balancer that fails is followed by ours",
     "lb/balance/guarded.py Guarded.pick": "likewise",
     "lb/balance/guarded.py Guarded._tell": "likewise",

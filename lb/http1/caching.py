@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, urljoin
 
 from lb.http1.conditional import read_date
-from lb.http1.head import NAMES_KEPT_MAX, field_values
+from lb.http1.head import NAME_KEPT_BYTES_MAX, NAMES_KEPT_MAX, field_values
 from lb.http1.identity import folded, tells_place, tells_user
 
 SECONDS_MAX: Final = 2**31  # RFC 9111 1.2.2: what is more is this
@@ -166,7 +166,8 @@ def _role_of(name: bytes) -> int:
             role |= _IDENTIFIES
         if len(_roles_by_name) >= NAMES_KEPT_MAX:
             _roles_by_name.clear()
-        _roles_by_name[name] = role
+        if len(name) <= NAME_KEPT_BYTES_MAX:
+            _roles_by_name[name] = role
     return role
 
 

@@ -122,7 +122,7 @@ class Connection(Sender):
             stream.trailers = None
             stream.queued = stream.held = 0
         self._ready.clear()
-        self._out, self._block, self._partial = [], [], b""
+        self._out, self._partial = [], b""
         self.queued = self._queues_held = self._out_size = self._block_of = 0
 
     # What comes.

@@ -111,7 +111,7 @@ def test_commands_do_what_their_page_says(three: Group, desk: Path, page: str) -
 
 def test_no_page_is_left_out() -> None:
     pages = [*(ROOT / "docs").glob("*.md"), ROOT / "README.md"]
-    ours = re.compile(r"(^|[$ ])lb ")
+    ours = re.compile(r"(^|[$ /])lb ")
     named = {
         page.relative_to(ROOT).as_posix()
         for page in pages

@@ -317,7 +317,7 @@ def test_the_last_leased_backend_can_be_removed_and_the_removal_retried(
     office: Office, removal: tuple[str, str, Any]
 ) -> None:
     leave_only_a_lease(office)
-    key = {"Idempotency-Key": "once"}
+    key: dict[str, Any] = {"Idempotency-Key": "once"}
 
     first, again = office.ask(*removal, **key), office.ask(*removal, **key)
 

@@ -44,9 +44,11 @@ async def resolver_of(server: DnsServer) -> AsyncIterator[Resolver]:
 
 async def resolves(resolver: Resolver, address: str, *endpoints: str) -> None:
     resolver.watch([address])
-    async with asyncio.timeout(PATIENCE):
-        while resolver.resolved.get(address) != endpoints:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + PATIENCE
+    while resolver.resolved.get(address) != endpoints:
+        assert loop.time() < deadline, resolver.resolved
+        await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize(("silent", "first"), [(AAAA, "10.0.0.1:80"), (A, "[2001:db8::1]:80")])
