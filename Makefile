@@ -31,7 +31,7 @@ RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
-.PHONY: help run demo demo-group test compiled test-compiled deb release tag lint types fmt transcripts docs promises lock newest bench bench-group instructions instructions-own load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-group-packages instructions-packages
+.PHONY: help run demo demo-cluster test compiled test-compiled deb release tag lint types fmt transcripts docs promises lock newest bench bench-cluster instructions instructions-own load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
 help: ## This list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 20
@@ -41,8 +41,8 @@ run: $(VENV)/.installed ## Start the demo: three toy backends, the proxy, the da
 
 demo: run ## The same as `make run`
 
-demo-group: $(VENV)/.installed ## Three instances that agree, with three backends: kill one, and see
-	@exec $(BIN)/lb demo --group
+demo-cluster: $(VENV)/.installed ## Three instances that agree, with three backends: kill one, and see
+	@exec $(BIN)/lb demo --cluster
 
 test: $(VENV)/.installed-dev test-packages ## Run all tests, with each area's share at the end
 	$(BIN)/python -m pytest $(PARALLEL) || $(call again,$(BIN)/python -m pytest)
@@ -133,7 +133,7 @@ bench: compiled bench-packages ## Accord, compiled and not, beside nginx, HAProx
 	    --rounds 3 --seconds 3 --out out/part.md && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done
 
-bench-group: $(VENV)/.installed bench-group-packages ## A group of three beside etcd's; about six minutes
+bench-cluster: $(VENV)/.installed bench-cluster-packages ## A group of three beside etcd's; about six minutes
 	$(BIN)/python bench/group.py --out out/group.md
 
 instructions: compiled instructions-packages ## What a request costs a whole compiled worker, nginx and HAProxy, counted; five minutes
@@ -209,7 +209,7 @@ soak-packages:
 	@[ -e out/models/ready ] || { $(PYTHON) -m venv out/models \
 	  && out/models/bin/pip install --quiet openai anthropic ollama && touch out/models/ready; }
 
-bench-group-packages:
+bench-cluster-packages:
 	@$(call programs,etcd) || $(call apt,etcd-server)
 
 instructions-packages:

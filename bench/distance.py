@@ -47,7 +47,7 @@ ACCORD: Final = """
 [node]
 data_dir = "{folder}/state"
 workers = 1
-grace = "0s"
+shutdown_delay = "0s"
 [admin]
 address = "127.0.0.1:{admin}"
 [access_log]

@@ -432,7 +432,7 @@ def is_serving(trio: Accord, member: str) -> bool:
 
 def has_joined(trio: Accord, member: str) -> bool:
     """Whether an instance is in the group, as far as it knows."""
-    return bool(trio.ask(member, "/v1/status")["group"]["state"] != "forming")
+    return bool(trio.ask(member, "/v1/status")["cluster"]["state"] != "forming")
 
 
 def catch_up(trio: Accord, member: str, goal: int) -> None:
@@ -529,7 +529,7 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := set(options.only.split(",")) - set(MEASURES):
         parser.error(f"no such measure: {', '.join(sorted(unknown))}")
-    folder = Path(tempfile.mkdtemp(prefix="bench-group-"))
+    folder = Path(tempfile.mkdtemp(prefix="bench-cluster-"))
     try:
         text = uvloop.run(measure(options, folder)).text()
     except BenchError as error:

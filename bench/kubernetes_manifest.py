@@ -318,12 +318,12 @@ class Kubelet:
                 container = self.containers[uid] = Container(self._cluster, self._folder, pod)
                 self._running[uid] = asyncio.create_task(container.run())
         names: dict[tuple[str, str], list[str]] = {}
-        for each in await slices_of(self._cluster, "lb-group"):
+        for each in await slices_of(self._cluster, "lb-cluster"):
             for endpoint in each["endpoints"] or ():
                 if endpoint["conditions"][
                     "ready"
                 ]:  # Also what is not, by publishNotReadyAddresses.
-                    name = f"{endpoint['hostname']}.lb-group.{DOMAIN}."
+                    name = f"{endpoint['hostname']}.lb-cluster.{DOMAIN}."
                     names[name, "A"] = endpoint["addresses"]
         self._dns.records = names
 
@@ -399,7 +399,7 @@ class Visitors:
             async def decides(container: Container) -> bool:
                 with suppress(aiohttp.ClientError, TimeoutError, OSError):
                     async with session.get(f"http://{container.address}:9902/metrics") as said:
-                        return "\nlb_group_quorum 1" in await said.text()
+                        return "\nlb_cluster_quorum 1" in await said.text()
                 return False
 
             last = time.monotonic()
@@ -487,7 +487,7 @@ async def start_without_source(cluster: Cluster, kubelet: Kubelet) -> None:
 
 async def apply(cluster: Cluster, without_volumes: bool) -> None:
     """Do what `kubectl apply` does, and have what is misspelt refused."""
-    secret = {"metadata": {"name": "lb"}, "stringData": {"group": "0123456789abcdef" * 4}}
+    secret = {"metadata": {"name": "lb"}, "stringData": {"cluster": "0123456789abcdef" * 4}}
     await cluster.ask("POST", "/api/v1/namespaces/default/secrets", secret)
     places = {
         "ConfigMap": "/api/v1/namespaces/default/configmaps",

@@ -63,8 +63,8 @@ def config_of(
 [node]
 data_dir = "{folder}/data"
 workers = {workers}
-grace = "0s"
-drain = "1s"
+shutdown_delay = "0s"
+drain_timeout = "1s"
 [admin]
 address = "127.0.0.1:{admin}"
 [access_log]

@@ -173,8 +173,8 @@ class Accord(Trio):
 name = "{member}"
 data_dir = "{folder}/{member}"
 workers = 1
-grace = "0s"
-drain = "1s"
+shutdown_delay = "0s"
+drain_timeout = "1s"
 
 [admin]
 address = "127.0.0.1:{self.ports[member]}"
@@ -182,7 +182,7 @@ address = "127.0.0.1:{self.ports[member]}"
 [access_log]
 output = "off"
 
-[group]
+[cluster]
 listen = "127.0.0.1:{self.peers[member]}"
 members = {{ {listed} }}
 secret = "the-secret-of-a-bench-0123456789"
@@ -213,7 +213,7 @@ backends = ["127.0.0.1:9"]
         for member in self.members:
             if member in self.processes and not self.ended(member):
                 with contextlib.suppress(OSError, ValueError):
-                    said = self.ask(member, "/v1/status")["group"]
+                    said = self.ask(member, "/v1/status")["cluster"]
                     if said["role"] == "leader":
                         return member
         return None
@@ -223,11 +223,11 @@ backends = ["127.0.0.1:9"]
         url = f"http://127.0.0.1:{self.ports[member]}/metrics"
         with urllib.request.urlopen(url, timeout=10) as answer:
             text = answer.read().decode()
-        return int(float(text.split("\nlb_group_leader_changes_total ", 1)[1].split()[0]))
+        return int(float(text.split("\nlb_cluster_leader_changes_total ", 1)[1].split()[0]))
 
     def formed(self) -> bool:
         """Whether each of them knows of three voters and of the same leader."""
-        said = [self.ask(member, "/v1/group") for member in self.members]
+        said = [self.ask(member, "/v1/cluster") for member in self.members]
         voters = [sum(each["role"] == "voter" for each in group["members"]) for group in said]
         return voters == [3, 3, 3] and len({group["leader"] or None for group in said}) == 1
 
@@ -256,7 +256,7 @@ backends = ["127.0.0.1:9"]
 
     def revision(self, member: str) -> int:
         """Return the newest revision that an instance knows of."""
-        return int(self.ask(member, "/v1/status")["group"]["revision"])
+        return int(self.ask(member, "/v1/status")["cluster"]["revision"])
 
     def routed(self, member: str) -> int:
         """Return the newest revision that all workers of an instance route by."""
@@ -346,7 +346,7 @@ class AccordOnEtcd(Accord):
 
     def formed(self) -> bool:
         """Whether each of them knows of three members and of the same leader."""
-        said = [self.ask(member, "/v1/group") for member in self.members]
+        said = [self.ask(member, "/v1/cluster") for member in self.members]
         members = [len(group["members"]) for group in said]
         return members == [3, 3, 3] and len({group["leader"] or None for group in said}) == 1
 

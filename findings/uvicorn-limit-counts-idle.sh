@@ -11,7 +11,7 @@
 #
 # For a proxy: it keeps connections to be faster, and each of them takes a place. A limit that fits
 # the work refuses requests after a short peak, when the server has nothing to do. Bound the
-# requests in the proxy instead (`limits.per_backend`).
+# requests in the proxy instead (`limits.requests_per_backend`).
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -145,7 +145,7 @@ class ListenerLimits:
     header_size: int = 32 * 1024
     headers: int = 100
     request_line: int = 8 * 1024
-    per_client: int = 0  # connections from one address, dealt out as well; 0: no limit
+    connections_per_client: int = 0  # connections from one address, dealt out as well; 0: no limit
     body_rate: int = 0  # octets a second that a body must bring; 0: any
 
 
@@ -225,11 +225,11 @@ UPGRADE: Final = ("websocket",)  # what a request may become, where no route say
 @dataclass(frozen=True, slots=True)
 class RouteCache:
     """
-    What a route keeps beyond what backends say. `lifetime`: of answers that say nothing of it;
+    What a route keeps beyond what backends say. `default_ttl`: of answers that say nothing of it;
     `stale`: how long past its end one may stand in for a new one, both in seconds.
     """
 
-    lifetime: float = 0.0
+    default_ttl: float = 0.0
     stale: float = 0.0
     body_max: int = 1024 * 1024
 
@@ -280,12 +280,12 @@ class Retries:
 @dataclass(frozen=True, slots=True)
 class UpstreamTimeouts:
     """
-    Seconds. `connect`; `response`: to the end of the response head; `stall`: between reads;
+    Seconds. `connect`; `response_header`: to the end of the response head; `stall`: between reads;
     `tunnel`: of silence after an upgrade.
     """
 
     connect: float = 3.0
-    response: float = 60.0
+    response_header: float = 60.0
     stall: float = 60.0
     tunnel: float = 3600.0
 
@@ -301,11 +301,11 @@ class Keepalive:
 @dataclass(frozen=True, slots=True)
 class UpstreamLimits:
     """
-    Per instance, dealt out to its workers; 0: none. `per_backend` bounds the requests that an
-    endpoint works on; `queue` those that wait for one, `queue_timeout` seconds at most.
+    Per instance, dealt out to its workers; 0: none. `requests_per_backend` bounds the requests
+    that an endpoint works on; `queue` those that wait for one, `queue_timeout` seconds at most.
     """
 
-    per_backend: int = 0
+    requests_per_backend: int = 0
     queue: int = 100
     queue_timeout: float = 1.0
 
@@ -351,19 +351,19 @@ class Upstream:
     balance: str = "round_robin"
     hash_key: str = "client_ip"
     checked: bool = False  # an active check exists: without a verdict an endpoint is `checking`
-    panic: float = 0.3
+    panic_threshold: float = 0.3
     retries: Retries = field(default_factory=Retries)
     timeouts: UpstreamTimeouts = field(default_factory=UpstreamTimeouts)
     keepalive: Keepalive = field(default_factory=Keepalive)
     drain: Drain = field(default_factory=Drain)
-    host: str = "keep"
+    host_header: str = "preserve"
     limits: UpstreamLimits = field(default_factory=UpstreamLimits)
     tls: UpstreamTls = field(default_factory=UpstreamTls)
     outlier: Outlier = field(default_factory=Outlier)
     slow_start: float = 0.0  # seconds from the least to the whole of its weight
     proxy_protocol: str = "off"  # or `v1`, `v2`: what a connection to a backend begins with
     via: bool = True  # whether requests name us
-    underscores: bool = False  # whether fields with `_` in their names pass
+    underscores_in_headers: bool = False  # whether fields with `_` in their names pass
     protocol: str = "http/1.1"  # or `h2`
     buffer: Buffer | None = None  # for slow clients
 

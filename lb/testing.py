@@ -29,10 +29,10 @@ from lb.http1.client_info import ClientInfo, direct
 from lb.http1.head import RequestHead, made_head, read_request_head, read_response_head
 from lb.http1.headers import Headers
 from lb.http1.replies import BODILESS, Reply, body_of, has_body
-from lb.plugin.api import Count, End, Plugin, Request, Response, Table, Transform, Try
+from lb.plugin.api import Count, Plugin, Request, Response, Result, Table, Transform, Try
 from lb.plugin.code import configure, load, plugin_in
 
-__all__ = ["Bench", "Got", "Outcome", "Sent", "call", "call_async", "make"]
+__all__ = ["FakeContext", "Got", "Outcome", "Sent", "call", "call_async", "make"]
 
 P = ParamSpec("P")
 
@@ -40,14 +40,14 @@ LINE_MAX = 64 * 1024
 FIELDS_MAX = 1000
 
 
-class Bench:
+class FakeContext:
     """A `Context` whose time stands still until you move it, and which remembers all it is told."""
 
     def __init__(
-        self, *, node: str = "test", place: str = "route.r", instances: int = 1, seed: int = 0
+        self, *, node: str = "test", config_path: str = "route.r", instances: int = 1, seed: int = 0
     ) -> None:
         self.node = node
-        self.place = place
+        self.config_path = config_path
         self.log: logging.Logger = logging.getLogger("lb.plugin.test")
         self.rng = random.Random(seed)
         self.instances = instances
@@ -162,7 +162,7 @@ def _key_of(endpoint: str) -> str:
 def make(
     plugin: type[Plugin[Any]] | str | Path,
     config: Mapping[str, Any] | None = None,
-    context: Bench | None = None,
+    context: FakeContext | None = None,
 ) -> Plugin[Any]:
     """
     Make a plugin as a worker would, and start it; `config` is what stands beside `use`.
@@ -174,7 +174,7 @@ def make(
     if isinstance(values, list):
         first = values[0]
         raise OperatorError(f"{'.'.join(map(str, first['loc'])) or cls.name}: {first['msg']}")
-    made = cls(configure(cls, values), context or Bench())
+    made = cls(configure(cls, values), context or FakeContext())
     made.start()
     return made
 
@@ -184,7 +184,7 @@ async def call_async(  # noqa: PLR0913 - a test names the few that it needs
     request: str = "GET /",
     *,
     config: Mapping[str, Any] | None = None,
-    context: Bench | None = None,
+    context: FakeContext | None = None,
     body: bytes | list[bytes] = b"",
     client: str = "192.0.2.1",
     scheme: str = "http",
@@ -205,14 +205,14 @@ async def call_async(  # noqa: PLR0913 - a test names the few that it needs
     `call` does the same where no loop is running; this one is for plugins that keep connections
     from call to call.
     """
-    bench = context or Bench()
+    bench = context or FakeContext()
     made = plugin if isinstance(plugin, Plugin) else make(plugin, config, bench)
     head = request_head(request, body)
     origin = Origin(
         head, direct(client, scheme.encode()), ("web", route, upstream), b"test-1", backends
     )
     outcome = await _call(made, Request(origin), origin, (body, response, response_body))
-    if isinstance(made.ctx, Bench):
+    if isinstance(made.ctx, FakeContext):
         await made.ctx.settle()
     return outcome
 
@@ -252,9 +252,9 @@ async def _call(
         res, data = _response(changed, response, b"", "", req.method)
     pieces = _through(res.transforms, data if res.has_body else b"")
     got = Got(res.status, res.headers, b"".join(pieces), pieces)
-    cause = asked.end if asked is not None else "ok"
+    cause = asked.outcome if asked is not None else "ok"
     tries = (Try(backend, cause, 0.0, 0.001),) if backend else ()
-    end = End(got.status, cause, 0.001, 0, len(got.body), backend, origin.place[2], tries)
+    end = Result(got.status, cause, 0.001, 0, len(got.body), backend, origin.place[2], tries)
     _hook(plugin, "on_finish", req, end)
     return Outcome(asked, sent, got, req.state)
 
@@ -310,7 +310,7 @@ def _response(
 ) -> tuple[Response, Any]:
     if reply is not None:
         data = body_of(reply)
-        made = made_head(reply.status, reply.fields, len(data))
+        made = made_head(reply.status, reply.headers, len(data))
         return Response(made, "", has_body(reply, method.encode())), data
     first, *fields = text.split("\n")
     lines = (f"HTTP/1.1 {first}", *fields, "")

@@ -10,7 +10,7 @@ services:
     ports: ["8080:8080"]
     volumes: ["state:/var/lib/lb"]
     configs: [{source: lb.toml, target: /etc/lb/lb.toml}]
-    stop_grace_period: 60s  # Above node.grace and node.drain.
+    stop_grace_period: 60s  # Above node.shutdown_delay and node.drain_timeout.
   app:
     image: python:3.13-slim
     command: python -m http.server 80
@@ -23,7 +23,7 @@ configs:
   lb.toml:
     content: |
       [admin]
-      probe = "0.0.0.0:9902"
+      probe_address = "0.0.0.0:9902"
 
       [listener.web]
       address = ":8080"

@@ -1,5 +1,5 @@
 # Three instances that agree on their backends. Once, before it:
-#   kubectl create secret generic lb --from-literal=group="$(openssl rand -hex 32)"
+#   kubectl create secret generic lb --from-literal=cluster="$(openssl rand -hex 32)"
 # Its backends are the pods of a Service called app, whose port is called http.
 
 apiVersion: v1
@@ -12,12 +12,12 @@ data:
     watch = true  # A changed ConfigMap is taken up within a minute or two.
 
     [admin]
-    probe = "0.0.0.0:9902"
+    probe_address = "0.0.0.0:9902"
 
-    [group]
+    [cluster]
     listen = "${POD_IP}:9901"  # By which others find a fourth replica; one of IPv6 in brackets.
-    members = { lb-0 = "lb-0.lb-group:9901", lb-1 = "lb-1.lb-group:9901", lb-2 = "lb-2.lb-group:9901" }
-    secret = "${LB_GROUP_SECRET}"
+    members = { lb-0 = "lb-0.lb-cluster:9901", lb-1 = "lb-1.lb-cluster:9901", lb-2 = "lb-2.lb-cluster:9901" }
+    secret = "${LB_CLUSTER_SECRET}"
 
     [listener.web]
     address = ":8080"
@@ -54,7 +54,7 @@ kind: StatefulSet
 metadata:
   name: lb
 spec:
-  serviceName: lb-group
+  serviceName: lb-cluster
   replicas: 3
   podManagementPolicy: Parallel  # The first start waits for all of them.
   selector:
@@ -63,7 +63,7 @@ spec:
     metadata:
       labels: {app: lb}
     spec:
-      terminationGracePeriodSeconds: 60  # Above node.grace and node.drain.
+      terminationGracePeriodSeconds: 60  # Above node.shutdown_delay and node.drain_timeout.
       serviceAccountName: lb
       securityContext: {runAsUser: 900, fsGroup: 900}
       containers:
@@ -76,12 +76,12 @@ spec:
             - name: POD_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
-            - name: LB_GROUP_SECRET
+            - name: LB_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: {name: lb, key: group}
+                secretKeyRef: {name: lb, key: cluster}
           ports:
             - {name: web, containerPort: 8080}
-            - {name: group, containerPort: 9901}
+            - {name: cluster, containerPort: 9901}
             - {name: probe, containerPort: 9902}
           startupProbe:
             httpGet: {path: /livez, port: probe}
@@ -128,10 +128,10 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: lb-group
+  name: lb-cluster
 spec:
   clusterIP: None
   publishNotReadyAddresses: true  # They are ready once they have found each other.
   selector: {app: lb}
   ports:
-    - {name: group, port: 9901}
+    - {name: cluster, port: 9901}

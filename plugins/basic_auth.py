@@ -32,15 +32,15 @@ from lb.plugin import (
     Network,
     Networks,
     Plugin,
+    PublicText,
     Reply,
     Request,
     Secret,
-    Served,
     option,
     reply,
 )
+from lb.plugin.external import follow, library, read_file, set_or_remove
 from lb.plugin.md5_crypt import MAGIC, matches
-from lb.plugin.outside import follow, library, read_file, set_or_remove
 
 REMEMBERED_MAX: Final = 10_000  # Credentials that were right, a worker.
 LATELY_S: Final = 86_400.0  # For so long they go before others who wait for a thread.
@@ -83,14 +83,14 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
 
         file: str = option("A file of lines NAME:HASH, as `htpasswd -B` writes it.", "")
         users: dict[str, Secret] = option("Names and hashes, instead of a file.", {})
-        realm: Served = option("What a browser asks a password for.", "restricted")
+        realm: PublicText = option("What a browser asks a password for.", "restricted")
         user_header: HeaderName | None = option(
             "A header in which the backend gets the name.", None
         )
         strip: bool = option("Take Authorization off what the backend gets.", False)
         allow: list[Network] = option("Who gets in without a password.", [])
-        remember: Duration = option("How long right credentials need no new look.", 300.0)
-        at_once: int = option("How many hashes are worked out at once, a worker.", 2)
+        cache_ttl: Duration = option("How long right credentials need no new look.", 300.0)
+        max_concurrent: int = option("How many hashes are worked out at once, a worker.", 2)
 
         def __post_init__(self) -> None:
             if bool(self.file) == bool(self.users):
@@ -99,8 +99,8 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
                 raise ValueError(f"write the whole path of {self.file}, from the root")
             if _REALM.fullmatch(self.realm) is None:
                 raise ValueError("realm is 1 to 255 visible ASCII characters")
-            if not 1 <= self.at_once <= 64:
-                raise ValueError("at_once is from 1 to 64")
+            if not 1 <= self.max_concurrent <= 64:
+                raise ValueError("max_concurrent is from 1 to 64")
             if self.user_header is not None:
                 Headers(b"", b"").set(self.user_header, "")
             for name, hash_ in self.users.items():
@@ -109,7 +109,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
     def start(self) -> None:
         """Read the users."""
         config = self.config
-        self.tells = (config.user_header,) if config.user_header is not None else ()
+        self.identity_headers = (config.user_header,) if config.user_header is not None else ()
         self._allowed = Networks(config.allow)
         self._key = secrets.token_bytes(32)
         self._good: dict[bytes, tuple[str, float]] = {}
@@ -117,16 +117,16 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         self._right = self.ctx.table("right")
         self._running: dict[bytes, _Look] = {}
         self._waiting: Admission[_Look] = Admission(WAITING_MAX)
-        self._free = config.at_once
+        self._free = config.max_concurrent
         self._said = -SAID_EVERY_S
-        self._pool = ThreadPoolExecutor(config.at_once, "lb-basic-auth")
+        self._pool = ThreadPoolExecutor(config.max_concurrent, "lb-basic-auth")
         self._verified = self.ctx.count("verified")
         self._refused = self.ctx.count("refused")
         self._busy = self.ctx.count("busy")
         realm = config.realm.replace("\\", "\\\\").replace('"', '\\"')
         fields = {"WWW-Authenticate": f'Basic realm="{realm}", charset="UTF-8"'}
         self._challenge = reply(401, fields)
-        self._too_many = reply(503, {"Retry-After": str(RETRY_AFTER_S)}, cause="limited")
+        self._too_many = reply(503, {"Retry-After": str(RETRY_AFTER_S)}, outcome="resource_limited")
         if config.file:
             follow(self, config.file, self._read, "the users it had")
         else:
@@ -189,11 +189,11 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         proof = _proof(users[name], password) if name in users else b""
         right = self._right.get(proof) if proof else 0.0
         now = self.ctx.now()
-        if right and now < right + self.config.remember:
+        if right and now < right + self.config.cache_ttl:
             if len(self._good) >= REMEMBERED_MAX:
                 del self._good[next(iter(self._good))]
             text = name.decode("latin-1")  # Octets as they came: a header has no characters.
-            self._good[mark] = (text, right + self.config.remember)
+            self._good[mark] = (text, right + self.config.cache_ttl)
             self._let_in(req, text)
             return None
         look = self._running.get(mark)

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from lb.http1.lists import LIST_ITEMS_MAX, list_items
-from lb.plugin import End, Plugin, Request, Response, Size, Transform, option
-from lb.plugin.outside import absent
+from lb.plugin import Plugin, Request, Response, Result, Size, Transform, option
+from lb.plugin.external import absent
 
 KNOWN_MAX: Final = 512  # Accept-Encoding and Content-Type fields whose meaning is remembered.
 KNOWN_CHARS_MAX: Final = 256
@@ -65,26 +65,26 @@ class Compress(Plugin["Compress.Config"]):
     class Config:
         """What stands beside `use`."""
 
-        codings: list[Literal["zstd", "br", "gzip"]] | None = option(
+        encodings: list[Literal["zstd", "br", "gzip"]] | None = option(
             "Which codings, the best first; by default all that are there.", None
         )
         types: list[str] = option('Which types: "text/css", "text/*", "*+json".', list(TYPES))
         size_min: Size = option("Bodies known to be smaller are left alone.", 1024)
         offload: bool = option("Take Accept-Encoding off, so that backends do not compress.", False)
-        at_once: int = option("How many bodies are compressed at once, a worker.", 200)
+        max_concurrent: int = option("How many bodies are compressed at once, a worker.", 200)
         levels: Levels = option("How hard each coding tries.", Levels)
 
         def __post_init__(self) -> None:
-            if self.codings is not None and not self.codings:
-                raise ValueError("codings names at least one of zstd, br, gzip")
-            for coding in self.codings or ():
+            if self.encodings is not None and not self.encodings:
+                raise ValueError("encodings names at least one of zstd, br, gzip")
+            for coding in self.encodings or ():
                 if importlib.util.find_spec(MODULES[coding]) is None:
                     raise absent(MODULES[coding])
             for each in self.types:
                 if _TYPE.fullmatch(each) is None:
                     raise ValueError(f'{each} is no type: like "text/css", "text/*" or "*+json"')
-            if not 1 <= self.at_once <= AT_ONCE_MAX:
-                raise ValueError(f"at_once is from 1 to {AT_ONCE_MAX:,}")
+            if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
+                raise ValueError(f"max_concurrent is from 1 to {AT_ONCE_MAX:,}")
             for name, highest in LEVELS_MAX.items():
                 lowest = 0 if name == "br" else 1
                 if not lowest <= getattr(self.levels, name) <= highest:
@@ -93,7 +93,7 @@ class Compress(Plugin["Compress.Config"]):
     def start(self) -> None:
         """Find out which codings there are."""
         config = self.config
-        codings = config.codings or [
+        codings = config.encodings or [
             each for each in CODINGS if importlib.util.find_spec(MODULES[each]) is not None
         ]
         self._makers: dict[str, Callable[[int | None, bool], Transform]] = {
@@ -105,7 +105,7 @@ class Compress(Plugin["Compress.Config"]):
         self._families = {each[:-1] for each in config.types if each.endswith("/*")}
         self._endings = tuple(each[1:] for each in config.types if each.startswith("*+"))
         self._running = 0
-        self._state = f"compress/{self.ctx.place}"
+        self._state = f"compress/{self.ctx.config_path}"
         self._skipped = self.ctx.count("skipped")
         self._counts = {each: self.ctx.count(each) for each in codings}
 
@@ -141,7 +141,7 @@ class Compress(Plugin["Compress.Config"]):
         coding = req.state.pop(self._state, "")
         if not coding or not res.has_body:
             return
-        if self._running >= self.config.at_once:
+        if self._running >= self.config.max_concurrent:
             self._skipped()
             return
         self._running += 1
@@ -155,7 +155,7 @@ class Compress(Plugin["Compress.Config"]):
         events = (headers.get("content-type") or "").lower().startswith(EVENTS)
         res.transform_body(self._makers[coding](length, length is None or events))
 
-    def on_finish(self, req: Request, end: End) -> None:
+    def on_finish(self, req: Request, result: Result) -> None:
         """Make room for another."""
         if req.state.get(self._state) is self:
             self._running -= 1

@@ -23,8 +23,8 @@ class Fault(Plugin["Fault.Config"]):
 
         abort: Share = option("How many are refused.", 0.0)
         status: int = option("With which status.", 503)
-        delay: Share = option("How many have to wait first.", 0.0)
-        wait: Duration = option("For how long.", 1.0)
+        delay_share: Share = option("How many have to wait first.", 0.0)
+        delay: Duration = option("For how long.", 1.0)
         header: HeaderName | None = option(
             'Only requests with this field; "abort", "delay" in it ask for one.', None
         )
@@ -32,10 +32,10 @@ class Fault(Plugin["Fault.Config"]):
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:
                 raise ValueError("status is from 400 to 599")
-            if self.wait > DELAY_MAX:
-                raise ValueError(f"wait is at most {DELAY_MAX:g}s")
-            if not self.abort and not self.delay and self.header is None:
-                raise ValueError("there is nothing to do: give abort, delay or header")
+            if self.delay > DELAY_MAX:
+                raise ValueError(f"delay is at most {DELAY_MAX:g}s")
+            if not self.abort and not self.delay_share and self.header is None:
+                raise ValueError("there is nothing to do: give abort, delay_share or header")
 
     def start(self) -> None:
         """Make what is said each time."""
@@ -55,7 +55,7 @@ class Fault(Plugin["Fault.Config"]):
                 return None
             asked = found.lower()
         abort = asked == "abort" or (config.abort > 0 and self._chance() < config.abort)
-        if asked == "delay" or (config.delay > 0 and self._chance() < config.delay):
+        if asked == "delay" or (config.delay_share > 0 and self._chance() < config.delay_share):
             self._delayed()
             return self._later(abort=abort)
         if abort:
@@ -64,7 +64,7 @@ class Fault(Plugin["Fault.Config"]):
         return None
 
     async def _later(self, *, abort: bool) -> Reply | None:
-        await asyncio.sleep(self.config.wait)
+        await asyncio.sleep(self.config.delay)
         if abort:
             self._aborted()
             return self._reply

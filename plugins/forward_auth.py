@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, option, reply
-from lb.plugin.outside import AUTOMATIC, Web, as_utf8, body_of, check_url
+from lb.plugin.external import AUTOMATIC, Web, as_utf8, body_of, check_url
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
@@ -70,22 +70,24 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         on_failure: Literal["closed", "open"] = option(
             'Without an answer: "closed" is a 503, "open" lets pass.', "closed"
         )
-        at_once: int = option("How many questions are under way, a worker.", 200)
+        max_concurrent: int = option("How many questions are under way, a worker.", 200)
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9091/verify")
             if not 0 < self.timeout <= TIMEOUT_MAX_S:
                 raise ValueError(f"timeout is more than 0, and at most {TIMEOUT_MAX_S:g}s")
-            if not 1 <= self.at_once <= AT_ONCE_MAX:
-                raise ValueError(f"at_once is from 1 to {AT_ONCE_MAX:,}")
+            if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
+                raise ValueError(f"max_concurrent is from 1 to {AT_ONCE_MAX:,}")
             for name in (*self.headers, *self.backend_headers):
                 Headers(b"", b"").set(name, "")
 
     def start(self) -> None:
         """Count from nothing; connections come with the first question."""
-        self._web = Web(self.config.at_once, self.config.timeout)
+        self._web = Web(self.config.max_concurrent, self.config.timeout)
         shown = set(self.config.headers)  # Which are the client's own, as Authorization mostly is.
-        self.tells = tuple(name for name in self.config.backend_headers if name not in shown)
+        self.identity_headers = tuple(
+            name for name in self.config.backend_headers if name not in shown
+        )
         self._running = 0
         self._said = -SAID_EVERY_S
         self._denied = self.ctx.count("denied")
@@ -101,13 +103,13 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         """Ask: twice about a path that servers read in two ways, for either may be served."""
         if len(req.headers.all("authorization")) > 1:
             return self._twice  # Whichever he looks at, a backend may take the other.
-        if self._running >= self.config.at_once:
+        if self._running >= self.config.max_concurrent:
             return self._without_answer(req, f"{self._running} questions are under way")
         self._running += 1
         latest = asyncio.get_running_loop().time() + TIMEOUT_MAX_S
         try:
-            refused = await self._ask(req, req.normal_path)
-            if refused is None and req.path != req.normal_path:
+            refused = await self._ask(req, req.path_with_params)
+            if refused is None and req.path != req.path_with_params:
                 async with asyncio.timeout_at(latest):
                     refused = await self._ask(req, req.path)
             return refused

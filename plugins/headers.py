@@ -12,7 +12,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from lb.plugin import HeaderName, Headers, Plugin, Request, Response, Secret, Served, option, reply
+from lb.plugin import (
+    HeaderName,
+    Headers,
+    Plugin,
+    PublicText,
+    Request,
+    Response,
+    Secret,
+    option,
+    reply,
+)
 
 _PLACE: Final = re.compile(r"\{([A-Za-z_]*)\}")  # Not the braces of JSON.
 _KNOWN: Final[dict[str, Callable[[Request, Response | None], str]]] = {
@@ -35,8 +45,8 @@ class Changes:
 
     remove: list[HeaderName] = option("Fields to take out.", [])
     rename: dict[str, HeaderName] = option("Fields to give another name.", {})
-    set: dict[str, Served] = option("Fields that have this value, and no other.", {})
-    append: dict[str, Served] = option("Fields to add to those of the name.", {})
+    set: dict[str, PublicText] = option("Fields that have this value, and no other.", {})
+    append: dict[str, PublicText] = option("Fields to add to those of the name.", {})
 
 
 @dataclass

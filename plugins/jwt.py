@@ -25,7 +25,7 @@ from lb.http1.lists import split_cookies
 from lb.http1.paths import percent_decoded
 from lb.pem import client_context
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, option, reply
-from lb.plugin.outside import (
+from lb.plugin.external import (
     Shared,
     body_of,
     check_url,
@@ -161,7 +161,7 @@ class Jwt(Plugin["Jwt.Config"]):
         self._jwt = library("jwt", "PyJWT")
         self._mark_key = secrets.token_bytes(32)
         self._good: dict[bytes, tuple[float, tuple[str | None, ...]]] = {}
-        self._headers = self.tells = tuple(config.claims.values())
+        self._headers = self.identity_headers = tuple(config.claims.values())
         # Some end a cookie at a space or a comma, too, and most take any case.
         name = re.escape(config.cookie.lower())  # It comes first, so that the search is fast.
         self._cookie = re.compile(rf"{name}(?<![^\s,;=\"]{name})(?:\[\])?\s*+=")

@@ -12,15 +12,15 @@ from lb.plugin import (
     Network,
     Networks,
     Plugin,
+    PublicFile,
+    PublicText,
     Reply,
     Request,
-    Served,
-    ServedFile,
     UrlPath,
     option,
     reply,
 )
-from lb.plugin.outside import follow, read_file
+from lb.plugin.external import follow, read_file
 
 LOOK_S: Final = 1.0  # From look to look at the switch.
 PAGE_BYTES_MAX: Final = 1 << 20
@@ -35,23 +35,23 @@ class Maintenance(Plugin["Maintenance.Config"]):
     class Config:
         """What stands beside `use`."""
 
-        switch: str | None = option(
+        flag_file: str | None = option(
             "A file, absolute: closed while it is there. Without: always.", None
         )
-        body: Served = option("What is answered.", "503 Service Unavailable: back soon\n")
-        page: ServedFile | None = option(
+        body: PublicText = option("What is answered.", "503 Service Unavailable: back soon\n")
+        page: PublicFile | None = option(
             "A file, absolute, whose content is answered instead.", None
         )
-        content_type: Served = option("What body or page is.", "text/plain; charset=utf-8")
+        content_type: PublicText = option("What body or page is.", "text/plain; charset=utf-8")
         status: int = option("The status; 503 tells robots to wait.", 503)
         retry_after: Duration = option("When to come again, for Retry-After.", 60.0)
         allow: list[Network] = option("Who gets through nevertheless.", [])
-        open: list[UrlPath] = option("Paths that stay open, with all below them.", [])
+        exempt_paths: list[UrlPath] = option("Paths that stay open, with all below them.", [])
 
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:
                 raise ValueError("status is from 400 to 599")
-            for name in (self.switch, self.page):
+            for name in (self.flag_file, self.page):
                 if name is not None and not os.path.isabs(name):
                     raise ValueError(f"{name} is not absolute: nobody would know beside what")
             kind = self.content_type
@@ -66,9 +66,9 @@ class Maintenance(Plugin["Maintenance.Config"]):
         else:
             self._say(config.body)
         self._allowed = Networks(config.allow)
-        self._open = [path.rstrip("/") for path in config.open]
-        self._closed = config.switch is None
-        if config.switch is not None:
+        self._open = [path.rstrip("/") for path in config.exempt_paths]
+        self._closed = config.flag_file is None
+        if config.flag_file is not None:
             self._look()
             self.ctx.every(LOOK_S, self._look)
 
@@ -95,8 +95,8 @@ class Maintenance(Plugin["Maintenance.Config"]):
         return self._reply
 
     def _look(self) -> None:
-        assert self.config.switch is not None, "see start"
-        closed = os.path.exists(self.config.switch)
+        assert self.config.flag_file is not None, "see start"
+        closed = os.path.exists(self.config.flag_file)
         if closed != self._closed:
             self._closed = closed
             self.ctx.log.warning("maintenance: %s", "closed" if closed else "open again")
@@ -104,5 +104,5 @@ class Maintenance(Plugin["Maintenance.Config"]):
     def _stays_open(self, req: Request) -> bool:
         return all(
             any(path == each or path.startswith(each + "/") for each in self._open)
-            for path in {req.path, req.normal_path}
+            for path in {req.path, req.path_with_params}
         )

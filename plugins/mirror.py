@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, Literal
 
-from lb.plugin import Duration, End, HeaderName, Headers, Plugin, Request, Share, Size, option
-from lb.plugin.outside import AUTOMATIC, Web, as_utf8, check_url
+from lb.plugin import Duration, HeaderName, Headers, Plugin, Request, Result, Share, Size, option
+from lb.plugin.external import AUTOMATIC, Web, as_utf8, check_url
 
 AT_ONCE_MAX: Final = 500
 HELD_BYTES_MAX: Final = 256 * 1024 * 1024  # Bodies of all copies together, a worker.
@@ -52,7 +52,7 @@ class Mirror(Plugin["Mirror.Config"]):
         url: str = option("Where copies go: http://HOST:PORT, and what paths begin with.")
         share: Share = option("Of how many requests.", 1.0)
         body_max: Size = option("Requests with a larger body are not copied.", 64 * 1024)
-        at_once: int = option("How many copies are under way, a worker.", 100)
+        max_concurrent: int = option("How many copies are under way, a worker.", 100)
         timeout: Duration = option("After how long a copy is given up.", 5.0)
         host: Literal["keep", "url"] = option(
             "Which Host a copy has: the request's, or the URL's.", "keep"
@@ -60,28 +60,30 @@ class Mirror(Plugin["Mirror.Config"]):
         strip: list[HeaderName] = option(
             'Headers that a copy has not, like "authorization" and "cookie".', []
         )
-        mark: HeaderName = option('The header that says "1" in a copy.', "x-mirrored")
+        marker_header: HeaderName = option('The header that says "1" in a copy.', "x-mirrored")
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9009", "http://shadow/base", query=False)
-            if not 1 <= self.at_once <= AT_ONCE_MAX:
-                raise ValueError(f"at_once is from 1 to {AT_ONCE_MAX}")
-            if self.at_once * self.body_max > HELD_BYTES_MAX:
-                raise ValueError(f"at_once times body_max is at most {HELD_BYTES_MAX >> 20}MiB")
+            if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
+                raise ValueError(f"max_concurrent is from 1 to {AT_ONCE_MAX}")
+            if self.max_concurrent * self.body_max > HELD_BYTES_MAX:
+                raise ValueError(
+                    f"max_concurrent times body_max is at most {HELD_BYTES_MAX >> 20}MiB"
+                )
             if not 0 < self.timeout <= 60:
                 raise ValueError("timeout is more than 0, and at most 60s")
-            for name in (self.mark, *self.strip):
+            for name in (self.marker_header, *self.strip):
                 Headers(b"", b"").set(name, "")
 
     def start(self) -> None:
         """Count from nothing; connections come with the first copy."""
         config = self.config
-        self._web = Web(config.at_once, config.timeout)
+        self._web = Web(config.max_concurrent, config.timeout)
         self._running = 0
         self._said = -SAID_EVERY_S
         self._base = config.url.rstrip("/")
-        self._left_out = {*config.strip, config.mark}
-        self._state = f"mirror/{self.ctx.place}"
+        self._left_out = {*config.strip, config.marker_header}
+        self._state = f"mirror/{self.ctx.config_path}"
         self._sent, self._failed = self.ctx.count("sent"), self.ctx.count("failed")
         self._dropped = self.ctx.count("dropped")
         self._too_large = self.ctx.count("too_large")
@@ -95,12 +97,16 @@ class Mirror(Plugin["Mirror.Config"]):
         config = self.config
         if config.share < 1.0 and self.ctx.rng.random() >= config.share:
             return
-        if req.wants_upgrade or config.mark in req.headers or not req.target.startswith("/"):
+        if (
+            req.wants_upgrade
+            or config.marker_header in req.headers
+            or not req.target.startswith("/")
+        ):
             return
         if (req.content_length or 0) > config.body_max:
             self._too_large()
             return
-        if self._running >= config.at_once:
+        if self._running >= config.max_concurrent:
             self._dropped()
             return
         self._running += 1
@@ -111,7 +117,7 @@ class Mirror(Plugin["Mirror.Config"]):
         else:
             self.launch(copy)
 
-    def on_finish(self, req: Request, end: End) -> None:
+    def on_finish(self, req: Request, result: Result) -> None:
         """Let go of a copy whose body never came whole."""
         copy = req.state.get(self._state)
         if copy is not None:
@@ -144,7 +150,7 @@ class Mirror(Plugin["Mirror.Config"]):
             ("X-Forwarded-Host", req.host),
             ("X-Forwarded-Proto", req.scheme),
             ("X-Request-ID", req.request_id),
-            (self.config.mark, "1"),
+            (self.config.marker_header, "1"),
         ]
         return headers
 

@@ -37,7 +37,7 @@ from lb.plugin import (
     option,
     reply,
 )
-from lb.plugin.outside import (
+from lb.plugin.external import (
     AUTOMATIC,
     Shared,
     Web,
@@ -94,7 +94,7 @@ class Oidc(Plugin["Oidc.Config"]):
         )
         callback: UrlPath = option("Where the provider sends browsers back to.", "/-/login")
         logout: UrlPath = option("What ends a session.", "/-/logout")
-        session: Duration = option("How long it lasts.", 28_800.0)
+        session_ttl: Duration = option("How long it lasts.", 28_800.0)
         timeout: Duration = option("How long an answer of the provider may take.", 5.0)
 
         def __post_init__(self) -> None:
@@ -107,7 +107,7 @@ class Oidc(Plugin["Oidc.Config"]):
                 raise ValueError('scopes have to include "openid"')
             if not 0 < self.timeout <= TIMEOUT_MAX_S:
                 raise ValueError(f"timeout is more than 0, and at most {TIMEOUT_MAX_S:g}s")
-            if self.session < 1:
+            if self.session_ttl < 1:
                 raise ValueError("a session lasts a second at least")
             for name in self.claims.values():
                 Headers(b"", b"").set(name, "")
@@ -115,7 +115,7 @@ class Oidc(Plugin["Oidc.Config"]):
     def start(self) -> None:
         """Work out the keys, and ask the provider who it is: the log says what is wrong there."""
         config = self.config
-        self.tells = tuple(config.claims.values())
+        self.identity_headers = tuple(config.claims.values())
         self._kept = sorted({*config.claims, *config.allow})
         # A session says nothing to a use with another provider, or that wants to know other things:
         # what no backend is told is kept as far as `allow` names it.
@@ -131,7 +131,7 @@ class Oidc(Plugin["Oidc.Config"]):
             # Browsers take these from this very host only, and over TLS only.
             "https": (f"__Host-lb_session_{mark}", f"__Host-lb_login_{mark}"),
         }
-        self.cookies = tuple(name for names in self._names.values() for name in names)
+        self.private_cookies = tuple(name for names in self._names.values() for name in names)
         self._web = Web(AT_ONCE_MAX, config.timeout, abroad=True)
         self._provider: Claims | None = None  # What it says of itself.
         self._about = Shared(self._discover)
@@ -181,7 +181,7 @@ class Oidc(Plugin["Oidc.Config"]):
         """Say who it is. What the client wrote into these headers goes, and so do our cookies."""
         for name, header in self.config.claims.items():
             set_or_remove(req.headers, header, claim_as_field(claims.get(name)))
-        theirs = without_cookies(req.headers.all("cookie"), self.cookies)
+        theirs = without_cookies(req.headers.all("cookie"), self.private_cookies)
         set_or_remove(req.headers, "cookie", theirs)
 
     # Logging in
@@ -236,7 +236,7 @@ class Oidc(Plugin["Oidc.Config"]):
             _mark(key, "verifier", browser, state),
             _mark(key, "nonce", browser, state),
         )
-        session = self._signed("session", claims, self.config.session)
+        session = self._signed("session", claims, self.config.session_ttl)
         if len(session) > COOKIE_CHARS_MAX:
             self.ctx.log.error(
                 "oidc: %d characters of claims do not fit into a cookie: use fewer of them",
@@ -245,7 +245,7 @@ class Oidc(Plugin["Oidc.Config"]):
             raise LoginError(500, "The login service says too much of you for a cookie.")
         self._logins()
         name = self._names[req.scheme][0]
-        return reply(302, [home, _cookie(req, name, session, self.config.session), _NO_STORE])
+        return reply(302, [home, _cookie(req, name, session, self.config.session_ttl), _NO_STORE])
 
     async def _claims_by(self, code: str, redirect_uri: str, verifier: str, nonce: str) -> Claims:
         """Trade a code for what is to be known of its bearer."""

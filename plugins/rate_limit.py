@@ -44,10 +44,10 @@ class RateLimit(Plugin["RateLimit.Config"]):
         key: str = option(
             'Who is counted: client_ip, header:NAME, cookie:NAME, or "all".', "client_ip"
         )
-        shared: Literal["instance", "group"] = option(
+        scope: Literal["instance", "cluster"] = option(
             "Whether the rate is each instance's, or all of the group's.", "instance"
         )
-        tell: Literal["limited", "always"] = option(
+        send_headers: Literal["limited", "always"] = option(
             "Whether RateLimit fields stand in 429s only, or in all answers.", "limited"
         )
         allow: list[Network] = option("Who comes as often as they like.", [])
@@ -73,22 +73,22 @@ class RateLimit(Plugin["RateLimit.Config"]):
         quota = max(burst, int(config.rate * window))
         self._policy = f'"{config.policy}";q={quota};w={window}'
         self._burst = burst
-        self._tells = config.tell == "always"
+        self._tells = config.send_headers == "always"
         if self._tells:
             self.on_response = self._tell  # Without it, no response is kept waiting for us.
-        self._state = f"rate_limit/{self.ctx.place}"
-        table = self.ctx.table(self.ctx.place)
+        self._state = f"rate_limit/{self.ctx.config_path}"
+        table = self.ctx.table(self.ctx.config_path)
         self._get, self._put, self._now = table.get, table.put, self.ctx.now
         self._key_of = _reader_of(config.key)
         self._limited = self.ctx.count("limited")
         self._allowed = Networks(config.allow)
         self._divide()
-        if config.shared == "group":
+        if config.scope == "cluster":
             self.ctx.every(DIVIDED_EVERY_S, self._divide)
 
     def _divide(self) -> None:
         """Take our share of the limit."""
-        parts = max(1, self.ctx.instances) if self.config.shared == "group" else 1
+        parts = max(1, self.ctx.instances) if self.config.scope == "cluster" else 1
         self._interval = parts / self.config.rate
         self._ahead_max = self._interval * (max(1.0, self._burst / parts) + TOLERANCE)
 
@@ -120,7 +120,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
             "RateLimit-Policy": self._policy,
             "RateLimit": f'"{self.config.policy}";r=0;t={wait}',
         }
-        return reply(429, fields, cause="limited")
+        return reply(429, fields, outcome="rate_limited")
 
     def _tell(self, req: Request, res: Response) -> None:
         """Say how much is left, in an answer to what was let through."""

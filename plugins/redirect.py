@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from lb.plugin import Plugin, Reply, Request, Served, option, reply
+from lb.plugin import Plugin, PublicText, Reply, Request, option, reply
 
 STATUSES: Final = (301, 302, 303, 307, 308)
 _NAMED: Final = re.compile(r"\{([A-Za-z_]*)\}")
@@ -31,7 +31,7 @@ class Redirect(Plugin["Redirect.Config"]):
     class Config:
         """What stands beside `use`."""
 
-        to: Served | None = option(
+        to: PublicText | None = option(
             "Where: a path or a URL, with {scheme} {host} {path} {query}, \\1.", None
         )
         status: int = option("301, 302, 303, 307 or 308.", 308)
@@ -62,7 +62,7 @@ class Redirect(Plugin["Redirect.Config"]):
         """Answer, unless this one is to go on."""
         if self.config.https and req.scheme == "https":
             return None
-        found = self._pattern.search(req.normal_path) or self._pattern.search(req.path)
+        found = self._pattern.search(req.path_with_params) or self._pattern.search(req.path)
         if found is None or not req.target.startswith("/"):
             return None  # OPTIONS * is about no address.
         host = _name(req.host)

@@ -22,7 +22,7 @@ class RequestId(Plugin["RequestId.Config"]):
         """What stands beside `use`."""
 
         accept: bool = option("Take the X-Request-ID that the client sent.", False)
-        form: Literal["plain", "uuid", "hex"] = option(
+        format: Literal["plain", "uuid", "hex"] = option(
             "What one of ours looks like; plain: as without.", "plain"
         )
         echo: HeaderName = option("The field in which responses say it.", "x-request-id")
@@ -41,16 +41,16 @@ class RequestId(Plugin["RequestId.Config"]):
         config = self.config
         self._believed = Networks(config.accept_from or ["0.0.0.0/0", "::/0", "unix"])
         self._echo = config.echo
-        if config.accept or config.form != "plain":
+        if config.accept or config.format != "plain":
             self.on_request = self._name
 
     def _name(self, req: Request) -> None:
-        claimed = req.claimed_id if self.config.accept else None
+        claimed = req.client_request_id if self.config.accept else None
         if claimed is not None and _SANE.fullmatch(claimed) and req.client in self._believed:
             req.request_id = claimed
-        elif self.config.form != "plain":
+        elif self.config.format != "plain":
             made = UUID(int=self.ctx.rng.getrandbits(128), version=4)
-            req.request_id = str(made) if self.config.form == "uuid" else made.hex
+            req.request_id = str(made) if self.config.format == "uuid" else made.hex
 
     def on_response(self, req: Request, res: Response) -> None:
         """Tell the client."""

@@ -20,8 +20,8 @@ class Rewrite(Plugin["Rewrite.Config"]):
     class Config:
         """What stands beside `use`."""
 
-        strip: UrlPath | None = option("A prefix of whole segments to take off.", None)
-        add: UrlPath | None = option("A prefix to put before.", None)
+        strip_prefix: UrlPath | None = option("A prefix of whole segments to take off.", None)
+        add_prefix: UrlPath | None = option("A prefix to put before.", None)
         match: str | None = option("A regular expression, on normalised path and query.", None)
         to: str | None = option("What the whole of it becomes, with \\1 for groups.", None)
         host: str | None = option("The Host that backends see, where it is kept.", None)
@@ -29,10 +29,16 @@ class Rewrite(Plugin["Rewrite.Config"]):
         def __post_init__(self) -> None:
             if (self.match is None) != (self.to is None):
                 raise ValueError("match and to go together")
-            if self.match is not None and (self.strip is not None or self.add is not None):
-                raise ValueError("match does all that strip and add do: leave these out")
-            if not (self.match or self.strip or self.add or self.host):
-                raise ValueError("there is nothing to do: give strip, add, match or host")
+            if self.match is not None and (
+                self.strip_prefix is not None or self.add_prefix is not None
+            ):
+                raise ValueError(
+                    "match does all that strip_prefix and add_prefix do: leave these out"
+                )
+            if not (self.match or self.strip_prefix or self.add_prefix or self.host):
+                raise ValueError(
+                    "there is nothing to do: give strip_prefix, add_prefix, match or host"
+                )
             try:
                 pattern = re.compile(self.match or "")
                 pattern.sub(self.to or "", "")
@@ -49,9 +55,9 @@ class Rewrite(Plugin["Rewrite.Config"]):
         self._pattern = re.compile(config.match) if config.match is not None else None
         self._to = config.to or ""
         # Escapes as normalised paths have them.
-        strip = re.sub(r"%..", lambda escape: escape[0].upper(), config.strip or "")
+        strip = re.sub(r"%..", lambda escape: escape[0].upper(), config.strip_prefix or "")
         self._strip = strip.rstrip("/")
-        self._add = (config.add or "").rstrip("/")
+        self._add = (config.add_prefix or "").rstrip("/")
 
     def on_request(self, req: Request) -> Reply | None:
         """Write another target; one that would be none is the client's doing."""
@@ -59,7 +65,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
             req.set_host(self.config.host)
         if not req.target.startswith("/"):
             return None  # OPTIONS *
-        new = self._of((req.normal_path, req.path), req.query)
+        new = self._of((req.path_with_params, req.path), req.query)
         if new is not None:
             try:
                 req.rewrite(_SLASHES.sub("/", new))

@@ -24,10 +24,10 @@ from lb.plugin import (
     HeaderName,
     Headers,
     Plugin,
+    PublicText,
     Request,
     Response,
     Secret,
-    Served,
     UrlPath,
     option,
 )
@@ -51,7 +51,7 @@ class Sticky(Plugin["Sticky.Config"]):
         secret: list[Secret] = option(
             "What cookies are signed with; a second one is still believed."
         )
-        cookie: Served = option("The cookie's name.", "lb_sticky")
+        cookie: PublicText = option("The cookie's name.", "lb_sticky")
         max_age: Duration = option("How long it lasts; 0: as long as the browser runs.", 0.0)
         header: HeaderName = option(
             "A header that names a session, in answers and in requests after it.", "mcp-session-id"
@@ -88,7 +88,7 @@ class Sticky(Plugin["Sticky.Config"]):
             self._rest["http"] = f"{rest}; Secure"  # Browsers drop it otherwise.
         self._state = f"sticky/{config.cookie}"
         self._header = config.header
-        self.sessions = (config.header,)
+        self.session_headers = (config.header,)
 
     def on_request(self, req: Request) -> None:
         """Go to the backend that the session or the cookie stands for, if it may take this."""

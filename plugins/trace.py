@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from lb.plugin import End, Plugin, Request, Share, option
-from lb.plugin.outside import Web, check_url
+from lb.plugin import Plugin, Request, Result, Share, option
+from lb.plugin.external import Web, check_url
 
 SPANS_MAX: Final = 4096  # That wait for the collector; more are dropped, and counted.
 BATCH_MAX: Final = 512
@@ -63,7 +63,7 @@ class Trace(Plugin["Trace.Config"]):
 
     def start(self) -> None:
         """Count from nothing; a connection comes with the first spans."""
-        self._state = f"trace/{self.ctx.place}"
+        self._state = f"trace/{self.ctx.config_path}"
         self._spans: deque[dict[str, Any]] = deque()
         self._web = Web(1, TIMEOUT_S)
         self._sending = False
@@ -108,41 +108,41 @@ class Trace(Plugin["Trace.Config"]):
         rng = self.ctx.rng
         return Context(f"{rng.getrandbits(128) or 1:032x}", "", rng.random() < self.config.sample)
 
-    def _record(self, req: Request, end: End) -> None:
+    def _record(self, req: Request, result: Result) -> None:
         """Remember a span for the request, and one for each try, until the next batch."""
         if (found := req.state.get(self._state)) is None:
             return
-        if len(self._spans) + len(end.tries) >= SPANS_MAX:
-            self._dropped(1 + len(end.tries))
+        if len(self._spans) + len(result.tries) >= SPANS_MAX:
+            self._dropped(1 + len(result.tries))
             return
         context, span = found
-        began = datetime.now(UTC).timestamp() - end.seconds
+        began = datetime.now(UTC).timestamp() - result.seconds
         ours = Context(context.trace, span, sampled=True)
         self._spans.append(
             span_of(
                 context,
                 span,
                 SERVER,
-                f"{req.method} {req.route or end.upstream}".strip(),
-                (began, end.seconds),
-                end.cause if end.status >= 500 or end.cause != "ok" else "",
+                f"{req.method} {req.route or result.upstream}".strip(),
+                (began, result.seconds),
+                result.outcome if result.status >= 500 or result.outcome != "ok" else "",
                 {
                     "http.request.method": req.method,
-                    "http.response.status_code": end.status,
+                    "http.response.status_code": result.status,
                     "url.scheme": req.scheme,
-                    "url.path": req.normal_path,
+                    "url.path": req.path_with_params,
                     "server.address": req.host,
                     "client.address": req.client,
                     "accord.request_id": req.request_id,
                     "accord.listener": req.listener,
                     "accord.route": req.route,
-                    "accord.upstream": end.upstream,
-                    "accord.backend": end.backend,
-                    "accord.end": end.cause,
+                    "accord.upstream": result.upstream,
+                    "accord.backend": result.backend,
+                    "accord.outcome": result.outcome,
                 },
             )
         )
-        for again, each in enumerate(end.tries):
+        for again, each in enumerate(result.tries):
             self._spans.append(
                 span_of(
                     ours,
@@ -150,13 +150,13 @@ class Trace(Plugin["Trace.Config"]):
                     CLIENT,
                     f"try {each.backend}",
                     (began + each.began, each.seconds),
-                    "" if each.cause == "ok" else each.cause,
+                    "" if each.outcome == "ok" else each.outcome,
                     {
                         "http.request.method": req.method,
                         "http.request.resend_count": again,
-                        "accord.upstream": end.upstream,
+                        "accord.upstream": result.upstream,
                         "accord.backend": each.backend,
-                        "accord.end": each.cause,
+                        "accord.outcome": each.outcome,
                     },
                 )
             )

@@ -45,7 +45,7 @@ class FakeAdmin:
 
     def says(self, words: str, *plain: Any, status: int = 200) -> None:
         """
-        Let `words`, like `GET /v1/group`, be answered so.
+        Let `words`, like `GET /v1/cluster`, be answered so.
 
         Text is sent as an event stream that ends, a `Page` as it is, all else as JSON.
         """

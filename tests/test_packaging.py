@@ -22,7 +22,7 @@ from lb.config.schema import Config
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGING = ROOT / "packaging"
-SECRET = {"LB_GROUP_SECRET": "x" * 40, "POD_IP": "10.1.2.3"}
+SECRET = {"LB_CLUSTER_SECRET": "x" * 40, "POD_IP": "10.1.2.3"}
 
 
 def config_in(name: str, folder: Path) -> Config:
@@ -42,16 +42,16 @@ def test_the_instances_of_a_cluster_find_each_other_and_are_probed(tmp_path: Pat
     [replicas] = re.findall(r"replicas: (\d+)", text)
     [patience] = re.findall(r"terminationGracePeriodSeconds: (\d+)", text)
 
-    assert config.group is not None
-    assert list(config.group.members) == [f"lb-{number}" for number in range(int(replicas))]
-    assert config.group.listen.endswith(f":{ports['group']}")
-    assert config.admin.probe == f"0.0.0.0:{ports['probe']}"
+    assert config.cluster is not None
+    assert list(config.cluster.members) == [f"lb-{number}" for number in range(int(replicas))]
+    assert config.cluster.listen.endswith(f":{ports['cluster']}")
+    assert config.admin.probe_address == f"0.0.0.0:{ports['probe']}"
     assert config.listener["web"].address == [f":{ports['web']}"]
-    assert int(patience) > config.node.grace + config.node.drain
+    assert int(patience) > config.node.shutdown_delay + config.node.drain_timeout
 
 
 def test_the_compose_file_s_config_is_taken(tmp_path: Path) -> None:
-    assert config_in("compose.yaml", tmp_path).admin.probe == "0.0.0.0:9902"
+    assert config_in("compose.yaml", tmp_path).admin.probe_address == "0.0.0.0:9902"
 
 
 @pytest.mark.parametrize("name", ["build.sh", "postinst", "prerm", "postrm"])

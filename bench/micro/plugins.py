@@ -30,7 +30,7 @@ from lb.proxy.plugins.plugin_chain import Chain, LivePlugin
 from lb.proxy.plugins.plugin_hooks import open_with_plugins
 from lb.proxy.route_stats import RouteStats, WorkerState
 from lb.telemetry.metrics import Meters, create_memory
-from lb.testing import Bench
+from lb.testing import FakeContext
 
 TARGET_US: Final = 0.5
 BATCH: Final = 100
@@ -95,7 +95,9 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
     for live in upstream._endpoints.values():
         live.pool = doll
     lives = [
-        LivePlugin(each(None, Bench()), "bench", "", meters, lambda *_: None, passes_over=False)
+        LivePlugin(
+            each(None, FakeContext()), "bench", "", meters, lambda *_: None, passes_over=False
+        )
         for each in plugins
     ]
     route = RouteStats(meters, "web", None, "app", Chain(lives) if lives else None)

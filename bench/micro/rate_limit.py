@@ -25,7 +25,7 @@ from lb.http1.client_info import ClientInfo, direct
 from lb.http1.head import RequestHead, read_request_head
 from lb.ipc.shared_table import SharedTables, create
 from lb.plugin import Plugin, Request, Table
-from lb.testing import Bench, make
+from lb.testing import FakeContext, make
 
 TARGET_US: Final = 1.5
 BATCH: Final = 1000
@@ -64,7 +64,7 @@ class Exchange:
         return ()
 
 
-class Clocked(Bench):
+class Clocked(FakeContext):
     """A context with the clock and the tables of a worker."""
 
     def __init__(self, tables: SharedTables | None) -> None:

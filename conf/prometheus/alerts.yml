@@ -60,7 +60,7 @@ groups:
       - alert: LbSlow
         expr: |
           histogram_quantile(0.99,
-            sum by (instance, upstream, le) (rate(lb_request_seconds_bucket[5m]))) > 3
+            sum by (instance, upstream, le) (rate(lb_request_duration_seconds_bucket[5m]))) > 3
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -72,7 +72,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "requests wait for a backend of {{ $labels.upstream }}"
-          do: "add backends, or raise limits.per_backend"
+          do: "add backends, or raise limits.requests_per_backend"
       - alert: LbShedding
         expr: lb_worker_shed_ratio > 0
         for: 1m
@@ -104,19 +104,19 @@ groups:
           summary: "the certificate of {{ $labels.names }} ends in {{ $value | humanizeDuration }}"
           do: "renew it in place: it is taken up when the file changes"
       - alert: LbCertificateRefused
-        expr: lb_tls_cert_refused == 1
+        expr: lb_tls_cert_error == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "no new certificate for {{ $labels.names }} can be had or used; the old one is shown"
           do: "lb status says what is wrong with it"
       - alert: LbNoQuorum
-        expr: lb_group_quorum == 0
+        expr: lb_cluster_quorum == 0
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} sees no quorum: traffic goes on, nothing can be changed"
-          do: "lb group status on each member"
+          do: "lb cluster status on each member"
       - alert: LbReloadFailed
         expr: lb_config_last_reload_success == 0 or lb_config_on_disk{state="invalid"} == 1
         for: 5m
@@ -157,7 +157,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the disk of {{ $labels.instance }} is slow, and changes wait for it"
-          do: "is the disk well? lb group transfer has another instance lead"
+          do: "is the disk well? lb cluster transfer-leader has another instance lead"
       - alert: LbPluginOff
         expr: lb_alarm{alarm="plugin-off"} == 1
         for: 2m
@@ -171,7 +171,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} and another member have different configs"
-          do: "lb group status shows which (CONFIG)"
+          do: "lb cluster status shows which (CONFIG)"
       - alert: LbLogStale
         expr: lb_alarm{alarm="log-stale"} == 1
         for: 5m

@@ -40,7 +40,7 @@ class Balancer(Generic[C]):
     __slots__ = ("_backups",)
 
     counts: ClassVar[bool] = False
-    """Whether `taken` and `returned` must be told of each request."""
+    """Whether `on_request_start` and `on_request_end` must be told of each request."""
 
     observes: ClassVar[bool] = False
     """Whether `observe` must be told of each request's time."""
@@ -56,9 +56,9 @@ class Balancer(Generic[C]):
         self._backups: Balancer[C] | None = None
         if primaries and backups:
             self._backups = type(self)(backups, rng, before and before._backups)
-        self._arrange(primaries or backups, rng, before)
+        self.set_candidates(primaries or backups, rng, before)
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         """Get ready to give out these, all alike in being a backup or not."""
@@ -68,10 +68,10 @@ class Balancer(Generic[C]):
         """Return who gets the next request, passing over `tried`; None if nobody is left."""
         raise NotImplementedError
 
-    def taken(self, candidate: C) -> None:
+    def on_request_start(self, candidate: C) -> None:
         """Learn that a request has begun: its `in_flight` has been raised."""
 
-    def returned(self, candidate: C) -> None:
+    def on_request_end(self, candidate: C) -> None:
         """Learn that a request has ended: its `in_flight` has been lowered."""
 
     def observe(self, candidate: C, seconds: float, now: float) -> None:

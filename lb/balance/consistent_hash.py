@@ -35,7 +35,7 @@ class ConsistentHash(Balancer[C]):
 
     __slots__ = ("_bits", "_candidates", "_owners", "_weights")
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         self._bits = rng.getrandbits

@@ -67,11 +67,11 @@ class Guarded(RoundRobin[C]):
                 self._fail(error)
         return RoundRobin.pick(self, tried, key, now)
 
-    def taken(self, candidate: C) -> None:
-        self._tell("taken", candidate)
+    def on_request_start(self, candidate: C) -> None:
+        self._tell("on_request_start", candidate)
 
-    def returned(self, candidate: C) -> None:
-        self._tell("returned", candidate)
+    def on_request_end(self, candidate: C) -> None:
+        self._tell("on_request_end", candidate)
 
     def observe(self, candidate: C, seconds: float, now: float) -> None:
         self._tell("observe", candidate, seconds, now)

@@ -52,7 +52,7 @@ class LeastRequests(Balancer[C]):
 
     counts: ClassVar[bool] = True
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         known = before.turns() if isinstance(before, LeastRequests) else {}
@@ -72,7 +72,7 @@ class LeastRequests(Balancer[C]):
         self._enter_all_loads()
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        """Return who should have the next request; `taken` must be told if it gets it."""
+        """Return the next candidate; call `on_request_start` if it gets the request."""
         due = self._first_by_turn()
         if due is None:
             return None
@@ -88,12 +88,12 @@ class LeastRequests(Balancer[C]):
                 return idlest.candidate
         return candidate
 
-    def taken(self, candidate: C) -> None:
+    def on_request_start(self, candidate: C) -> None:
         """Count its turn."""
         standing = self._standings.get(candidate)
         if standing is None:
             if self._backups is not None:
-                self._backups.taken(candidate)
+                self._backups.on_request_start(candidate)
             return
         due = self._first_by_turn()
         assert due is not None, "there is at least the one that was taken"
@@ -101,12 +101,12 @@ class LeastRequests(Balancer[C]):
             due.turn = max(due.turn, standing.turn - TURNS_SAVED_MAX * due.turn_step)
         standing.turn += standing.turn_step
 
-    def returned(self, candidate: C) -> None:
+    def on_request_end(self, candidate: C) -> None:
         """Enter its load, unless it has a lower entry already."""
         standing = self._standings.get(candidate)
         if standing is None:
             if self._backups is not None:
-                self._backups.returned(candidate)
+                self._backups.on_request_end(candidate)
             return
         load = standing.load_with_one_more()
         if load < standing.load:

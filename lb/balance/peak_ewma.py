@@ -36,10 +36,10 @@ class PeakEwma(TwoChoices[C]):
 
     observes: ClassVar[bool] = True
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
-        super()._arrange(candidates, rng, before)
+        super().set_candidates(candidates, rng, before)
         self._now = 0.0  # when anything was last heard: a pick is told no time
         seen: dict[tuple[str, str], float] = {}
         if isinstance(before, PeakEwma):

@@ -19,7 +19,7 @@ class RandomChoice(Balancer[C]):
 
     __slots__ = ("_candidates", "_draw", "_edges")
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         self._candidates = candidates

@@ -31,7 +31,7 @@ class Failure(Enum):
     CLOSED = "backend_closed"
     TIMEOUT = "backend_timeout"
     BAD_RESPONSE = "backend_bad_response"
-    LIMITED = "limited"  # no descriptor, port or memory of ours was left to connect with
+    LIMITED = "resource_limited"  # no descriptor, port or memory of ours was left to connect with
     UNPROCESSED = "backend_unprocessed"  # by its own word: HTTP/2 has ways to say so
     STREAM = "backend_reset_stream"  # of HTTP/2, whose connection goes on
     STATUS = "backend_status"  # an answer that `retries.statuses` lists
@@ -122,7 +122,7 @@ ERROR_KINDS: Final = {
     Failure.CLOSED: "reset",
     Failure.TIMEOUT: "timeout",
     Failure.BAD_RESPONSE: "protocol",
-    Failure.LIMITED: "limited",
+    Failure.LIMITED: "resource_limited",
     Failure.UNPROCESSED: "unprocessed",
     Failure.STREAM: "reset",
     Failure.STATUS: "status",

@@ -28,7 +28,7 @@ class RoundRobin(Balancer[C]):
 
     __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_turns", "_weights")
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         self._candidates = candidates

@@ -27,7 +27,7 @@ class TwoChoices(Balancer[C]):
 
     __slots__ = ("_candidates", "_count", "_draw", "_edges")
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         self._candidates = candidates

@@ -22,7 +22,7 @@ def cache() -> None:
 
 @cache.command()
 @write_options
-@query("--here", is_flag=True, default=None, help="On this instance alone: needs no quorum.")
+@query("--local", is_flag=True, default=None, help="On this instance alone: needs no quorum.")
 @click.option("--tag", multiple=True, metavar="TAG", help="That the backend gave it; any of these.")
 @click.option("--host", metavar="HOST", help="Of this host, or all below *.HOST.")
 @click.option("--path", metavar="PATH", help="This path and all below it; =PATH: nothing below.")

@@ -37,8 +37,8 @@ def _print(plain: dict[str, Any]) -> None:
     rows = [
         (
             each["client"],
-            f"{each['per_s']:.1f}",
-            f"{each['failing_per_s']:.1f}",
+            f"{each['requests_per_s']:.1f}",
+            f"{each['failures_per_s']:.1f}",
             str(each.get("connections", "-")),
             _blocked(each["blocked"]),
         )

@@ -48,8 +48,8 @@ CONFIG = """\
 name = "{name}"
 data_dir = "{folder}/{name}"
 workers = 1  # Each worker takes turns by itself: with two, a b c would come mixed.
-grace = "0s"
-drain = "1s"
+shutdown_delay = "0s"
+drain_timeout = "1s"
 
 [admin]
 address = "127.0.0.1:{admin}"
@@ -71,7 +71,7 @@ health = {{ path = "/healthz", interval = "1s", timeout = "500ms", rise = 2, fal
 """
 
 GROUP = """
-[group]
+[cluster]
 listen = "127.0.0.1:{peer}"
 members = {{ {members} }}
 secret_file = "{folder}/secret"
@@ -103,7 +103,7 @@ GROUP_ADVICE = """
 
   Try, in another terminal:
 
-    {lb} group status{first}
+    {lb} cluster status{first}
     {lb} backend add demo 127.0.0.1:{spare} --name d --wait all{first}
     {lb} backend list demo{last}
     {loop}
@@ -139,7 +139,7 @@ def run(proxy: int, admin: int, first_toy: int, *, group: bool) -> int:
         DemoInstance(name, proxy + index, admin + index, peers[index])
         for index, name in enumerate(names)
     ]
-    refuse_taken(places, "lb demo --group" if group else "lb demo")
+    refuse_taken(places, "lb demo --cluster" if group else "lb demo")
     folder = tempfile.mkdtemp(prefix="lb-demo-")
     try:
         write_files(folder, places, toys)
@@ -356,7 +356,7 @@ class Keeper:
 
 async def _group_at(place: DemoInstance) -> dict[str, Any] | None:
     """Return what an instance says of its group, or None where it does not answer or know."""
-    body = await answer_of(place.admin, "/v1/group")
+    body = await answer_of(place.admin, "/v1/cluster")
     try:
         plain = json.loads(body or b"{}")
     except ValueError:

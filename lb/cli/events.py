@@ -55,7 +55,7 @@ def events(follow: bool, first: int | None, since: float | None) -> None:
 
 
 def _show_changes(instance: Admin, since: float | None) -> None:
-    query = {"since": f"{now() - since:.0f}" if since else None, "rows": CHANGES_MAX}
+    query = {"since": f"{now() - since:.0f}" if since else None, "limit": CHANGES_MAX}
     for each in instance.get("/v1/changes", **query).plain["changes"]:
         line = f"{utc_time(each['at'])}  {told_of(each)}"
         put(as_json(each) if wants_json() else line)
@@ -160,7 +160,7 @@ def _stream(instance: Admin, place: Cursor) -> Iterator[StreamedEvent]:
 
 def newest_revision(instance: Admin) -> int:
     """Return the revision that the instance is at."""
-    return int(instance.get("/v1/status").plain["group"]["revision"])
+    return int(instance.get("/v1/status").plain["cluster"]["revision"])
 
 
 def print_event(event: StreamedEvent) -> None:

@@ -41,7 +41,7 @@ def explain(
         method, url = "GET", method
     instance = find_admin()
     if url is None:
-        told = instance.ask("GET", path_of("v1", "exchanges", method)).plain
+        told = instance.ask("GET", path_of("v1", "requests", method)).plain
         answer(told, lambda: _print_exchange(told))
         return
     body: dict[str, Any] = {"method": method, "url": url, "headers": [list(h) for h in headers]}
@@ -58,11 +58,11 @@ def _print(plain: dict[str, Any]) -> None:
     put(f"{plain['method']} {plain['host'] or '(no host)'}{plain['path']}")
     put(f"listener  {plain['listener']}")
     for route in plain["routes"]:
-        put(f"route     {route['name']}: {route['why']}")
+        put(f"route     {route['name']}: {route['reason']}")
     for plugin in plain["plugins"]:
         put(f"plugin    {plugin['name']} ({plugin['at']}) {plugin['says']}")
     status = f"{plain['status']}: " if plain["status"] else ""
-    put(f"so        {status}{plain['because']}")
+    put(f"so        {status}{plain['reason']}")
     for worker in plain.get("cache") or ():
         put(f"cache     worker {worker['worker']}: {_of_cache(worker)}")
     if plain["upstream"] is None:
@@ -81,16 +81,18 @@ def _print_exchange(plain: dict[str, Any]) -> None:
     by = f"{plain['listener']} in {plain['proto']}"
     put(f"at        {plain['ts']}, from {plain['client']}, by {by}")
     put(f"through   {plain['node']}, worker {plain['worker']}")
-    put(f"answer    {plain['status']}, {plain['end']}, in {plain['ms']:.1f} ms")
+    put(f"answer    {plain['status']}, {plain['outcome']}, in {plain['duration_ms']:.1f} ms")
     if plain.get("plugin"):
         put(f"plugin    {plain['plugin']} answered")
     if plain.get("cache"):
         put(f"cache     {plain['cache']}")
-    why = f": {plain['because']}" if plain["because"] else ""
+    why = f": {plain['reason']}" if plain["reason"] else ""
     put(f"route     {plain['route'] or 'none'}{why}")
     for each in plain["tries"]:
         at = f" at {each['endpoint']}" if "endpoint" in each else ""
-        put(f"try       {each['backend']}{at}: {each['end']} after {each['ms']:.1f} ms")
+        put(
+            f"try       {each['backend']}{at}: {each['outcome']} after {each['duration_ms']:.1f} ms"
+        )
     if plain["upstream"] and plain["candidates"]:
         put(f"upstream  {plain['upstream']}, {_how(plain)}; as it was then:")
         _print_candidates(plain)
@@ -102,8 +104,8 @@ def _of_cache(worker: dict[str, Any]) -> str:
         left = each["left_s"]
         rest = f"good for {left} s" if left > 0 else "over: its backend will be asked about it"
         return f"has it, {each['age_s']} s old, {rest}"
-    if worker["because"]:
-        return f"the last answer was not kept: {'; '.join(worker['because'])}"
+    if worker["reason"]:
+        return f"the last answer was not kept: {'; '.join(worker['reason'])}"
     return "nobody has asked for it yet"
 
 
@@ -121,7 +123,7 @@ def _print_candidates(plain: dict[str, Any]) -> None:
             str(each["weight"]),
             each["state"],
             each["health"],
-            each["why"],
+            each["reason"],
         )
         for each in plain["candidates"]
     ]

@@ -1,4 +1,4 @@
-"""`lb group`: who the members are, how the group is, and what is to be done about it."""
+"""`lb cluster`: who the members are, how the group is, and what is to be done about it."""
 
 from __future__ import annotations
 
@@ -19,24 +19,27 @@ HASH_SHOWN = 8  # Letters of a config's hash: enough to see which ones differ.
 
 
 class GroupCommands(LazyGroup):
-    """`lb group`."""
+    """`lb cluster`."""
 
     PLACES: ClassVar[dict[str, tuple[str, str]]] = {
         "status": ("group:status", "The members, how far they are, and what is going on."),
         "add": ("group:add", "Invite an instance that waits to join."),
         "remove": ("group:remove", "Take a member out for good."),
-        "transfer": ("group:transfer", "Hand leadership to another member."),
+        "transfer-leader": ("group:transfer", "Hand leadership to another member."),
         "ok-to-stop": ("group:ok_to_stop", "Whether the group can do without this instance."),
         "backup": ("group_files:backup", "Write all that the registry holds to a file."),
         "restore": ("group_files:restore", "Make the registry what a backup says."),
         "cert": ("group_cert:cert", "Make a member's certificate, and the group's authority."),
-        "found": ("group:found", "Found the group though not all of its members are here."),
+        "bootstrap": ("group:found", "Found the group though not all of its members are here."),
         "recover": ("group:recover", "After a disaster: go on from this instance alone."),
-        "renumber": ("group:renumber", "After machines were put back: revisions go on far above."),
+        "bump-revision": (
+            "group:renumber",
+            "After machines were put back: revisions go on far above.",
+        ),
     }
 
 
-@click.group(cls=GroupCommands)
+@click.group("cluster", cls=GroupCommands)
 def group() -> None:
     """The instances that agree: show, add, remove, hand over, back up, recover."""
 
@@ -48,10 +51,10 @@ def status() -> None:
     """The members, how far they are, and what is going on. Exit status 1 if it is not well.
 
     \b
-    lb group status
-    lb group status -o json | jq -r .leader
+    lb cluster status
+    lb cluster status -o json | jq -r .leader
     """
-    plain = find_admin().get("/v1/group").plain
+    plain = find_admin().get("/v1/cluster").plain
     answer(plain, lambda: _print_group(plain), status=0 if is_well(plain) else 1)
 
 
@@ -64,14 +67,14 @@ def status() -> None:
 def add(name: str, address: str) -> None:
     """Invite an instance called NAME that waits at ADDRESS, where the others reach it.
 
-    One that has the group's addresses in group.join comes in by itself. It learns what the
+    One that has the group's addresses in cluster.join comes in by itself. It learns what the
     others know, and votes once it is caught up and a voter is missing.
 
     \b
-    lb group add d 10.0.0.4:9901
+    lb cluster add d 10.0.0.4:9901
     """
-    plain = _act("PUT", path_of("v1", "group", "members", name), {"address": address})
-    done = f"invited {name}, at {address}; lb group status shows how far it is"
+    plain = _act("PUT", path_of("v1", "cluster", "members", name), {"address": address})
+    done = f"invited {name}, at {address}; lb cluster status shows how far it is"
     answer(plain, f"{name} is a member already" if plain.get("state") == "member" else done)
 
 
@@ -85,13 +88,13 @@ def remove(name: str) -> None:
     """Take a member out for good. Its address may be given to another afterwards.
 
     \b
-    lb group remove c
+    lb cluster remove c
     """
-    plain = _act("DELETE", path_of("v1", "group", "members", name))
+    plain = _act("DELETE", path_of("v1", "cluster", "members", name))
     answer(plain, f"removed {name}; to let it join again, remove raft/ in its data_dir")
 
 
-@click.command()
+@click.command("transfer-leader")
 @admin_options
 @output_option
 @note_option
@@ -100,9 +103,9 @@ def transfer(name: str | None) -> None:
     """Hand leadership to NAME, or to the member that is furthest.
 
     \b
-    lb group transfer b
+    lb cluster transfer-leader b
     """
-    plain = _act("POST", "/v1/group/transfer", {"to": name} if name else {})
+    plain = _act("POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
     answer(plain, f"{plain['leader']} leads now")
 
 
@@ -115,16 +118,16 @@ def ok_to_stop() -> None:
     For a rolling restart, one instance after another:
 
     \b
-    lb group ok-to-stop && systemctl restart lb && lb status --wait ready 60s
+    lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
     """
-    plain = find_admin().get("/v1/group/ok-to-stop").plain
+    plain = find_admin().get("/v1/cluster/ok-to-stop").plain
     told = plain.get("reason") or "it may be stopped"
     if not plain["ok"]:
         told = f"do not stop it now: {plain.get('reason') or 'the group would lose its quorum'}"
     answer(plain, told, status=0 if plain["ok"] else 1)
 
 
-@click.command()
+@click.command("bootstrap")
 @admin_options
 @output_option
 @yes_option
@@ -136,15 +139,15 @@ def found(yes: bool) -> None:
     the same traffic by two registries.
 
     \b
-    lb group found
+    lb cluster bootstrap
     """
-    missing = _named(find_admin().get("/v1/group").plain.get("waiting_for") or [])
+    missing = _named(find_admin().get("/v1/cluster").plain.get("waiting_for") or [])
     confirm(
         f"This founds a new group without {missing or 'those that have not answered'}."
         " If one of them holds a group already, there will be two.",
         yes,
     )
-    plain = _act("POST", "/v1/group/found", {})
+    plain = _act("POST", "/v1/cluster/bootstrap", {})
     answer(plain, "founded; those that are still to come will join it by themselves")
 
 
@@ -158,10 +161,10 @@ def recover(lost: str, yes: bool) -> None:
     """After a disaster: make what this instance knows a new group of one.
 
     Every other voter must be named, and must not answer. Traffic is not touched. Choose the
-    survivor that is furthest (lb group status: applied): what only the lost ones knew is lost.
+    survivor that is furthest (lb cluster status: applied): what only the lost ones knew is lost.
 
     \b
-    lb group recover --lost b,c
+    lb cluster recover --lost b,c
     """
     names = [name.strip() for name in lost.split(",") if name.strip()]
     confirm(
@@ -170,7 +173,7 @@ def recover(lost: str, yes: bool) -> None:
         " none of them may join before raft/ in its data_dir is removed.",
         yes,
     )
-    plain = _act("POST", "/v1/group/recover", {"lost": names})
+    plain = _act("POST", "/v1/cluster/recover", {"lost": names})
     done = f"a group of one now; {_named(names)} may join once raft/ in their data_dir is removed"
     alive = plain.get("alive", {}).items()
     answer(
@@ -178,7 +181,7 @@ def recover(lost: str, yes: bool) -> None:
     )
 
 
-@click.command()
+@click.command("bump-revision")
 @admin_options
 @output_option
 @note_option
@@ -189,9 +192,9 @@ def renumber() -> None:
     and locks their tokens, a second time. All ETags and If-Match of before are void then.
 
     \b
-    lb group renumber
+    lb cluster bump-revision
     """
-    plain = _act("POST", "/v1/group/renumber", {})
+    plain = _act("POST", "/v1/cluster/bump-revision", {})
     answer(plain, f"the registry goes on from revision {plain['revision']}")
 
 

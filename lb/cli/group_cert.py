@@ -1,4 +1,4 @@
-"""`lb group cert`: a small authority of the group's own, and a certificate for each member.
+"""`lb cluster cert`: a small authority of the group's own, and a certificate for each member.
 
 Members believe no other authority, so there is nothing to buy and nobody to ask. Everything
 is made here, by the cryptography library, and no key leaves the folder. No other command loads
@@ -29,7 +29,7 @@ from lb.cli.saving import OWNER_ONLY, ExistsError, save
 from lb.errors import OperatorError, UsageError
 
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # As the config takes a member's name.
-AUTHORITY = "group-ca"
+AUTHORITY = "cluster-ca"
 CA_DAYS = 3650
 MEMBER_DAYS = 825
 CLOCKS_DIFFER = timedelta(hours=1)  # A member whose clock is behind must believe it too.
@@ -52,11 +52,11 @@ PRIVATE_FOLDER = 0o700
 def cert(name: str, ca_dir: str, days: int, renew: bool) -> None:
     """Make NAME's certificate in DIR, and the group's authority if there is none yet.
 
-    Keep group-ca.key away from the instances: whoever has it can make a member.
+    Keep cluster-ca.key away from the instances: whoever has it can make a member.
 
     \b
-    lb group cert a --ca-dir group-ca
-    lb group cert a --ca-dir group-ca --renew
+    lb cluster cert a --ca-dir cluster-ca
+    lb cluster cert a --ca-dir cluster-ca --renew
     """
     if NAME.fullmatch(name) is None or name == AUTHORITY:
         raise UsageError(f'"{name}" is no name of a member', "letters, digits, and _ - .")
@@ -64,24 +64,27 @@ def cert(name: str, ca_dir: str, days: int, renew: bool) -> None:
     made = _make_authority(folder)
     expires = _make_member(folder, name, days, renew)
     files = {word: str(folder / f"{name}.{end}") for word, end in (("cert", "pem"), ("key", "key"))}
-    files["ca"] = str(folder / "group-ca.pem")
+    files["ca"] = str(folder / "cluster-ca.pem")
     if wants_json():
         print_json({"name": name, **files, "expires": expires.isoformat(), "new_ca": made})
         return
     if made:
-        say(f"made the group's authority: {folder}/group-ca.pem and group-ca.key (keep that one)")
+        say(
+            f"made the group's authority: {folder}/cluster-ca.pem and cluster-ca.key"
+            " (keep that one)"
+        )
     say(f"made {files['cert']} and {files['key']}, good until {expires:%Y-%m-%d}")
-    say(f"copy {name}.pem, {name}.key and group-ca.pem to {name}, and put into its config file:")
+    say(f"copy {name}.pem, {name}.key and cluster-ca.pem to {name}, and put into its config file:")
     tls = ", ".join(
         f"{word} = {json.dumps(os.path.basename(path))}" for word, path in files.items()
     )
-    put("[group]")
+    put("[cluster]")
     put(f"tls = {{ {tls} }}")
 
 
 def _make_authority(folder: Path) -> bool:
     """Make the authority; False if it is there."""
-    pem, key = folder / "group-ca.pem", folder / "group-ca.key"
+    pem, key = folder / "cluster-ca.pem", folder / "cluster-ca.key"
     if pem.exists() and key.exists():
         return False
     if pem.exists() or key.exists():
@@ -116,7 +119,7 @@ def _make_member(folder: Path, name: str, days: int, renew: bool) -> datetime:
     }
     for path in contents:
         if path.exists() and not renew:
-            raise ExistsError(f"{path} is there already", "lb group cert --renew replaces it")
+            raise ExistsError(f"{path} is there already", "lb cluster cert --renew replaces it")
     for path, (content, mode) in contents.items():
         save(path, content, mode)
     return certificate.not_valid_after_utc
@@ -124,14 +127,16 @@ def _make_member(folder: Path, name: str, days: int, renew: bool) -> datetime:
 
 def _load_authority(folder: Path) -> tuple[x509.Certificate, EllipticCurvePrivateKey]:
     try:
-        certificate = x509.load_pem_x509_certificate((folder / "group-ca.pem").read_bytes())
-        key = serialization.load_pem_private_key((folder / "group-ca.key").read_bytes(), None)
+        certificate = x509.load_pem_x509_certificate((folder / "cluster-ca.pem").read_bytes())
+        key = serialization.load_pem_private_key((folder / "cluster-ca.key").read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
         raise OperatorError(f"the authority in {folder} cannot be read: {error}") from None
     if not isinstance(key, EllipticCurvePrivateKey):
-        raise OperatorError(f"{folder}/group-ca.key is of another kind", "lb group cert made none")
+        raise OperatorError(
+            f"{folder}/cluster-ca.key is of another kind", "lb cluster cert made none"
+        )
     if certificate.public_key() != key.public_key():
-        raise OperatorError(f"group-ca.pem and group-ca.key in {folder} do not belong together")
+        raise OperatorError(f"cluster-ca.pem and cluster-ca.key in {folder} do not belong together")
     return certificate, key
 
 

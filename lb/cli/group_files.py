@@ -1,4 +1,4 @@
-"""`lb group backup` and `restore`: all that the registry holds, in a file."""
+"""`lb cluster backup` and `restore`: all that the registry holds, in a file."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ def backup(file: str) -> None:
     FILE is replaced in one step, and only its owner may read it.
 
     \b
-    lb group backup registry-$(date +%F).json
+    lb cluster backup registry-$(date +%F).json
     """
-    plain = find_admin().get("/v1/group/backup").plain
+    plain = find_admin().get("/v1/cluster/backup").plain
     if plain.get("rollouts") == []:
         say("rollouts were left out because no token was sent; keep rollout.toml of the data_dir")
     if file == "-":
         print_json(plain)
         return
     save(file, json.dumps(plain, indent=1, ensure_ascii=False).encode() + b"\n")
-    told = {"file": file, "group": plain["id"], "revision": plain["revision"]}
+    told = {"file": file, "cluster": plain["id"], "revision": plain["revision"]}
     revision = f"revision {plain['revision']} of group {plain['id']}"
     answer(told, f"wrote {file}: {_count(plain)}, {revision}")
 
@@ -57,10 +57,10 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
     stay, and so do rollouts where there are any. Says what changes first.
 
     \b
-    lb group restore registry-2026-11-24.json --dry-run
+    lb cluster restore registry-2026-11-24.json --dry-run
     """
     kept = _read(file)
-    changes = list(differences(find_admin().get("/v1/group/backup").plain, kept))
+    changes = list(differences(find_admin().get("/v1/cluster/backup").plain, kept))
     for line in () if wants_json() else changes:
         put(line)
     if dry_run or not changes:
@@ -68,7 +68,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         answer({"changes": changes, "dry_run": dry_run}, done)
         return
     confirm(f"The registry becomes what {file} says: {_count(kept)}.", yes)
-    plain = write("POST", "/v1/group/restore", kept, seconds=RESTORE_SECONDS_MAX).plain
+    plain = write("POST", "/v1/cluster/restore", kept, seconds=RESTORE_SECONDS_MAX).plain
     told = [f"restored (revision {plain['revision']})"]
     if kept.get("locks"):
         told.append(f"not restored: {len(kept['locks'])} locks; whoever held one takes it anew")
@@ -147,9 +147,9 @@ def _read(file: str) -> dict[str, Any]:
     try:
         plain = json.loads(raw)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{file} is no backup: {error}", "see lb group backup") from None
+        raise UsageError(f"{file} is no backup: {error}", "see lb cluster backup") from None
     if not isinstance(plain, dict) or not isinstance(plain.get("upstreams"), dict):
-        raise UsageError(f"{file} is no backup: it has no upstreams", "see lb group backup")
+        raise UsageError(f"{file} is no backup: it has no upstreams", "see lb cluster backup")
     return plain
 
 

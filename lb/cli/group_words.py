@@ -12,7 +12,7 @@ SILENCE_TOLD_MS = 2000  # So long a member is not heard before we speak of it.
 
 
 def in_words(plain: dict[str, Any]) -> Iterator[str]:
-    """Yield lines about a group as `/v1/group` shows it: what is so, and what to do."""
+    """Yield lines about a group as `/v1/cluster` shows it: what is so, and what to do."""
     match plain["state"]:
         case "ok" | "alone":
             yield from _well(plain)
@@ -30,7 +30,7 @@ def in_words(plain: dict[str, Any]) -> Iterator[str]:
             yield f"its log is damaged: {plain.get('detail') or 'the daemon log says where'}"
             yield from _served(plain)
             yield "stop it, remove raft/ in its data_dir, start it: it joins the group anew"
-        case "stopped-apply":
+        case "halted":
             yield f"it has stopped following the group: {plain.get('detail') or 'see its log'}"
             yield from _served(plain)
         case other:
@@ -55,14 +55,16 @@ def alarms(group: dict[str, Any]) -> Iterator[str]:
         return
     if state == "forming" and group["revision"]:
         yield f"no place in its group: it serves the LAST GOOD registry, {_age(group)}"
-        yield "lb group status says why"
+        yield "lb cluster status says why"
         return
     if state == "forming":
-        yield "no group yet: this instance serves its file; lb group status says whom it waits for"
+        yield (
+            "no group yet: this instance serves its file; lb cluster status says whom it waits for"
+        )
         return
     what = _ALARMS.get(state, f"THE GROUP IS NOT WELL ({state})")
     yield f"{what}: it serves the LAST GOOD registry, {_age(group)}, and takes no writes"
-    yield "lb group status says what to do"
+    yield "lb cluster status says what to do"
 
 
 _ALARMS = {
@@ -70,7 +72,7 @@ _ALARMS = {
     "no-quorum": "NO QUORUM",
     "removed": "REMOVED FROM ITS GROUP",
     "damaged": "ITS LOG IS DAMAGED",
-    "stopped-apply": "IT HAS STOPPED FOLLOWING THE GROUP",
+    "halted": "IT HAS STOPPED FOLLOWING THE GROUP",
 }
 
 
@@ -88,7 +90,7 @@ def members_of(plain: dict[str, Any]) -> list[dict[str, Any]]:
 def _well(plain: dict[str, Any]) -> Iterator[str]:
     members = members_of(plain)
     voters = [each for each in members if each["role"] == "voter"]
-    spare = plain.get("spare", (len(voters) - 1) // 2)
+    spare = plain.get("failure_tolerance", (len(voters) - 1) // 2)
     match len(voters):
         case 0 if plain.get("store"):
             yield f"what is agreed on is in {plain['store']}"
@@ -104,10 +106,10 @@ def _well(plain: dict[str, Any]) -> Iterator[str]:
         yield from _about(each)
         for text in (each.get("alarms") or {}).values():
             yield f"{each['name']}: {text}"
-    for name, why in (plain.get("outsiders") or {}).items():
+    for name, why in (plain.get("non_members") or {}).items():
         yield f"{name}: {why}"
     yield from filter(None, [plain.get("detail")])
-    if left := plain.get("step_back_s"):
+    if left := plain.get("downgrade_window_s"):
         yield (
             f"the last upgrade can be taken back for {span(left)} more, "
             "while nobody uses what is new in it"
@@ -138,7 +140,10 @@ def _forming(plain: dict[str, Any]) -> Iterator[str]:
     if plain.get("detail"):
         yield plain["detail"]
         return
-    yield "start them; if one will never come, lb group found goes on without (first start only)"
+    yield (
+        "start them; if one will never come, lb cluster bootstrap goes on without"
+        " (first start only)"
+    )
 
 
 def _no_quorum(plain: dict[str, Any]) -> Iterator[str]:
@@ -160,7 +165,9 @@ def _no_quorum(plain: dict[str, Any]) -> Iterator[str]:
     if ": " in plain.get("detail", ""):
         return  # They refuse us, and it says what is to be done.
     yield "start the others, or look what keeps them apart"
-    yield "if most voters are gone for good: lb group recover --lost NAME,NAME on the best survivor"
+    yield (
+        "if most voters are gone for good: lb cluster recover --lost NAME,NAME on the best survivor"
+    )
 
 
 def _served(plain: dict[str, Any]) -> Iterator[str]:

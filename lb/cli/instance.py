@@ -189,7 +189,7 @@ def _say_what_is_down(instance: Admin, back: str) -> None:
 def _is_gone(instance: Admin, pid: int) -> bool:
     """Whether the daemon has ended: nobody answers at its address, and it is no process here."""
     try:
-        # Not readiness: while somebody asks for that, a stop waits for `node.grace`.
+        # Not readiness: while somebody asks for that, a stop waits for `node.shutdown_delay`.
         instance.ask("GET", "/livez", seconds=LOOK_SECONDS_MAX)
     except UnreachableError:
         return not runs_here(pid)
@@ -217,8 +217,8 @@ def _print_status(plain: dict[str, Any], upstreams: list[dict[str, Any]]) -> Non
         f"{plain['name']}  {colour(state)}  version {plain['version']}"
         f"  up {span(plain['uptime_s'])}"
     )
-    if plain["unready"]:
-        put(f"  not ready: {plain['unready']}")
+    if plain["not_ready_reason"]:
+        put(f"  not ready: {plain['not_ready_reason']}")
     _print_config(plain)
     up = sum(worker["up"] for worker in plain["workers"])
     restarts = sum(worker["restarts"] for worker in plain["workers"])
@@ -280,12 +280,12 @@ def _print_changed(changes: list[dict[str, Any]]) -> None:
 
 def _print_group(plain: dict[str, Any]) -> None:
     """Print how the group is, and what is wrong with its other instances."""
-    put(f"group      {in_short(plain['group'])}")
+    put(f"cluster    {in_short(plain['cluster'])}")
     elsewhere = plain.get("elsewhere", [])
-    for line in (*alarms(plain["group"]), *elsewhere[:ELSEWHERE_MAX]):
+    for line in (*alarms(plain["cluster"]), *elsewhere[:ELSEWHERE_MAX]):
         put(f"  {line}")
     if len(elsewhere) > ELSEWHERE_MAX:
-        put(f"  and {len(elsewhere) - ELSEWHERE_MAX} more; see lb group status")
+        put(f"  and {len(elsewhere) - ELSEWHERE_MAX} more; see lb cluster status")
 
 
 def _of_split(split: dict[str, Any]) -> str:
@@ -318,7 +318,9 @@ def _print_upstream(upstream: dict[str, Any]) -> None:
             f"  not renewed, and still routed: {', '.join(silent[:BACKENDS_NAMED_MAX])}; too many"
             " fell silent at once. They end one by one while others are renewed"
         )
-    troubled = sorted((each for each in backends if each["why"]), key=lambda each: each["usable"])
+    troubled = sorted(
+        (each for each in backends if each["reason"]), key=lambda each: each["usable"]
+    )
     for backend in troubled[:BACKENDS_NAMED_MAX]:
         put(f"  {backend['name'] or backend['address']}  {_trouble_of(backend)}")
     if len(troubled) > BACKENDS_NAMED_MAX:
@@ -327,8 +329,8 @@ def _print_upstream(upstream: dict[str, Any]) -> None:
 
 def _trouble_of(backend: dict[str, Any]) -> str:
     if backend["usable"]:
-        return f"in use, but {backend['why']}"
+        return f"in use, but {backend['reason']}"
     health = colour(backend["health"])
     if backend["state"] != "active" and not backend["forced"]:
         return f"{intent_of(backend)}, {health}"
-    return f"{colour(backend['state'])}, {health}: {backend['why']}"
+    return f"{colour(backend['state'])}, {health}: {backend['reason']}"

@@ -72,7 +72,7 @@ def backend() -> None:
 read_options = all_of(
     admin_options,
     output_option,
-    click.option("--view", type=click.Choice(["group"]), help="As each member sees it."),
+    click.option("--view", type=click.Choice(["cluster"]), help="As each member sees it."),
     click.option("--consistent", is_flag=True, help="As of now in the whole group: ask it."),
 )
 wait_option = query(
@@ -117,7 +117,7 @@ def show(upstream: str | None, consistent: bool, view: str | None) -> None:
 
     \b
     lb backend list
-    lb backend list app --view group
+    lb backend list app --view cluster
     """
     path = path_of("v1", "upstreams", *([upstream] if upstream else []))
     plain = find_admin().get(path, consistent=consistent, view=view).plain
@@ -139,7 +139,7 @@ def _print_upstream(plain: dict[str, Any], view: str | None) -> None:
     if view:
         _print_members(plain)
     else:
-        width = len(HEADERS) - (not any(each["why"] for each in plain["backends"]))
+        width = len(HEADERS) - (not any(each["reason"] for each in plain["backends"]))
         print_table(HEADERS[:width], [_row(each)[:width] for each in plain["backends"]])
     for each in plain["backends"]:
         if each.get("changed") and (each["state"] != "active" or each.get("until")):
@@ -324,8 +324,8 @@ def _say_who_is_behind(plain: dict[str, Any]) -> None:
     if behind or unreachable:
         return
     own = plain.get("backend") or {}
-    if "expires" in own and own["why"]:  # As a register token is told.
-        say(f"nothing is sent there: {own['why']}")
+    if "expires" in own and own["reason"]:  # As a register token is told.
+        say(f"nothing is sent there: {own['reason']}")
     elif not plain["routed"]:
         say("committed, but not every worker routes by it yet; lb status shows why")
 
@@ -353,7 +353,7 @@ def _wait_drained(
         places = ", ".join(f"{what} on {member}" for member, what in shown.items())
         hint = "wait longer, or cut them: lb backend remove --now"
         if {PERHAPS, AWAY} & {*shown.values()}:
-            hint = "who cannot be asked may still send it some: see lb group status"
+            hint = "who cannot be asked may still send it some: see lb cluster status"
         raise OperatorError(f"{address} is not drained after {seconds:g} s: {places}", hint)
     unasked = f"; not asked, as silent: {', '.join(shown)}" if shown else ""
     say(f"{address} has no requests left{unasked}")
@@ -361,7 +361,7 @@ def _wait_drained(
 
 def _left(instance: Admin, upstream: str, address: str, revision: int) -> dict[str, str]:
     """Return what runs on a backend, by instance; who has not heard of a drain may send more."""
-    plain = instance.get(_path(upstream, address), view="group").plain
+    plain = instance.get(_path(upstream, address), view="cluster").plain
     left, alone = {}, {**plain, "revision": revision}
     for name, each in (plain.get("members") or {"this instance": alone}).items():
         if each.get("in_flight"):
@@ -410,7 +410,7 @@ def _row(each: dict[str, Any]) -> tuple[str, ...]:
         milliseconds(latency["p50"]),
         milliseconds(latency["p99"]),
         each["source"],
-        each["why"],
+        each["reason"],
     )
 
 
@@ -435,7 +435,7 @@ def seen_by(said: dict[str, Any] | None) -> str:
     """Say how a member finds a backend."""
     if not said or not said.get("health"):
         return "-"
-    how = said["health"] if said["usable"] else f"out: {said['why']}"
+    how = said["health"] if said["usable"] else f"out: {said['reason']}"
     return f"{how}, {said['in_flight']} in flight" if said["in_flight"] else how
 
 

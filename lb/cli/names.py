@@ -34,7 +34,7 @@ def _ask(instance: Admin, path: str, **query: str) -> Any:
 
 
 def _upstreams(instance: Admin, _: click.Context) -> Iterable[str]:
-    return [each["name"] for each in _ask(instance, "/v1/overview", rows="0")["upstreams"]]
+    return [each["name"] for each in _ask(instance, "/v1/overview", limit="0")["upstreams"]]
 
 
 def _backends(instance: Admin, ctx: click.Context) -> Iterable[str]:
@@ -43,7 +43,7 @@ def _backends(instance: Admin, ctx: click.Context) -> Iterable[str]:
 
 
 def _members(instance: Admin, _: click.Context) -> Iterable[str]:
-    return [each["name"] for each in _ask(instance, "/v1/group")["members"]]
+    return [each["name"] for each in _ask(instance, "/v1/cluster")["members"]]
 
 
 def _locks(instance: Admin, _: click.Context) -> Iterable[str]:
@@ -51,7 +51,7 @@ def _locks(instance: Admin, _: click.Context) -> Iterable[str]:
 
 
 def _routes(instance: Admin, _: click.Context) -> Iterable[str]:
-    routes = _ask(instance, "/v1/overview", rows="0")["routes"]
+    routes = _ask(instance, "/v1/overview", limit="0")["routes"]
     return [each["name"] for each in routes if each["name"] and each["to"]]
 
 

@@ -36,7 +36,7 @@ COLOURS = {
     "no-quorum": "red",
     "removed": "red",
     "damaged": "red",
-    "stopped-apply": "red",
+    "halted": "red",
 }
 
 

@@ -65,7 +65,7 @@ def list_(path: str | None) -> None:
                 raise
             say(f"warning: only those that come with Accord: {error.problems[0].file} has errors")
         else:
-            folders, enable = config.plugins.folders, config.plugins.enable
+            folders, enable = config.plugins.dirs, config.plugins.enable
             for place, use in uses_in(config.plugins, config.listener, config.route):
                 used.setdefault(use.use, []).append(".".join(map(str, place[:2])))
     known = catalogue(folders, enable)
@@ -126,7 +126,7 @@ def check(file: str, settings: str) -> None:
 
 @plugin.command()
 @click.argument("name")
-@click.option("--folder", default="plugins", help="Where to write it.")
+@click.option("--dir", "folder", default="plugins", help="Where to write it.")
 def new(name: str, folder: str) -> None:
     """Write plugins/NAME.py, a plugin that works, and a test of it."""
     if NAME.fullmatch(name) is None or not name.replace("-", "_").isidentifier():
@@ -148,7 +148,7 @@ def new(name: str, folder: str) -> None:
         raise OperatorError(f"{place} cannot be written: {error.strerror}") from None
     say(f"wrote {', '.join(map(str, files))}")
     say(f"next: lb plugin check {place / f'{stem}.py'}; python -m pytest {place}")
-    say(f'then in lb.toml: [plugins] folders = ["{folder}"], and plugins = ["{name}"] in a route')
+    say(f'then in lb.toml: [plugins] dirs = ["{folder}"], and plugins = ["{name}"] in a route')
 
 
 def _about(code: dict[str, str], sort: str, name: str) -> str:
@@ -173,7 +173,7 @@ def _tried(
     cls: type[Plugin[Any]], settings: dict[str, Any], file: str
 ) -> dict[str, tuple[int, float]]:
     """Send requests through a plugin; return calls and seconds by hook. PluginError."""
-    from lb.testing import Bench, call_async, make  # noqa: PLC0415 - what only this command needs
+    from lb.testing import FakeContext, call_async, make  # noqa: PLC0415 - what only this command needs
 
     values = check_settings(cls, settings)
     if isinstance(values, list):
@@ -186,7 +186,7 @@ def _tried(
 
     async def tried() -> None:
         nonlocal head
-        made = make(cls, settings, Bench())
+        made = make(cls, settings, FakeContext())
         for hook in HOOKS:
             if hasattr(made, hook) and not waits(getattr(made, hook)):
                 setattr(made, hook, _timed(getattr(made, hook), hook, took))

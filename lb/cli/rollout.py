@@ -48,7 +48,7 @@ def apply(file: str, confirm_within: float | None) -> None:
     """Put a config in force on all instances, or on none.
 
     Each of them reads FILE with its own variables and certificates, and says yes or no; one no
-    is enough. What it says in [node] [group] [admin] [log] [access_log] is left out: that stays
+    is enough. What it says in [node] [cluster] [admin] [log] [access_log] is left out: that stays
     each instance's own.
 
     \b
@@ -65,7 +65,7 @@ def apply(file: str, confirm_within: float | None) -> None:
         raise
     left_out = [f"[{each}] was left out: it is each instance's own" for each in plain["left_out"]]
     since = f", as of revision {plain['revision']}"
-    replaced = f", and was {plain['state']} since: {plain['why']}" if plain["ended"] else ""
+    replaced = f", and was {plain['state']} since: {plain['reason']}" if plain["ended"] else ""
     done = f"rollout {plain['id']} is in force{since}{replaced}"
     answer(plain, *left_out, done, lambda: _say_how_long(plain))
     if not plain["ended"]:
@@ -79,11 +79,11 @@ def status() -> None:
     """What is in force, and which instances go by it. Exit status 1 if one of them does not.
 
     \b
-    lb rollout status -o json | jq .in_force
+    lb rollout status -o json | jq .active
     """
     plain = find_admin().get("/v1/rollouts").plain
     answer(plain, lambda: _print_status(plain))
-    _exit_by(plain["members"], plain["in_force"] or 0, aloud=False)
+    _exit_by(plain["members"], plain["active"] or 0, aloud=False)
 
 
 @rollout.command()
@@ -99,7 +99,7 @@ def history() -> None:
             each["state"],
             each["name"],
             _whose(each),
-            each["why"],
+            each["reason"],
             each["changed"],
         )
         for each in rollouts
@@ -137,20 +137,20 @@ def rollback() -> None:
 @admin_options
 @output_option
 @note_option
-def release() -> None:
+def detach() -> None:
     """Let each instance's own file count again, from its next reload or start on.
 
     Nothing changes by this alone. Bring the files up to date first: what is in force lies in
     each data_dir as rollout.toml.
     """
-    plain = _end("release")
-    answer(plain, f"rollout {plain['id']} is released; lb reload reads the file")
+    plain = _end("detach")
+    answer(plain, f"rollout {plain['id']} is detached; lb reload reads the file")
 
 
 def _end(how: str) -> Plain:
     """Do something to the rollout that is in force, or voted on."""
     known = find_admin().get("/v1/rollouts").plain
-    id_ = (known["voting"] if how == "rollback" else None) or known["in_force"]
+    id_ = (known["voting"] if how == "rollback" else None) or known["active"]
     if id_ is None:
         raise OperatorError(f"nothing is rolled out: there is nothing to {how}")
     return _post(f"/{id_}/{how}", {})
@@ -161,7 +161,7 @@ def _post(path: str, body: Plain) -> Plain:
 
 
 def _print_status(plain: Plain) -> None:
-    active = _find(plain, plain["in_force"])
+    active = _find(plain, plain["active"])
     if active is None:
         say("nothing is rolled out: each instance goes by its own file")
     else:

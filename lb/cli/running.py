@@ -83,14 +83,16 @@ def run(
     show_default=True,
     help="Where to look for three free ports for the backends.",
 )
-@click.option("--group", is_flag=True, help="Three instances that agree, on three ports each.")
+@click.option(
+    "--cluster", "group", is_flag=True, help="Three instances that agree, on three ports each."
+)
 @click.pass_context
 def demo(ctx: click.Context, port: int, admin_port: int, backend_port: int, group: bool) -> None:
     """Three toy backends, the proxy, the dashboard and a trickle of load, to try things out.
 
     \b
     lb demo
-    lb demo --group
+    lb demo --cluster
     """
     from lb.cli import demo as lb_demo  # noqa: PLC0415 - an instance would carry it all its life
 

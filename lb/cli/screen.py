@@ -45,15 +45,15 @@ COLUMNS: Final = (
     Column("STATE", "<8", 0, lambda each: each["state"]),
     Column("HEALTH", "<9", 2, lambda each: "ejected" if each["ejected"] else each["health"]),
     Column("WEIGHT", ">6", 5, lambda each: each["weight"]),
-    Column("REQ/S", ">7", 0, lambda each: f"{each['per_s']:.1f}"),
+    Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
     Column("IN-FLIGHT", ">9", 6, lambda each: each["in_flight"]),
-    Column("FAIL/S", ">6", 1, lambda each: f"{each['failing_per_s']:.1f}"),
+    Column("FAIL/S", ">6", 1, lambda each: f"{each['failures_per_s']:.1f}"),
     Column("P50", ">7", 4, lambda each: milliseconds(each["p50_ms"])),
     Column("P99", ">7", 3, lambda each: milliseconds(each["p99_ms"])),
 )
 CLIENT_COLUMNS: Final = (
-    Column("REQ/S", ">7", 0, lambda each: f"{each['per_s']:.1f}"),
-    Column("FAIL/S", ">6", 0, lambda each: f"{each['failing_per_s']:.1f}"),
+    Column("REQ/S", ">7", 0, lambda each: f"{each['requests_per_s']:.1f}"),
+    Column("FAIL/S", ">6", 0, lambda each: f"{each['failures_per_s']:.1f}"),
     Column("CONNECTIONS", ">11", 0, lambda each: each["connections"]),
 )
 
@@ -93,7 +93,7 @@ class Screen:
             yield Line("connecting")
             return
         state = "stopping" if told["stopping"] else "ready" if told["ready"] else "not ready"
-        group = told["group"]
+        group = told["cluster"]
         leads = "leads" if group["role"] == "leader" else f"leader {group['leader'] or 'none'}"
         tone = "good" if told["ready"] and group["quorum"] else "bad"
         quorum = "" if group["quorum"] else ", no quorum: nothing can be changed"
@@ -290,12 +290,12 @@ def _fitted(name: str, width: int) -> str:
 
 def _trouble(backend: Plain) -> str:
     """Say what is wrong with one, or else how it is unlike the others."""
-    return backend["why"] or "; ".join(backend.get("unlike", {}).values())
+    return backend["reason"] or "; ".join(backend.get("unlike", {}).values())
 
 
 def _tone(backend: Plain) -> str:
     if backend["usable"]:
-        return "warn" if backend["why"] else "odd" if backend.get("unlike") else ""
+        return "warn" if backend["reason"] else "odd" if backend.get("unlike") else ""
     return "warn" if backend["state"] != "active" else "bad"
 
 
@@ -308,7 +308,8 @@ def _client(client: Plain, width: int) -> Iterator[Line]:
     yield from _facts(
         {
             "client": client["client"],
-            "requests": f"{client['per_s']:.1f}/s, {client['failing_per_s']:.1f}/s of them errors",
+            "requests": f"{client['requests_per_s']:.1f}/s,"
+            f" {client['failures_per_s']:.1f}/s of them errors",
             "connections": str(client["connections"]),
             "blocked": until,
         },
@@ -328,9 +329,9 @@ def _backend(row: Plain, more: Plain, width: int) -> Iterator[Line]:
             "weight": f"{row['weight']}{', a backup' if row['backup'] else ''}",
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {utc_time(check['at'])}" if check else "",
-            "trouble": row["why"],
+            "trouble": row["reason"],
             "unlike others": "; ".join(row.get("unlike", {}).values()),
-            "requests": f"{row['per_s']:.1f}/s, {row['failing_per_s']:.1f}/s fail",
+            "requests": f"{row['requests_per_s']:.1f}/s, {row['failures_per_s']:.1f}/s fail",
             "in flight": str(row["in_flight"]),
             "times": f"p50 {milliseconds(row['p50_ms'])}, p99 {milliseconds(row['p99_ms'])}",
             "ever": ", ".join(f"{row[each]} {each}" for each in EVER),

@@ -1,4 +1,4 @@
-"""`lb storage`: what a member's log on disk holds, and whether it is all there. Changes nothing."""
+"""`lb wal`: what a member's log on disk holds, and whether it is all there. Changes nothing."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from lb.errors import OperatorError
 from lb.raft.messages import ConfState, Entry, HardState
 
 
-@click.group(cls=CommandGroup)
+@click.group("wal", cls=CommandGroup)
 def storage() -> None:
     """What a member's log on disk holds. DIR is a data_dir, or the log's directory in it."""
 
@@ -114,7 +114,7 @@ def _verdict(found: FoundLog | None, problems: list[DamagedLog]) -> dict[str, An
     if found is not None:
         known = found.recovered
         plain |= {
-            "group": known.identity.group.hex(),
+            "cluster": known.identity.group.hex(),
             "member": known.identity.member,
             "term": known.hard.term,
             "vote": known.hard.vote,
@@ -132,7 +132,7 @@ def _verdict(found: FoundLog | None, problems: list[DamagedLog]) -> dict[str, An
 def _tell_verdict(found: FoundLog | None, problems: list[DamagedLog]) -> None:
     plain = _verdict(found, problems)
     if found is not None:
-        put(f"group {plain['group']}, member {plain['member']}")
+        put(f"group {plain['cluster']}, member {plain['member']}")
         put(f"term {plain['term']}, vote {plain['vote']}, commit {plain['commit']}")
         put(
             f"entries {plain['first']} to {plain['last']}, snapshot {plain['snapshot']}, "
@@ -147,7 +147,7 @@ def _tell_verdict(found: FoundLog | None, problems: list[DamagedLog]) -> None:
 
 
 def _plain_damage(error: DamagedLog) -> dict[str, Any]:
-    return {"file": error.file, "offset": error.offset, "why": error.why}
+    return {"file": error.file, "offset": error.offset, "reason": error.why}
 
 
 # --- Dump -------------------------------------------------------------------------------------
@@ -188,14 +188,14 @@ def _plain_segment(segment: Segment, data: bool) -> dict[str, Any]:
     header = segment.header
     return {
         "file": segment.name,
-        "group": header.identity.group.hex(),
+        "cluster": header.identity.group.hex(),
         "member": header.identity.member,
         "size": header.size,
         "first": header.first_index,
         "frames": [_plain_frame(frame, data) for frame in segment.frames],
         "torn": None
         if segment.torn is None
-        else {"offset": segment.torn.offset, "why": segment.torn.why},
+        else {"offset": segment.torn.offset, "reason": segment.torn.why},
     }
 
 

@@ -30,16 +30,16 @@ def store() -> None:
     help="Holds the password of the name in URL; for --undo, of the one that it was copied to.",
 )
 @note_option
-def copy(to: str | None, undo: bool, password_file: str | None) -> None:
+def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     """Copy a running group's registry, and have it written to there from now on.
 
     Until each instance's file names the new place and is reloaded, writes are refused, and all
     route by what they have. Workers are not touched.
 
     \b
-    lb store copy --to etcd://10.0.0.9,10.0.0.10,10.0.0.11
-    lb store copy --to etcd://accord@10.0.0.9/lb --password-file store.password
-    lb store copy --to members
+    lb store migrate --to etcd://10.0.0.9,10.0.0.10,10.0.0.11
+    lb store migrate --to etcd://accord@10.0.0.9/lb --password-file store.password
+    lb store migrate --to members
     """
     if (to is None) != undo:
         raise UsageError("say --to URL, or --undo")
@@ -49,10 +49,10 @@ def copy(to: str | None, undo: bool, password_file: str | None) -> None:
             body["password"] = read_file(password_file).strip()
         except (OSError, ValueError) as error:
             raise UsageError(f"{password_file} cannot be read: {error}") from None
-    plain = write("POST", "/v1/store/copy", body, seconds=SECONDS_MAX).plain
-    done = f'now, on each instance: store = "{to}" in [group], and lb reload'
+    plain = write("POST", "/v1/store/migrate", body, seconds=SECONDS_MAX).plain
+    done = f'now, on each instance: store = "{to}" in [cluster], and lb reload'
     if undo:
         done = f"the registry stays where it is, at revision {plain['revision']}"
     elif to == "members":
-        done = "now, on each instance: take store out of [group], keep members, and lb reload"
+        done = "now, on each instance: take store out of [cluster], keep members, and lb reload"
     answer(plain, done)

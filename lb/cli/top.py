@@ -39,7 +39,7 @@ def top() -> None:
     instance = find_admin()
     if not os.isatty(0) or not os.isatty(1):
         raise UsageError("lb top draws on a terminal", "lb status -o json is for scripts")
-    instance.ask("GET", "/v1/overview", query={"rows": "0"})  # What is wrong is said plainly.
+    instance.ask("GET", "/v1/overview", query={"limit": "0"})  # What is wrong is said plainly.
     os.environ.setdefault("ESCDELAY", "25")
     for name in ("COLUMNS", "LINES"):  # The terminal knows better, and changes.
         os.environ.pop(name, None)
@@ -72,13 +72,13 @@ def _show(window: curses.window, instance: Admin, screen: Screen) -> None:
 
 
 def _look(instance: Admin, screen: Screen) -> None:
-    query = {"rows": str(ROWS_MAX), "find": screen.find}
+    query = {"limit": str(ROWS_MAX), "find": screen.find}
     try:
         screen.overview = instance.ask("GET", "/v1/overview", query=query).plain
         if screen.clients is not None:
             screen.clients = instance.get("/v1/clients").plain["clients"]
         if path := screen.asks_for():
-            screen.details = instance.get(path, view="group").plain
+            screen.details = instance.get(path, view="cluster").plain
     except AccordError as error:
         screen.note = f"{error.message}; what is shown is old"
 

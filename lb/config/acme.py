@@ -112,7 +112,7 @@ class Acme(Section):
     secret: Annotated[str, PlainSecret()] = setting(
         "",
         "What the account's key is made of, the same on all instances of a group. Default:"
-        " group.secret; alone, one of our own.",
+        " cluster.secret; alone, one of our own.",
         repr=False,
     )
     secret_file: File | None = setting(None, "A file that holds it.", "acme.secret")

@@ -109,7 +109,7 @@ class Admin(Section):
     hosts: Several[Annotated[str, HostPattern()]] = setting(
         [], "Names by which a browser may call us.", ["lb.example.com"]
     )
-    probe: Annotated[str, ListenAddress()] | None = restart(
+    probe_address: Annotated[str, ListenAddress()] | None = restart(
         None,
         "A second, plain address that knows only /livez, /readyz and /metrics.",
         "0.0.0.0:9902",

@@ -118,7 +118,7 @@ def pairs_of(config: Config) -> set[tuple[str, str]]:
 
 def group_tls(config: Config) -> GroupTls | None:
     """Return what members know each other by, if it is certificates."""
-    return config.group.tls if config.group else None
+    return config.cluster.tls if config.cluster else None
 
 
 def check_certificates(
@@ -134,9 +134,9 @@ def check_certificates(
         wrong = list(_errors(config, tree))
         return (
             [Finding(path, each.message, each.hint)
-             for path, each in wrong if path[:2] == ("group", "tls")],
+             for path, each in wrong if path[:2] == ("cluster", "tls")],
             [f"{each.message}: {_place(path)} does without until it can be read"
-             for path, each in wrong if path[:2] != ("group", "tls")] + list(_oddities(config)),
+             for path, each in wrong if path[:2] != ("cluster", "tls")] + list(_oddities(config)),
         )  # fmt: skip
     until = time.monotonic() + patience
     while True:
@@ -187,9 +187,9 @@ def _others(config: Config) -> Iterator[tuple[Path, str, str, str, str | None]]:
         yield ("admin", "tls"), tls.cert, tls.key, "", None
         yield ("admin",), "", "", "client_ca", config.admin.client_ca
     if group := group_tls(config):
-        yield ("group", "tls"), group.cert, group.key, "ca", group.ca
-    if config.group and (store := config.group.store_tls):
-        yield ("group", "store_tls"), store.cert, store.key, "ca", store.ca
+        yield ("cluster", "tls"), group.cert, group.key, "ca", group.ca
+    if config.cluster and (store := config.cluster.store_tls):
+        yield ("cluster", "store_tls"), store.cert, store.key, "ca", store.ca
     yield ("acme",), "", "", "ca", config.acme.ca
     for name, upstream in config.upstream.items():
         where: Path = ("upstream", name, "tls")

@@ -49,7 +49,7 @@ def check(config: Config, tree: Mapping[str, Any], *, sound: bool) -> list[Findi
     written: what is wrong in itself is not in the config, and yet is not missing.
     """
     findings = [*_addresses(config), *_admin(config, _table(tree, "admin"))]
-    findings += [*_group(config, _table(tree, "group")), *_acme(config)]
+    findings += [*_group(config, _table(tree, "cluster")), *_acme(config)]
     findings += _conflicts(config, {} if sound else _table(tree, "route"))
     if sound and not findings:
         findings += [*_unreachable(config), *_nothing(config)]
@@ -115,10 +115,10 @@ def _addresses(config: Config) -> Iterator[Finding]:
 
 def _all_addresses(config: Config) -> Iterator[tuple[Path, str, str]]:
     yield ("admin", "address"), config.admin.address, "[admin]"
-    if config.admin.probe is not None:
-        yield ("admin", "probe"), config.admin.probe, "[admin] probe"
-    if config.group is not None:
-        yield ("group", "listen"), config.group.listen, "[group]"
+    if config.admin.probe_address is not None:
+        yield ("admin", "probe_address"), config.admin.probe_address, "[admin] probe_address"
+    if config.cluster is not None:
+        yield ("cluster", "listen"), config.cluster.listen, "[cluster]"
     for name, listener in config.listener.items():
         for index, text in enumerate(listener.address):
             yield ("listener", name, "address", index), text, f"[listener.{name}]"
@@ -141,27 +141,27 @@ def _admin(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def _group(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
-    group = config.group
+    group = config.cluster
     if group is None:
         return
     listen, name = listen_address(group.listen), config.node.name
     if listen.is_everywhere and name not in _table(written, "members"):
         yield Finding(
-            ("group", "listen"),
+            ("cluster", "listen"),
             f"others could not know where {shown(name)} can be reached",
             f"listen on one address, or add {shown(name)} to members",
         )
     known = any(written.get(key) for key in ("tls", "secret", "secret_file"))
     if not known and not _stays_here(group):
         yield Finding(
-            ("group", "listen"),
+            ("cluster", "listen"),
             "others could reach this: members must know each other by tls or a secret",
-            'add secret_file = "group.secret", or tls',
+            'add secret_file = "cluster.secret", or tls',
         )
 
 
 def _acme(config: Config) -> Iterator[Finding]:
-    group, acme = config.group, config.acme
+    group, acme = config.cluster, config.acme
     if group and group.security != "secret" and not (acme.secret or acme.secret_file):
         for name, listener in config.listener.items():
             if any(pair.acme for pair in listener.tls):
@@ -284,9 +284,9 @@ def _warnings_of_shares(name: str, limits: ListenerLimits, workers: int) -> Iter
             f"listener.{name}.limits.connections is {limits.connections},"
             f" less than the {workers} workers: some could accept nobody"
         )
-    if 0 < limits.per_client < workers:
+    if 0 < limits.connections_per_client < workers:
         yield (
-            f"listener.{name}.limits.per_client is {limits.per_client},"
+            f"listener.{name}.limits.connections_per_client is {limits.connections_per_client},"
             f" less than the {workers} workers: each of them takes one"
         )
 
@@ -299,16 +299,16 @@ def _warnings_of_admin(config: Config) -> Iterator[str]:
 
 
 def _warnings_of_group(config: Config) -> Iterator[str]:
-    group, name = config.group, config.node.name
+    group, name = config.cluster, config.node.name
     if group is None:
         return
     if group.members and not group.join and name not in group.members:
-        yield f"group.members has no {name}, which is this instance: it can only join the others"
+        yield f"cluster.members has no {name}, which is this instance: it can only join the others"
     if group.security == "none":
         yield "the group has neither a secret nor tls: any user of this machine can join it"
     elif group.security == "tls" and (group.secret or group.secret_file):
-        yield "group.secret is not used, as there is group.tls"
+        yield "cluster.secret is not used, as there is cluster.tls"
     if group.store is None:
         for key in STORE_KEYS:
             if getattr(group, key):
-                yield f"group.{key} is not used, as there is no group.store"
+                yield f"cluster.{key} is not used, as there is no cluster.store"

@@ -147,13 +147,13 @@ def _written(value: Any) -> str:
 
 def security_changes(old: Config, new: Config) -> tuple[str, ...]:
     """
-    Name the keys of `[group]` that wait for a restart because how members know each other changes.
+    Name the keys of `[cluster]` that wait for a restart because peer authentication changes.
 
     Another secret is taken up at once. None at all is not: the address that we listen on stays.
     """
-    if old.group is None or new.group is None or old.group.security == new.group.security:
+    if old.cluster is None or new.cluster is None or old.cluster.security == new.cluster.security:
         return ()
-    return ("group.tls", "group.secret")
+    return ("cluster.tls", "cluster.secret")
 
 
 def _needs_restart(path: str) -> bool:

@@ -92,7 +92,7 @@ def show(config: Config) -> str:
 def without_secrets(config: Config) -> dict[str, Any]:
     """Return a configuration as plain values; where a secret has a file, the file says it all."""
     plain = config.model_dump(mode="json")
-    for table in (plain["group"] or {}, *plain["admin"]["tokens"]):
+    for table in (plain["cluster"] or {}, *plain["admin"]["tokens"]):
         for key in ("secret", "token", "store_password"):
             if key in table and (table.get(f"{key}_file") or not table[key]):
                 del table[key]

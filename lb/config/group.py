@@ -1,4 +1,4 @@
-"""The shape of `[group]`: who the others are, and how they know each other."""
+"""The shape of `[cluster]`: who the others are, and how they know each other."""
 
 from __future__ import annotations
 
@@ -79,14 +79,14 @@ class GroupTls(Section):
     )
     key: File = setting(..., "A PEM file with its private key, without a passphrase.", "a.key")
     ca: File = setting(
-        ..., "A PEM file with the group's own authority; no other is believed.", "group-ca.pem"
+        ..., "A PEM file with the group's own authority; no other is believed.", "cluster-ca.pem"
     )
 
 
 class Group(Section):
     """The instances that agree on backends. Left out: a group of one."""
 
-    noun = "[group]"
+    noun = "[cluster]"
 
     listen: Annotated[str, GroupListen()] = restart(
         ..., "Where other members reach us.", "10.0.0.1:9901"
@@ -133,7 +133,7 @@ class Group(Section):
     tls: GroupTls | None = setting(
         None,
         "Members know each other by certificates. Read again when the files change.",
-        {"cert": "a.pem", "key": "a.key", "ca": "group-ca.pem"},
+        {"cert": "a.pem", "key": "a.key", "ca": "cluster-ca.pem"},
     )
     secret: Annotated[tuple[str, ...], SharedSecrets()] = setting(
         (),
@@ -142,7 +142,7 @@ class Group(Section):
         repr=False,
     )
     secret_file: File | None = setting(
-        None, "A file that holds the secret; read again at a reload.", "group.secret"
+        None, "A file that holds the secret; read again at a reload.", "cluster.secret"
     )
 
     @property

@@ -127,7 +127,7 @@ def catalogue(folders: list[str], enable: list[str]) -> Catalogue:
             _look_through(folder, known, own=True)
             break
     for index, name in enumerate(folders):
-        at: Place = ("plugins", "folders", index)
+        at: Place = ("plugins", "dirs", index)
         try:
             _refuse_folder(name)
             _look_through(Path(name), known, own=False)
@@ -147,9 +147,9 @@ def judge_plugins(
     """
     uses = list(uses_in(config.plugins, config.listener, config.route))
     others = _others_in(config)
-    if not uses and not others and not config.plugins.folders and not config.plugins.enable:
+    if not uses and not others and not config.plugins.dirs and not config.plugins.enable:
         return Judged(config)
-    known = catalogue(config.plugins.folders, config.plugins.enable)
+    known = catalogue(config.plugins.dirs, config.plugins.enable)
     findings, problems = list(known.findings), list(known.problems)
     code: dict[str, dict[str, str]] = {}
     checked: dict[Place, Use] = {}
@@ -238,7 +238,7 @@ def _served_by(
 
 
 def _served_files(cls: type[Plugin[Any]], use: Use) -> Iterator[tuple[list[str], str]]:
-    """Yield the key path and the file name of each `ServedFile` setting."""
+    """Yield the key path and the file name of each `PublicFile` setting."""
     for each in marked_in(cls, "served_file"):
         for name in texts_at(use.settings, each.split(".")):
             yield each.split("."), name

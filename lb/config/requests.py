@@ -308,9 +308,9 @@ class ErrorStatus(Kind):
 
 @dataclass(frozen=True, slots=True)
 class BackendHost(Kind):
-    """What Host the backend sees: `keep`, `backend` or a name, with a port if need be."""
+    """What Host the backend sees: `preserve`, `backend` or a name, with a port if need be."""
 
-    words = '"keep", "backend" or a host name'
+    words = '"preserve", "backend" or a host name'
 
     def read(self, value: object) -> str:
         """Take a word or what can stand in a Host header."""

@@ -23,7 +23,7 @@ from lb.config.positions import ScanError, scan
 
 KEPT_FILE = "rollout.toml"
 OFFERED_FILE = "rollout-offered.toml"  # While it is voted on.
-OWN = ("node", "group", "admin", "kubernetes", "log", "access_log")  # What is never shared.
+OWN = ("node", "cluster", "admin", "kubernetes", "log", "access_log")  # What is never shared.
 DIGEST_LENGTH = 16
 HEAD = "# Rolled out by `lb rollout`, which replaces this file: "
 

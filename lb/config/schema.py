@@ -155,10 +155,10 @@ class Node(Carrier):
         " given less time.",
         4,
     )
-    grace: Seconds = setting(
+    shutdown_delay: Seconds = setting(
         5.0, "At a stop: how long to stay open, yet not ready, so that others notice."
     )
-    drain: Seconds = setting(30.0, "At a stop: how long what runs may take to finish.")
+    drain_timeout: Seconds = setting(30.0, "At a stop: how long what runs may take to finish.")
     needs_backends: Switch = setting(
         False, "Not ready while no backend is usable, though no other member reaches any."
     )
@@ -204,7 +204,7 @@ class AccessLog(Section):
         "json",
         '"json", "combined" (as web servers have it), or a template.',
         "combined",
-        '{client} "{method} {path}" {status} {ms} {header:user-agent}',
+        '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}',
     )
     redact: Several[String] = setting(
         [], 'What to leave out: "query", and names of headers.', ["query", "referer"]
@@ -228,7 +228,7 @@ class ListenerLimits(Section):
     request_line: Annotated[int, Size(64, 1 << 20)] = setting(
         8 * 1024, "The request line; above: 414."
     )
-    per_client: Annotated[int, Whole(0, CONNECTIONS_MAX)] = setting(
+    connections_per_client: Annotated[int, Whole(0, CONNECTIONS_MAX)] = setting(
         0,
         "Open connections from one address (of IPv6: from one /64), dealt out to workers as well;"
         " above: 429. 0: no limit.",
@@ -377,7 +377,7 @@ class RouteCache(Section):
 
     noun = "a route's cache"
 
-    lifetime: Seconds = setting(
+    default_ttl: Seconds = setting(
         0.0,
         "Of a 200 or 301 that says nothing of caching, to a request without a cookie or a login;"
         ' "0s": not kept.',
@@ -467,12 +467,12 @@ class Route(Section):
         {"status": 308, "location": "https://example.com/"},
     )
     files: File | None = served.FILES
-    missing: Annotated[str, UrlPath()] | None = served.MISSING
+    fallback: Annotated[str, UrlPath()] | None = served.MISSING
     cache_control: Annotated[str, served.FieldValue()] | None = served.CACHE_CONTROL
     types: dict[Annotated[str, served.Ending()], Annotated[str, served.ContentType()]] = (
         served.TYPES
     )
-    links: Switch = served.LINKS
+    external_symlinks: Switch = served.LINKS
     body_max: Bytes | None = setting(
         None, "The largest request body; above: 413. Default: none.", "10MiB"
     )
@@ -487,7 +487,7 @@ class Route(Section):
         "Keep answers that backends mark as for all, and give them to who asks next; true, or a"
         " table.",
         True,
-        {"lifetime": "1s", "stale": "1m"},
+        {"default_ttl": "1s", "stale": "1m"},
     )
 
     plugins: Several[Use] = setting(
@@ -567,14 +567,14 @@ class Config(Section):
 
     noun = "this file"
 
-    version: Annotated[int, Whole(0, 2**53)] | None = setting(
+    serial: Annotated[int, Whole(0, 2**53)] | None = setting(
         None, "Raise it so that a new machine's file may change the registry."
     )
     node: Node = setting(Node(), "This instance.")
     admin: Admin = setting(Admin(), "Where operators talk to it.")
     log: Log = setting(Log(), "The daemon's own log.")
     access_log: AccessLog = setting(AccessLog(), "One line for every exchange.")
-    group: Group | None = restart(
+    cluster: Group | None = restart(
         None, "The instances that agree on backends. Left out: a group of one."
     )
     acme: Acme = setting(Acme(), "Who is asked for certificates by ACME.")

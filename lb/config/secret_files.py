@@ -36,7 +36,7 @@ class SecretsRead:
 
 def secret_files(config: Config) -> tuple[str, ...]:
     """Name the files that hold a config's secrets: another one is another config."""
-    group, acme = config.group, config.acme
+    group, acme = config.cluster, config.acme
     named = [each.token_file for each in config.admin.tokens]
     named += [acme.secret_file, acme.eab_key_file]
     named += [group.secret_file, group.store_password_file] if group else []
@@ -49,8 +49,8 @@ def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsRead:
     update: dict[str, Any] = {"admin": reading.admin()}
     if config.acme.secret_file or config.acme.eab_key_file:
         update["acme"] = reading.acme()
-    if config.group is not None:
-        update["group"] = reading.group()
+    if config.cluster is not None:
+        update["cluster"] = reading.group()
     read = config.model_copy(update=update)
     told = reading.odd + list(weak(tree, reading.texts))
     texts = list(reading.texts.values())
@@ -66,9 +66,9 @@ class _Reading:
         self.texts: dict[str, str] = {}
 
     def group(self) -> Group:
-        group = self._config.group
+        group = self._config.cluster
         assert group is not None
-        path: Path = ("group",)
+        path: Path = ("cluster",)
         group = self._filled(group, (*path, "secret_file"), SharedSecrets(), "secret")
         return self._filled(group, (*path, "store_password_file"), PlainSecret(), "password")
 

@@ -244,7 +244,7 @@ def without_passwords(plain: Any, *, marked: bool = False) -> Any:
 def weak(tree: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
     """Name secrets that could be guessed; `texts` are those that were read from files."""
     written, admin = dict(texts), tree.get("admin")
-    for name in ("group", "acme"):
+    for name in ("cluster", "acme"):
         table = tree.get(name)
         if isinstance(table, dict) and isinstance(table.get("secret"), str):
             written[f"{name}.secret"] = table["secret"]

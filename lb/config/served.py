@@ -84,19 +84,19 @@ class ContentType(FieldValue):
 def judge_files(route: Route) -> None:
     """Refuse keys of a route that have nothing to do with each other."""
     if route.files is None:
-        for key in ("missing", "cache_control", "types", "links"):
+        for key in ("fallback", "cache_control", "types", "external_symlinks"):
             if getattr(route, key):
                 raise wrong(f"{key} means nothing without files", "add files", at=(key,))
     elif route.respond is not None:
         raise wrong("a route has files or an answer, not both", "leave one out", at=("respond",))
-    elif route.missing and route.upstream is not None:
+    elif route.fallback and route.upstream is not None:
         hint = "leave one out"
-        raise wrong("what is not there is the upstream's, or a page's", hint, at=("missing",))
-    elif route.missing:
-        name = name_below(route.missing.encode(), "") or ""
+        raise wrong("what is not there is the upstream's, or a page's", hint, at=("fallback",))
+    elif route.fallback:
+        name = name_below(route.fallback.encode(), "") or ""
         if "." not in name.rpartition("/")[2]:  # Of a folder it would be no page.
-            said = f"{shown(route.missing)} is no page's name"
-            raise wrong(said, write("/index.html"), at=("missing",))
+            said = f"{shown(route.fallback)} is no page's name"
+            raise wrong(said, write("/index.html"), at=("fallback",))
 
 
 def with_private(config: Config, named: Iterable[str], *, rolled_out: bool) -> Config:

@@ -54,7 +54,7 @@ def store_place(text: str) -> StorePlace:
     if found is None:
         raise wrong(f"{shown(text)} is no store", example)
     if found["password"]:
-        raise wrong("a URL is shown to others", "say group.store_password_file")
+        raise wrong("a URL is shown to others", "say cluster.store_password_file")
     if found["kind"] not in PORTS:
         raise wrong(f"no store is of the kind {shown(found['kind'])}", f"say {', '.join(PORTS)}")
     kind = cast(StoreKind, found["kind"])

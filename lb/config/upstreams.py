@@ -159,7 +159,7 @@ class UpstreamTimeouts(Section):
     noun = "an upstream's timeouts"
 
     connect: SomeSeconds = setting(3.0, "To connect; then the next backend is tried.")
-    response: SomeSeconds = setting(
+    response_header: SomeSeconds = setting(
         60.0, "From the request to the end of the answer's head; then 504."
     )
     stall: SomeSeconds = setting(60.0, "How long an answer may pause between two reads.")
@@ -201,7 +201,7 @@ class UpstreamLimits(Section):
 
     noun = "an upstream's limits"
 
-    per_backend: Annotated[int, Whole(0, 1_000_000)] = setting(
+    requests_per_backend: Annotated[int, Whole(0, 1_000_000)] = setting(
         0, "Requests that one backend works on at a time; 0: no limit."
     )
     queue: Annotated[int, Whole(0, 100_000)] = setting(
@@ -245,7 +245,7 @@ class UpstreamTls(Section):
     ca: Annotated[str, FileName(empty=True)] = setting(
         "", "A PEM file with the authorities to accept; default: the system's.", "backends-ca.pem"
     )
-    name: Annotated[str, Text(empty=True)] = setting(
+    server_name: Annotated[str, Text(empty=True)] = setting(
         "",
         'The name to ask for and to expect; default: the address\'s own. "host": the one in each'
         " request's Host, as servers of many sites want it.",
@@ -259,11 +259,13 @@ class UpstreamTls(Section):
     @model_validator(mode="after")
     def _fits(self) -> UpstreamTls:
         require_pair(self.cert, self.key)
-        if self.name:
+        if self.server_name:
             try:
-                host = backend_address(f"{self.name}:443").host
+                host = backend_address(f"{self.server_name}:443").host
             except BadAddressError as error:
-                raise wrong(f"{shown(self.name)} is not a host", error.hint, at=("name",)) from None
+                raise wrong(
+                    f"{shown(self.server_name)} is not a host", error.hint, at=("server_name",)
+                ) from None
             assert host, "an address has one"
         if self.ca and not self.verify:
             raise wrong("ca means nothing without verify", "leave one out", at=("ca",))
@@ -291,7 +293,7 @@ class Upstream(Section):
     slow_start: Seconds = setting(
         0.0, "From little to all of its share, after a recovery or when it joins."
     )
-    panic: Fraction = setting(
+    panic_threshold: Fraction = setting(
         0.3, 'Less than this usable: health is ignored, visibly; "0%": never.'
     )
     active_min: Fraction = setting(
@@ -306,8 +308,8 @@ class Upstream(Section):
     keepalive: Keepalive = setting(Keepalive(), "Connections kept for the next request.")
     drain: Drain = setting(Drain(), "How a backend leaves that still has requests.")
     tls: UpstreamTls = setting(UpstreamTls(), "TLS with backends that are https://.")
-    host: Annotated[str, BackendHost()] = setting(
-        "keep", 'The Host that backends see: "keep", "backend" (its address), or a name.'
+    host_header: Annotated[str, BackendHost()] = setting(
+        "preserve", 'The Host that backends see: "preserve", "backend" (its address), or a name.'
     )
     protocol: Annotated[str, Choice(("http/1.1", "h2"))] = setting(
         "http/1.1",
@@ -321,7 +323,7 @@ class Upstream(Section):
     via: Switch = setting(
         True, "Name ourselves in Via; nginx and IIS do not compress for requests that have one."
     )
-    underscores: Switch = setting(
+    underscores_in_headers: Switch = setting(
         False,
         "Pass on header fields with `_` in their names, as api_key, but for those that WSGI and"
         " CGI would take for another.",
@@ -348,11 +350,11 @@ class Upstream(Section):
                 "leave one out",
                 at=("proxy_protocol",),
             )
-        if self.protocol == "h2" and self.tls.name == BY_HOST:
+        if self.protocol == "h2" and self.tls.server_name == BY_HOST:
             raise wrong(
                 "in HTTP/2 requests for many names share a connection",
                 "write the name itself, or leave out protocol",
-                at=("tls", "name"),
+                at=("tls", "server_name"),
             )
         return self
 

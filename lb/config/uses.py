@@ -83,7 +83,7 @@ class Plugins(Carrier):
 
     noun = "[plugins]"
 
-    folders: Several[File] = setting(
+    dirs: Several[File] = setting(
         [],
         "More folders of plugins, a file each, besides those that come with Accord; beside the"
         " file, if relative. Nobody else may be able to write into them.",
@@ -98,7 +98,7 @@ class Plugins(Carrier):
         [{"use": "request_id"}],
     )
     code: dict[str, dict[str, str]] = internal({}, "*code")
-    public_only: list[str] = internal([], "*public_only")  # A rollout's `ServedFile` settings.
+    public_only: list[str] = internal([], "*public_only")  # A rollout's `PublicFile` settings.
 
     def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
         """Show the code's digests to who compares: what changed is told where only the code did."""

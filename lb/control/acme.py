@@ -208,7 +208,7 @@ class Acme:
         """Have a certificate from the others, or from the authority if it is our turn to ask."""
         if await self._others_settle(name, account) or not self._ready():
             return
-        if self._config().group is None:
+        if self._config().cluster is None:
             await self._order(name, account)
             return
         lock = lock_of_order(name)

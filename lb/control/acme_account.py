@@ -82,8 +82,8 @@ def account_of(config: Config) -> Account | None:
         return None
     if config.acme.secret:
         return _made_of(config.acme.secret.encode())
-    if config.group is not None:
-        return _made_of(config.group.secret[0].encode()) if config.group.secret else None
+    if config.cluster is not None:
+        return _made_of(config.cluster.secret[0].encode()) if config.cluster.secret else None
     folder = os.path.dirname(next(iter(ordered.values()))[0])
     try:
         return _made_of(_own_seed(folder))

@@ -41,7 +41,7 @@ from lb.pem import ALPN, HTTP2, client_context, load_pair, new_context
 log = logging.getLogger(__name__)
 
 PART: Final = "control/certificates"
-OURS: Final = {"admin", "group"}  # Who uses certificates that no worker is to have.
+OURS: Final = {"admin", "cluster"}  # Who uses certificates that no worker is to have.
 INTERVAL: Final = 1.0  # Seconds from look to look.
 PATIENCE: Final = 10.0  # For files that somebody is replacing.
 SOON: Final = 14 * 86_400.0  # Before its end a certificate is spoken of,
@@ -363,8 +363,8 @@ def _wanted(config: Config) -> dict[Key, list[str]]:
         if config.admin.client_ca:
             wanted[config.admin.client_ca,].append("admin")
     if group := group_tls(config):
-        wanted[group.cert, group.key].append("group")
-        wanted[group.ca,].append("group")
+        wanted[group.cert, group.key].append("cluster")
+        wanted[group.ca,].append("cluster")
     for name, upstream in config.upstream.items():
         if upstream.tls.cert:
             wanted[upstream.tls.cert, upstream.tls.key].append(f"upstream.{name}")

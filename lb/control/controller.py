@@ -168,8 +168,11 @@ class Controller:
             self._spawn(self._reloader.start())  # Nobody's traffic waits for a group to agree.
         addresses = addresses_of(config)
         await self._supervisor.ensure(addresses)
-        own = [config.admin.address, *([config.admin.probe] if config.admin.probe else [])]
-        listen = [config.group.listen] if config.group else []
+        own = [
+            config.admin.address,
+            *([config.admin.probe_address] if config.admin.probe_address else []),
+        ]
+        listen = [config.cluster.listen] if config.cluster else []
         socks = await self._supervisor.own([*own, *listen])
         held = {address for address, own in welcome["held"].items() if not own}
         self._supervisor.forget(held - set(addresses))
@@ -227,7 +230,7 @@ class Controller:
         self.name, warning = settle_name(folder, config.node.name)
         if warning:
             log.warning("%s", warning)
-        self._group = Group(folder, self.name, lambda: self.config.group, wall_time)
+        self._group = Group(folder, self.name, lambda: self.config.cluster, wall_time)
         self.group = GroupOperations(self._group)
         group = self._group
         self._admins = KnownAdmins(lambda: (self.config, group.others.news, group.registry.members))
@@ -325,8 +328,8 @@ class Controller:
         config = in_force.loaded.config
         self._supervisor.settle(
             config.node.worker_count(),
-            config.node.grace,
-            config.node.drain,
+            config.node.shutdown_delay,
+            config.node.drain_timeout,
             config.log.model_dump(),
         )
         self._group.adopt()

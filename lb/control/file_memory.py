@@ -156,7 +156,7 @@ class FileSays(Membership):
                 )
                 for name, upstream in config.upstream.items()
             },
-            version=config.version or 0,
+            version=config.serial or 0,
             active_min={name: upstream.active_min for name, upstream in config.upstream.items()},
         )
 

@@ -132,9 +132,9 @@ class Reloader:
             await self._parts.prepare(loaded.config)
             if loaded.rollout is not None and loaded.rollout.strays:
                 raise RefusedError(
-                    "rollout-in-force",
+                    "rollout-active",
                     f"{self._in_force.path} has changed in what a rollout replaces",
-                    "roll out what you want, or `lb rollout release` first",
+                    "roll out what you want, or `lb rollout detach` first",
                 )
             changes, config = await self._compared_with(loaded.config)
             loaded = replace(loaded, config=config)
@@ -163,13 +163,13 @@ class Reloader:
         """Raise unless there is something to go back to."""
         if self._in_force.loaded.rollout is not None:
             hint = "`lb rollout rollback` goes back, on all instances"
-            raise RefusedError("rollout-in-force", "a rollout is in force, not the file", hint)
+            raise RefusedError("rollout-active", "a rollout is in force, not the file", hint)
         if self._in_force.undone and not self._before:
             what = "what was in force before the last reload is in force again already"
-            raise RefusedError("nothing-before", what, "put the file right, and reload it")
+            raise RefusedError("no-previous-config", what, "put the file right, and reload it")
         if not self._before:
             raise RefusedError(
-                "nothing-before",
+                "no-previous-config",
                 "no reload has changed anything since this controller began, or a rollout ended",
                 "put the file right, and reload it",
             )
@@ -383,16 +383,16 @@ def keep_restart_keys(running: Config, wanted: Config) -> Config:
             update[name] = after.model_copy(update=kept)
         elif needs_restart(field):
             update[name] = before
-    group = update.get("group")
-    if running.group and isinstance(group, Group) and not (group.store or group.members):
+    group = update.get("cluster")
+    if running.cluster and isinstance(group, Group) and not (group.store or group.members):
         # Whoever leaves a store needs members to ask, and those wait for a restart.
-        store = {key: getattr(running.group, key) for key in STORE_KEYS if not group.join}
-        update["group"] = group.model_copy(update=store)
+        store = {key: getattr(running.cluster, key) for key in STORE_KEYS if not group.join}
+        update["cluster"] = group.model_copy(update=store)
     if security_changes(running, wanted):
-        assert running.group is not None
+        assert running.cluster is not None
         # Listening where others can reach us, and asking nobody who they are, is never in force.
-        kept = {key: getattr(running.group, key) for key in ("tls", "secret", "secret_file")}
-        update["group"] = update["group"].model_copy(update=kept)
+        kept = {key: getattr(running.cluster, key) for key in ("tls", "secret", "secret_file")}
+        update["cluster"] = update["cluster"].model_copy(update=kept)
     return wanted.model_copy(update=update)
 
 

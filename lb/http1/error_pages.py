@@ -22,4 +22,4 @@ def on_page(reply: Reply, page: str, request_id: str, upstream: str) -> Reply:
     ):
         if word in page:
             page = page.replace(word, escape(value))
-    return replace(reply, fields=(*reply.fields, CONTENT_TYPE), body=page)
+    return replace(reply, headers=(*reply.headers, CONTENT_TYPE), body=page)

@@ -97,9 +97,9 @@ def _via_line(before: bytes, ours: bytes, minor: int) -> bytes:
 
 def host_for(policy: str, asked: bytes | None, authority: str) -> bytes:
     """Return the Host that a backend sees: the client's, its own address, or a fixed name."""
-    if policy == "keep" and asked:
+    if policy == "preserve" and asked:
         return asked
-    if policy in ("keep", "backend"):
+    if policy in ("preserve", "backend"):
         return authority.encode()
     return policy.encode()
 

@@ -30,7 +30,8 @@ PROXY_ERRORS: Final = {
     "backend_unprocessed": "connection_limit_reached",
     "no_backend": "destination_unavailable",
     "queue_timeout": "connection_limit_reached",
-    "limited": "connection_limit_reached",
+    "resource_limited": "connection_limit_reached",
+    "rate_limited": "http_request_denied",
     "overloaded": "proxy_internal_error",
     "too_large": "http_request_error",
     "client_error": "http_request_error",
@@ -51,13 +52,13 @@ class Reply:
     """
     An answer that no backend gave.
 
-    `end` is the access log's word, or "ok" for an answer that was asked for (`respond`).
+    `outcome` is the access log's word, or "ok" for an answer that was asked for (`respond`).
     """
 
     status: int
-    end: str
+    outcome: str
     detail: str = ""
-    fields: tuple[tuple[str, str], ...] = ()
+    headers: tuple[tuple[str, str], ...] = ()
     body: str | bytes | None = None
 
 
@@ -73,7 +74,7 @@ def ends_events(reply: Reply, head: RequestHead) -> bool:
     """
     return (
         reply.status in (502, 503, 504)
-        and reply.end != "ok"
+        and reply.outcome != "ok"
         and head.method == b"GET"
         and field_values(head.fields.block, b"accept") == [b"text/event-stream"]
     )
@@ -83,18 +84,16 @@ def render(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes
     """Return the whole answer; `name` is this instance's word in Proxy-Status."""
     reason = REASONS.get(reply.status, b"Unknown")
     body = body_of(reply)
-    given = {key.lower() for key, _ in reply.fields}
+    given = {key.lower() for key, _ in reply.headers}
     lines = [b"HTTP/1.1 %d %b" % (reply.status, reason)]
     if "date" not in given:
         lines.append(b"Date: " + date)
-    lines += [f"{key}: {value}".encode("latin-1") for key, value in reply.fields]
-    if reply.end != "ok":
-        error = PROXY_ERRORS.get(reply.end, "proxy_internal_error").encode()
-        if reply.status == 429 and reply.end == "limited":
-            error = b"http_request_denied"  # By a rate limit: no connection is too many.
+    lines += [f"{key}: {value}".encode("latin-1") for key, value in reply.headers]
+    if reply.outcome != "ok":
+        error = PROXY_ERRORS.get(reply.outcome, "proxy_internal_error").encode()
         details = b'; details="%b"' % _quoted(reply) if reply.detail else b""
         lines.append(b"Proxy-Status: %b; error=%b%b" % (name, error, details))
-    if reply.status >= 400 and reply.end != "ok" and "cache-control" not in given:
+    if reply.status >= 400 and reply.outcome != "ok" and "cache-control" not in given:
         lines.append(b"Cache-Control: no-store")  # Caches may keep a 404 for as long as they like.
     if reply.status in (502, 503, 504) and "retry-after" not in given:
         lines.append(b"Retry-After: %d" % RETRY_AFTER_S)

@@ -181,10 +181,10 @@ def _plan_files(route: schema.Route, node: schema.Node) -> model.Files | None:
         return None
     return model.Files(
         route.files,
-        (name_below(route.missing.encode(), "") or "") if route.missing else "",
+        (name_below(route.fallback.encode(), "") or "") if route.fallback else "",
         route.cache_control or "",
         tuple(route.types.items()),
-        route.links,
+        route.external_symlinks,
         node.public_files,
         node.served_directories.get(route.files, ""),
     )
@@ -236,7 +236,7 @@ def _plan_upstream(
         buffer=_to_model(buffer) if buffer.request or buffer.response else None,
         tls=model.UpstreamTls(
             verify=tls.verify,
-            name=tls.name,
+            name=tls.server_name,
             ca=certificates.authorities(tls.ca),
             certificate="" if pair is None else pair.digest,
         ),

@@ -135,14 +135,14 @@ class Request(RequestState):
         The path by which to decide whether this may pass: as the most eager server reads it.
 
         So it has neither parameters (`;x=y`) nor encoded slashes, and no query. What is let in by
-        its path has to be so by `normal_path` as well, which others read.
+        its path has to be so by `path_with_params` as well, which others read.
         """
         if self._path is None:
-            self._path = plainest(self.normal_path)
+            self._path = plainest(self.path_with_params)
         return self._path
 
     @property
-    def normal_path(self) -> str:
+    def path_with_params(self) -> str:
         """The path as it may be asked for: normalised, with all that a backend may look at."""
         path = self.target.partition("?")[0]
         return normalise(path) if path[:1] == "/" else "/"
@@ -171,7 +171,7 @@ class Request(RequestState):
         return self._origin.client_info.address
 
     @property
-    def subject(self) -> str:
+    def client_cert_subject(self) -> str:
         """The subject of the client's certificate, "" without one."""
         return self._origin.client_info.subject.decode("latin-1")
 
@@ -220,7 +220,7 @@ class Request(RequestState):
         return None if value is None else value.decode("latin-1")
 
     @property
-    def claimed_id(self) -> str | None:
+    def client_request_id(self) -> str | None:
         """The X-Request-ID that the client itself sent: anything, by anybody."""
         values = field_values(self._head.fields.block, b"x-request-id")
         return values[0].decode("latin-1") if values else None
@@ -362,20 +362,20 @@ class Response(ResponseState):
 
 
 class Try(NamedTuple):
-    """One try of an exchange: `began` is seconds after the exchange did; `cause` as in `End`."""
+    """One attempt: `began` is seconds after the request began; `outcome` is as in `Result`."""
 
     backend: str
-    cause: str
+    outcome: str
     began: float
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
-class End:
-    """How an exchange went. `cause` is the access log's word: "ok", "client_closed", ..."""
+class Result:
+    """How an exchange went. `outcome` is the access log's word: "ok", "client_closed", ..."""
 
     status: int
-    cause: str
+    outcome: str
     seconds: float
     bytes_in: int
     bytes_out: int
@@ -389,18 +389,18 @@ def reply(
     headers: Mapping[str, str] | Iterable[tuple[str, str]] = (),
     body: str | bytes | None = None,
     *,
-    cause: str = "",
+    outcome: str = "",
 ) -> Reply:
     """
     Make an answer, to be returned from `on_request` or `on_response`.
 
-    Without a `body` it says its status in words. `cause` goes into the access log: "ok",
-    "denied" or "limited"; without it an error is "denied".
+    Without a `body` it says its status in words. `outcome` goes into the access log: "ok",
+    "denied", "rate_limited" or "resource_limited"; without it an error is "denied".
     """
     if not isinstance(status, int) or not 200 <= status <= 599:
         raise ValueError(f"{status} is not a status to answer with")
-    if cause not in ("", "ok", "denied", "limited"):
-        raise ValueError(f"{cause!r} is not one of ok, denied, limited")
+    if outcome not in ("", "ok", "denied", "rate_limited", "resource_limited"):
+        raise ValueError(f"{outcome!r} is not one of ok, denied, rate_limited, resource_limited")
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     fields = []
     for name, value in pairs:
@@ -411,8 +411,8 @@ def reply(
         body = ""
     if not isinstance(body, str):
         body = _octets_of(body)
-    word = cause or ("ok" if status < 400 else "denied")
-    return Reply(status, word, fields=tuple(fields), body=body)
+    word = outcome or ("ok" if status < 400 else "denied")
+    return Reply(status, word, headers=tuple(fields), body=body)
 
 
 def _octets_of(body: object) -> bytes | None:
@@ -462,7 +462,7 @@ class Context(Protocol):
         ...
 
     @property
-    def place(self) -> str:
+    def config_path(self) -> str:
         """Where the file has this use: "route.api", "listener.web#2"; each has its own."""
         ...
 
@@ -503,7 +503,7 @@ class Plugin(Generic[C]):
 
         def on_request(self, req: Request) -> Reply | None
         def on_response(self, req: Request, res: Response) -> Reply | None
-        def on_finish(self, req: Request, end: End) -> None
+        def on_finish(self, req: Request, result: Result) -> None
 
     The first two may be `async def`. `on_response` is also called for answers of our own, and
     for those of plugins written after this one. Whoever was asked by `on_request` is told by
@@ -514,17 +514,17 @@ class Plugin(Generic[C]):
     """What the file calls it: letters, digits, `_` and `-`."""
     api: ClassVar[int] = API
     """For which form of this module it is written."""
-    tells: tuple[str, ...] = ()
+    identity_headers: tuple[str, ...] = ()
     """
     Headers in which backends learn from it who somebody is, set by `start`. What clients write
     there reaches no backend of the same upstream, by whatever route.
     """
-    cookies: tuple[str, ...] = ()
+    private_cookies: tuple[str, ...] = ()
     """
     Cookies that open doors of its own, set by `start`: browsers send them to the whole host, and no
     backend gets them whose requests do not pass this plugin. From the others it takes them itself.
     """
-    sessions: tuple[str, ...] = ()
+    session_headers: tuple[str, ...] = ()
     """
     Headers in which answers name a client's session, set by `start`: no cache keeps such an answer.
     """
@@ -551,7 +551,11 @@ class Plugin(Generic[C]):
 
 RequestHook = Callable[[Request], "Reply | Awaitable[Reply | None] | None"]
 ResponseHook = Callable[[Request, Response], "Reply | Awaitable[Reply | None] | None"]
-HOOKS: Final = {"on_request": ("req",), "on_response": ("req", "res"), "on_finish": ("req", "end")}
+HOOKS: Final = {
+    "on_request": ("req",),
+    "on_response": ("req", "res"),
+    "on_finish": ("req", "result"),
+}
 
 
 def waits(hook: object) -> bool:

@@ -232,7 +232,7 @@ class Rehearsal:
     """A `Context` in which nothing comes of anything."""
 
     node = "rehearsal"
-    place = "rehearsal"
+    config_path = "rehearsal"
     instances = 1
 
     def __init__(self) -> None:

@@ -28,9 +28,9 @@ Rate = Annotated[float, Marked("rate")]
 """Times a second; the file says "100/s", "30/m", "5000/h"."""
 Secret = Annotated[str, Marked("secret")]
 """What is never shown: not by `lb config show`, not in a log."""
-Served = Annotated[str, Marked("served")]
+PublicText = Annotated[str, Marked("served")]
 """Text that clients get to see: a rollout puts no `${VARIABLE}` of an instance into it."""
-ServedFile = Annotated[str, Marked("served_file")]
+PublicFile = Annotated[str, Marked("served_file")]
 """A file that clients get to see; one that a rollout names has to be readable for everybody."""
 HeaderName = Annotated[str, Marked("header_name")]
 """The name of a header, in lower case."""

@@ -479,8 +479,10 @@ class Exchange(RunningExchange):
         self.reused = False
         self._connecting = pool.connect(self, opening)
         if self._connecting is None:
-            self._leave_endpoint(endpoint, "limited", now, _NOBODY)
-            self.answer(Reply(503, "limited", "too many connections to one backend are being made"))
+            self._leave_endpoint(endpoint, "resource_limited", now, _NOBODY)
+            self.answer(
+                Reply(503, "resource_limited", "too many connections to one backend are being made")
+            )
 
     def _opening(self, endpoint: LiveEndpoint) -> Opening:
         """Return how a connection has to begin for this request, where they are not all alike."""
@@ -489,7 +491,7 @@ class Exchange(RunningExchange):
             header = self._client.proxy_header(pool.send_proxy, self.client_info.address)
         if pool.by_host:
             asked = self._outgoing.fields.host
-            name = site_in(host_for(self._upstream.host, asked, endpoint.authority))
+            name = site_in(host_for(self._upstream.host_header, asked, endpoint.authority))
         return Opening(header, name)
 
     def _choose(self, endpoint: LiveEndpoint, opening: Opening, now: float) -> Backend | None:
@@ -518,7 +520,7 @@ class Exchange(RunningExchange):
         self._step = _SENT
         self._written = True
         head, body = self._outgoing, self._body
-        host = host_for(upstream.host, head.fields.host, endpoint.authority)
+        host = host_for(upstream.host_header, head.fields.host, endpoint.authority)
         via = self.worker.via
         if not upstream.plain:
             head, via = self._by_policy(upstream.policy, head, via)
@@ -534,7 +536,7 @@ class Exchange(RunningExchange):
         self, policy: Upstream, head: RequestHead, via: bytes
     ) -> tuple[RequestHead, bytes]:
         """Return head and Via as few upstreams want them."""
-        if policy.underscores:
+        if policy.underscores_in_headers:
             head = with_underscored(head, self.claimed)
         return head, via if policy.via else b""
 
@@ -926,9 +928,9 @@ class Exchange(RunningExchange):
         blame = _NOBODY
         if late and self._endpoint is not None:
             blame = self._judge_failure(self._endpoint, Failure.TIMEOUT, now)
-        self._drop_backend(reply.end, now, reusable=False, blame=blame)
+        self._drop_backend(reply.outcome, now, reusable=False, blame=blame)
         if begun:
-            self._finish(reply.end, now, cut=not self.tunnels)
+            self._finish(reply.outcome, now, cut=not self.tunnels)
         else:
             self._client.end_after_this()
             self.answer(reply)
@@ -949,11 +951,11 @@ class Exchange(RunningExchange):
     def send_reply(self, reply: Reply) -> None:
         self.status = reply.status
         if ends_events(reply, self.head):
-            self._finish(reply.end, monotonic(), cut=True)
+            self._finish(reply.outcome, monotonic(), cut=True)
             return
         self.bytes_out += self._client.send_reply(reply, self.method)
         self.body_out = len(body_of(reply)) if has_body(reply, self.method) else 0
-        self._finish(reply.end, monotonic())
+        self._finish(reply.outcome, monotonic())
 
     # 6. DONE.
 
@@ -1088,7 +1090,7 @@ class Exchange(RunningExchange):
     def forwarded_host(self) -> bytes:
         upstream = self.upstream
         return host_for(
-            "keep" if upstream is None else upstream.host, self._outgoing.fields.host, ""
+            "keep" if upstream is None else upstream.host_header, self._outgoing.fields.host, ""
         )
 
     def forwarded_lines(self) -> bytes:

@@ -75,16 +75,16 @@ class RecentExchanges:
         if asked and not before:  # A busy worker remembers less than that.
             seconds = max(now - _when(self._batches[0][0]), SPAN_MIN_S)
         rows: defaultdict[str, dict[str, float]] = defaultdict(
-            lambda: {"per_s": 0.0, "failing_per_s": 0.0, "connections": 0}
+            lambda: {"requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0}
         )
         for client, count in asked.items():
             row = rows[_network(client)]
-            row["per_s"] += count / seconds
-            row["failing_per_s"] += failed[client] / seconds
+            row["requests_per_s"] += count / seconds
+            row["failures_per_s"] += failed[client] / seconds
         for client, count in Counter(connected).most_common(RECENT_MAX):
             rows[_network(client)]["connections"] += count
         most: dict[str, dict[str, float]] = {}
-        for what in ("per_s", "connections"):
+        for what in ("requests_per_s", "connections"):
             most |= nlargest(CLIENTS_MAX, rows.items(), key=lambda each: each[1][what])
         return orjson.dumps([{"client": name, **row} for name, row in most.items()])
 

@@ -82,7 +82,7 @@ class WorkerState:
                 backend=key[1],
                 method=key[2],
                 code=key[3],
-                end=key[4],
+                outcome=key[4],
             )
         )
         self.on_tick(monotonic())
@@ -176,7 +176,9 @@ class RouteStats(Tally[tuple[bytes, int]]):
             ),
             [(b"GET", code) for code in CODES_AT_ONCE],
         )
-        seconds = meters.histogram("lb_request_seconds", route=self.name, upstream=upstream)
+        seconds = meters.histogram(
+            "lb_request_duration_seconds", route=self.name, upstream=upstream
+        )
         super().__init__(meters, codes, seconds)
         self.connect_seconds = meters.histogram("lb_backend_connect_seconds", upstream=upstream)
         self.bytes_in = self.bytes_out = 0  # since the last tick

@@ -129,13 +129,13 @@ class ProxyServer(Server):
         if counts.open >= most:
             counts.turn_away("connections")
             setting = f"listener.{listener.name}.limits.connections"
-            client.refusal = Reply(503, "limited", f"{setting} are open")
+            client.refusal = Reply(503, "resource_limited", f"{setting} are open")
         else:
             counts.admit()
         self.clients.add(client)
-        if listener.proxy_protocol or limits.per_client:
+        if listener.proxy_protocol or limits.connections_per_client:
             trust = self.config.trust.get(listener.name)
-            per_client = self._share(limits.per_client)
+            per_client = self._share(limits.connections_per_client)
             return ProxyHeaderReader(client, trust, per_client, self._in_tls_if_due)
         return self._in_tls_if_due(client)
 
@@ -409,7 +409,7 @@ def _own_reply(match: Match) -> Reply:
         where = (
             (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
         )
-        return Reply(respond.status, "ok", fields=where, body=respond.body)
+        return Reply(respond.status, "ok", headers=where, body=respond.body)
     if match.kind is Kind.NOT_FOUND:
         return Reply(404, "no_route", "no route matches, and the listener has no upstream")
     return Reply(503, "no_backend", "its upstream is not known here yet")

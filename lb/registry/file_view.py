@@ -14,7 +14,7 @@ said:
 3. Else each backend is judged. The view says so already: nothing to do. The view is what the
    instance remembers: applied. Otherwise others have moved on: skipped, and reported as stale.
 
-An instance without memory takes the view as what it remembers if its file has a higher version
+An instance without memory takes the view as what it remembers if its file has a higher serial
 than the files that made the view; if not, nothing is applied and the differences are reported.
 """
 

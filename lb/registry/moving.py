@@ -39,6 +39,6 @@ def refuse_moved(registry: Registry) -> Reply:
     refusal = Refusal(
         Code.MOVED,
         f"the registry has moved to {registry.moved}",
-        "name that in group.store of each instance and `lb reload`, or `lb store copy --undo`",
+        "name that in cluster.store of each instance and `lb reload`, or `lb store migrate --undo`",
     )
     return Reply(Outcome.REFUSED, registry.revision, refusal)

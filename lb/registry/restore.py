@@ -179,5 +179,5 @@ def _bad(detail: str) -> JudgedError:
     return JudgedError(
         Code.INVALID,
         f"this is no backup of a registry: {detail}",
-        "take one with `lb group backup`",
+        "take one with `lb cluster backup`",
     )

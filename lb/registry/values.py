@@ -137,7 +137,7 @@ class View:
     The file's view of one upstream: what a file last said, whichever instance applied it.
 
     `changed` is the write that last moved it, by which an instance that crashed knows its own.
-    `version` is the highest top-level `version` of the files that moved it, 0 if none had one.
+    `version` is the highest top-level `serial` of the files that moved it, 0 if none had one.
     `past` holds digests of what the view has been, the newest last, at most `PAST_VIEWS_MAX`;
     `merged` as many of lists that were not taken whole, but in part.
     """

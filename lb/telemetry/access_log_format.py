@@ -296,7 +296,7 @@ def _tries(record: Record) -> list[dict[str, object]]:
     return [
         {"backend": key}
         | ({"endpoint": endpoint} if endpoint else {})
-        | {"ms": _ms(seconds), "end": end}
+        | {"duration_ms": _ms(seconds), "outcome": end}
         for key, seconds, end, endpoint in record.tries
     ]
 
@@ -325,7 +325,7 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
     "query": lambda r: _ascii(r.target.partition(b"?")[2]),
     "proto": lambda r: VERSIONS[r.minor].decode(),
     "status": lambda r: r.status,
-    "ms": lambda r: _ms(r.seconds),
+    "duration_ms": lambda r: _ms(r.seconds),
     "connect_ms": lambda r: _ms(r.connect_s),
     "first_byte_ms": lambda r: _ms(r.first_byte_s),
     "bytes_in": lambda r: r.bytes_in,
@@ -335,7 +335,7 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
     "backend": lambda r: r.backend_key,
     "tries": _tries,
     "reused": lambda r: r.reused,
-    "end": lambda r: r.end,
+    "outcome": lambda r: r.end,
     "plugin": lambda r: r.plugin,
     "cache": lambda r: r.cache,
 }
@@ -350,7 +350,7 @@ SENT_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "host": lambda r: r.host,
     "path": lambda r: r.target.partition(b"?")[0],
     "status": lambda r: b"%d" % r.status,
-    "ms": lambda r: millis(r.seconds),
+    "duration_ms": lambda r: millis(r.seconds),
     "bytes_in": lambda r: b"%d" % r.bytes_in,
     "bytes_out": lambda r: b"%d" % r.bytes_out,
     "route": lambda r: r.route_name.encode(),

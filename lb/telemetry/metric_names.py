@@ -66,11 +66,11 @@ FAMILIES: dict[str, Family] = {
         "listener route upstream method code", "Requests answered, by full status."
     ),
     "lb_failures_total": _counter(
-        f"{BACKEND} method code end",
+        f"{BACKEND} method code outcome",
         "Requests answered with 5xx or cut short, by the backend that was asked last and by the"
         " `end` of that try; `ok`: the status is its own.",
     ),
-    "lb_request_seconds": _histogram(
+    "lb_request_duration_seconds": _histogram(
         "route upstream", "Time from the first byte of a request to the last of its answer."
     ),
     "lb_request_bytes_total": _counter("listener route", "Bytes of request bodies received."),
@@ -80,7 +80,7 @@ FAMILIES: dict[str, Family] = {
         f"{BACKEND} code",
         "Answers of a backend, by class of status, also of gRPC's; each try counts.",
     ),
-    "lb_backend_seconds": _histogram(
+    "lb_backend_first_byte_seconds": _histogram(
         BACKEND, "Time from sending a request to the first byte of the backend's answer."
     ),
     "lb_backend_connect_seconds": _histogram(
@@ -116,8 +116,8 @@ FAMILIES: dict[str, Family] = {
     # Kept answers.
     "lb_cache_requests_total": _counter(
         "route result",
-        "Requests of routes with a cache: hit, waited (for another's answer), renewed (by a 304),"
-        " stale, miss, pass (not for a cache).",
+        "Requests of routes with a cache: hit, collapsed (for another's answer),"
+        " revalidated (by a 304), stale, miss, pass (not for a cache).",
     ),
     "lb_cache_bytes": _gauge("", "Bytes that kept answers take."),
     "lb_cache_evicted_total": _counter("", "Kept answers that made room for others."),
@@ -127,7 +127,7 @@ FAMILIES: dict[str, Family] = {
     "lb_connections_refused_total": _counter(
         "listener reason", "Client connections closed at once, by reason."
     ),
-    "lb_limits_total": _counter(
+    "lb_limit_rejections_total": _counter(
         "listener limit", "Requests and connections refused by a limit, by its key."
     ),
     "lb_http2_streams_total": _counter("listener", "Requests that came in HTTP/2."),
@@ -146,7 +146,7 @@ FAMILIES: dict[str, Family] = {
     "lb_tls_cert_lifetime_seconds": _gauge(
         "listener names", "For how long a certificate is valid, from its first day to its last."
     ),
-    "lb_tls_cert_refused": _gauge(
+    "lb_tls_cert_error": _gauge(
         "listener names", "1 while what is on disk cannot be used, and the one before is shown."
     ),
     # Queue and plugins.
@@ -159,21 +159,21 @@ FAMILIES: dict[str, Family] = {
     "lb_plugin_events_total": _counter("plugin event", "What plugins count by themselves."),
     "lb_plugin_off": _gauge("plugin", "Uses of a plugin that are off because it failed."),
     # The group.
-    "lb_group_role": _gauge(
+    "lb_cluster_role": _gauge(
         "role",
         "1 for this member's role: leader, follower, candidate, learner, forming, removed, "
         "damaged.",
     ),
-    "lb_group_term": _gauge("", "The term that this member is in."),
-    "lb_group_commit_index": _gauge("", "The last log entry known to be committed."),
-    "lb_group_applied_index": _gauge("", "The last log entry applied to the registry."),
-    "lb_group_leader_changes_total": _counter("", "Changes of leader seen by this member."),
-    "lb_group_append_seconds": _gauge("", "How long the last save of log entries to disk took."),
-    "lb_group_member_last_contact_seconds": _gauge(
+    "lb_cluster_term": _gauge("", "The term that this member is in."),
+    "lb_cluster_commit_index": _gauge("", "The last log entry known to be committed."),
+    "lb_cluster_applied_index": _gauge("", "The last log entry applied to the registry."),
+    "lb_cluster_leader_changes_total": _counter("", "Changes of leader seen by this member."),
+    "lb_cluster_append_seconds": _gauge("", "How long the last save of log entries to disk took."),
+    "lb_cluster_member_last_contact_seconds": _gauge(
         "member", "Seconds since a member was last heard."
     ),
-    "lb_group_member_lag_entries": _gauge("member", "Log entries that a member is behind."),
-    "lb_group_quorum": _gauge("", "1 while the group can commit."),
+    "lb_cluster_member_lag_entries": _gauge("member", "Log entries that a member is behind."),
+    "lb_cluster_quorum": _gauge("", "1 while the group can commit."),
     "lb_registry_age_seconds": _gauge(
         "", "Since what is routed by was last known to be what the group has agreed on."
     ),
@@ -210,8 +210,8 @@ FAMILIES: dict[str, Family] = {
     "lb_access_log_stale": _gauge(
         "worker", "1 while the log's new file cannot be opened, and the old one is written on."
     ),
-    "lb_unknown_proxies_total": _counter(
-        "listener says",
+    "lb_untrusted_forwarded_total": _counter(
+        "listener proto",
         "Heads, one a second, of clients that are not in trusted_proxies: what they say in"
         " X-Forwarded-Proto.",
     ),

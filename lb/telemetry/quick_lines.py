@@ -41,12 +41,12 @@ class Place:
         self.route, self.upstream, self.tried, self.endpoint = route, upstream, tried, endpoint
         self.tried_end, self.reused, self.end, self.cache = tried_end, reused, end, cache
         before = orjson.dumps({"route": route, "upstream": upstream, "backend": backend})[1:-1]
-        ending = {"reused": reused, "end": end} | ({"cache": cache} if cache else {})
+        ending = {"reused": reused, "outcome": end} | ({"cache": cache} if cache else {})
         after = orjson.dumps(ending)[1:] + b"\n"
         if tried_end:
             at = {"backend": tried} | ({"endpoint": endpoint} if endpoint else {})
-            before += b',"tries":[{%b,"ms":' % orjson.dumps(at)[1:-1]
-            after = b',"end":%b}],%b' % (orjson.dumps(tried_end), after)
+            before += b',"tries":[{%b,"duration_ms":' % orjson.dumps(at)[1:-1]
+            after = b',"outcome":%b}],%b' % (orjson.dumps(tried_end), after)
         else:
             after = b',"tries":[],' + after
         self.before, self.after = before, after
@@ -108,7 +108,7 @@ class QuickLines:
         took = millis(seconds)
         return (
             b'{"ts":"%b%bZ","id":"%b%b%b%b","scheme":"%b","host":"%b","path":"%b","query":"%b%b%b'
-            b',"ms":%b,"connect_ms":%b,"first_byte_ms":%b,"bytes_in":%d,"bytes_out":%d,%b%b%b'
+            b',"duration_ms":%b,"connect_ms":%b,"first_byte_ms":%b,"bytes_in":%d,"bytes_out":%d,%b%b%b'
         ) % (
             iso_second(second), _THOUSAND[int((record.ended - second) * 1e3)], record.request_id,
             listener, client, record.method, record.scheme, record.host, path, query,

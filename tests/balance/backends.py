@@ -70,13 +70,13 @@ def many(count: int, weights: Sequence[int] = (1,)) -> list[Backend]:
 def begin(balancer: Balancer[Backend], backend: Backend) -> None:
     backend.in_flight += 1
     if balancer.counts:
-        balancer.taken(backend)
+        balancer.on_request_start(backend)
 
 
 def end(balancer: Balancer[Backend], backend: Backend, seconds: float = 0.05) -> None:
     backend.in_flight -= 1
     if balancer.counts:
-        balancer.returned(backend)
+        balancer.on_request_end(backend)
     if balancer.observes:
         balancer.observe(backend, seconds, 1.0)
 

@@ -225,8 +225,8 @@ def test_hooks_may_speak_of_who_is_gone(policy: str) -> None:
     balancer = make(policy, backends[1:], random.Random(1), before)
 
     end(balancer, gone)
-    balancer.taken(gone)
-    balancer.returned(gone)
+    balancer.on_request_start(gone)
+    balancer.on_request_end(gone)
     balancer.observe(gone, 1.0, 2.0)
     end(balancer, stays)
 

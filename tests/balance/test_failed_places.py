@@ -43,10 +43,10 @@ def test_who_fails_at_once_gets_no_more_than_its_share(policy: str, seconds: flo
         now, _, done = heappop(ends)
         if places.count and (freed := places.free(failed, now)):
             bad.in_flight -= freed
-            balancer.returned(bad)
+            balancer.on_request_end(bad)
         if done is not None:
             done.in_flight -= 1
-            balancer.returned(done)
+            balancer.on_request_end(done)
             balancer.observe(done, seconds, now)
         picked = balancer.pick()
         assert picked is not None

@@ -28,7 +28,7 @@ class Last(Balancer[Any]):
 
     made = 0
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[Any], rng: random.Random, before: Balancer[Any] | None
     ) -> None:
         self.candidates = list(candidates)
@@ -45,7 +45,7 @@ class Fails(Last):
 
 
 class Exits(Last):
-    def taken(self, candidate: Any) -> None:
+    def on_request_start(self, candidate: Any) -> None:
         raise SystemExit(3)
 
 
@@ -57,7 +57,7 @@ class Stubborn(Last):
 class Remembers(Last):
     """Has everybody stay where they were."""
 
-    def _arrange(
+    def set_candidates(
         self, candidates: Sequence[Any], rng: random.Random, before: Balancer[Any] | None
     ) -> None:
         first = candidates[0] if before is None else before.first  # type: ignore[attr-defined]
@@ -91,7 +91,7 @@ def test_one_that_wants_to_end_the_process_does_not() -> None:
     balancer = make("own", SOME, random.Random(1), None, {"own": Exits})
     first = balancer.pick()
     assert first is not None
-    balancer.taken(first)
+    balancer.on_request_start(first)
     assert sorted(found.key for _ in range(3) if (found := balancer.pick())) == ["a", "b", "c"]
 
 

@@ -218,7 +218,7 @@ def stop_the_leader(scene: Scene) -> Iterator[None]:
 def hand_over(scene: Scene) -> Iterator[None]:
     """Have leadership handed over."""
     with contextlib.suppress(OSError, http.client.HTTPException):
-        scene.leader().admin("/v1/group/transfer", "POST", body={}, timeout=5.0)
+        scene.leader().admin("/v1/cluster/transfer-leader", "POST", body={}, timeout=5.0)
     yield
 
 

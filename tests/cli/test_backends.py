@@ -23,7 +23,7 @@ def test_upstreams_are_listed_and_shown(office: Office) -> None:
     assert [line.split()[0] for line in shown[1:]] == ["127.0.0.1:9001", "127.0.0.1:9002"]
     assert run("backend", "list", "app", office=office).stdout.splitlines() == shown
     assert run("backend", "list", office=office).stdout.splitlines()[:4] == ["app:", *shown]
-    for view in ([], ["--view", "group"]):
+    for view in ([], ["--view", "cluster"]):
         assert "images:" in run("backend", "list", *view, office=office).stdout
     assert json_of(run("upstream", "show", "app", "-o", "json", office=office))["name"] == "app"
 
@@ -170,7 +170,7 @@ def test_a_write_that_workers_do_not_route_by_yet_says_so(office: Office) -> Non
 
 def test_an_agent_learns_that_its_backend_is_out_of_bounds() -> None:
     why = "127.0.0.1:80 is outside of this token's networks"
-    own = {"address": "127.0.0.1:80", "ttl": 15.0, "expires": 1.0, "why": why}
+    own = {"address": "127.0.0.1:80", "ttl": 15.0, "expires": 1.0, "reason": why}
     with fake_admin() as fake:
         path = "PUT /v1/upstreams/app/backends/127.0.0.1:80"
         fake.says(path, {"revision": 3, "routed": False, "backend": own})

@@ -64,7 +64,7 @@ def test_every_command_explains_itself(words: tuple[str, ...]) -> None:
         (["frobnicate"], "see lb --help"),
         (["restart"], 'write "lb upgrade"'),
         (["drain", "app", "x"], 'write "lb backend drain"'),
-        (["backup"], 'write "lb group backup"'),
+        (["backup"], 'write "lb cluster backup"'),
         (["rollout", "start", "x.toml"], 'write "lb rollout apply"'),
         (["backend", "undrain", "app", "x"], 'write "lb backend enable"'),
         (["backend", "add", "app"], "Missing argument 'ADDRESS'"),
@@ -383,7 +383,7 @@ def test_an_instance_without_a_controller_may_serve_all_the_same() -> None:
         ("backend set app x:1 --weight 3 --if-match ключ", 2, "no header can have"),
         ("backend drain app \udcff", 1, "there is no /v1/upstreams/app/backends/%FF"),
         ("status --admin http://[::1", 2, "is no admin address"),
-        ("storage verify /dev/null", 1, "/dev/null cannot be used: Not a directory"),
+        ("wal verify /dev/null", 1, "/dev/null cannot be used: Not a directory"),
     ],
 )
 def test_what_is_odd_is_told_in_words(words: str, status: int, said: str) -> None:
@@ -511,11 +511,11 @@ def test_config_can_be_shown_and_explained(office: Office) -> None:
 
     shown = run("config", "show", "-c", path).stdout
 
-    assert tomllib.loads(shown)["upstream"]["app"]["panic"] == "30%"
+    assert tomllib.loads(shown)["upstream"]["app"]["panic_threshold"] == "30%"
     assert json_of(run("config", "show", "-c", path, "-o", "json"))["node"]["name"] == "a"
     assert "75s" in run("config", "doc", "listener.timeouts.idle").stdout
     assert "75s" in json_of(run("config", "doc", "listener.timeouts.idle", "-o", "json"))["text"]
-    assert "folders" in run("config", "doc", "plugins").stdout
+    assert "dirs" in run("config", "doc", "plugins").stdout
     assert json_of(run("config", "schema"))["properties"]["upstream"]
     assert json_of(run("config", "schema", "-o", "json")) == json_of(run("config", "schema"))
     assert run("config", "doc", "listener.timeouts.idel").exit_code != 0

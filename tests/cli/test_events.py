@@ -19,7 +19,7 @@ from lb.cli.tree import lb
 @pytest.fixture
 def fake() -> Iterator[FakeAdmin]:
     with fake_admin() as opened:
-        opened.says("GET /v1/status", {"group": {"revision": 5}})
+        opened.says("GET /v1/status", {"cluster": {"revision": 5}})
         yield opened
 
 

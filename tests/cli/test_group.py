@@ -1,4 +1,4 @@
-"""`lb group`: what it asks, what it says, and what it leaves on disk."""
+"""`lb cluster`: what it asks, what it says, and what it leaves on disk."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ def group(state: str = "ok", **more: Any) -> dict[str, Any]:
 
 
 def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
-    fake.says("GET /v1/group", group())
+    fake.says("GET /v1/cluster", group())
 
-    result = run(fake, "group", "status")
+    result = run(fake, "cluster", "status")
 
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
@@ -82,7 +82,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
         *("a", "leader", "10.0.0.1:9901", "17", "0", "12", "ms", "ago", "7s", "0.1.0", "4f1c0a9b")
     ]
     assert lines[4].split()[1] == "voter"
-    assert json.loads(run(fake, "group", "status", "-o", "json").stdout)["id"] == "7f00aa11"
+    assert json.loads(run(fake, "cluster", "status", "-o", "json").stdout)["id"] == "7f00aa11"
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
     [
         (group(members=[member("a")]), "one voter: it agrees with itself"),
         (group("alone", quorum=True, members=[]), "one voter"),
-        (group(spare=0), "3 voters: none of them may be lost"),
+        (group(failure_tolerance=0), "3 voters: none of them may be lost"),
         (group(members=[member("a"), member("b")]), "neither may be lost"),
         (
             group(members=[member("a"), member("d", "learner", lag=120)]),
@@ -101,7 +101,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
             "b has not been heard for 12s",
         ),
         (group(members=[member("a"), member("b", lag=1000)]), "b is 1000 entries behind"),
-        (group(step_back_s=2400), "the last upgrade can be taken back for 40m more"),
+        (group(downgrade_window_s=2400), "the last upgrade can be taken back for 40m more"),
         (
             group(members=[member("a"), member("b", config_hash="ffffffff")]),
             "their configs differ",
@@ -110,7 +110,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
             group("forming", id="", leader="", waiting_for=["b", "c"], members=[]),
             "no group yet: waiting for b, c; until then this instance serves its file",
         ),
-        (group("forming", members=[]), "lb group found goes on without"),
+        (group("forming", members=[]), "lb cluster bootstrap goes on without"),
         (
             group("no-quorum", leader="", age_s=75.0),
             "traffic goes on by the last good registry, as it was 1m 15s ago (revision 17)",
@@ -119,14 +119,14 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
             group("no-quorum", members=[member("a"), member("b", live=False)]),
             "not heard: b",
         ),
-        (group("no-quorum"), "lb group recover --lost"),
+        (group("no-quorum"), "lb cluster recover --lost"),
         (group("forming", detail="the name b is taken", members=[]), "the name b is taken"),
         (group("removed"), "remove raft/ in its data_dir"),
         (
             group("damaged", detail="raft/wal-7.log, at offset 4096: no such frame"),
             "its log is damaged: raft/wal-7.log, at offset 4096",
         ),
-        (group("stopped-apply", detail="an unknown command"), "an unknown command"),
+        (group("halted", detail="an unknown command"), "an unknown command"),
         (group("of-tomorrow"), "of-tomorrow: this lb does not know that state"),
     ],
 )
@@ -153,23 +153,23 @@ def test_a_group_in_a_store_has_words_of_its_own(state: str, says: str) -> None:
 def test_a_first_start_is_not_advised_where_a_group_is_known() -> None:
     said = "\n".join(in_words(group("forming", detail="the name b is taken")))
 
-    assert "lb group found" not in said
+    assert "lb cluster bootstrap" not in said
 
 
-@pytest.mark.parametrize("state", ["forming", "no-quorum", "removed", "damaged", "stopped-apply"])
+@pytest.mark.parametrize("state", ["forming", "no-quorum", "removed", "damaged", "halted"])
 def test_a_group_that_is_not_well_is_exit_status_1(fake: FakeAdmin, state: str) -> None:
-    fake.says("GET /v1/group", group(state))
+    fake.says("GET /v1/cluster", group(state))
 
-    result = run(fake, "group", "status")
+    result = run(fake, "cluster", "status")
 
     assert result.exit_code == 1
     assert f"  {state}  " in result.stdout
 
 
 def test_a_group_that_is_well_but_for_a_copied_data_dir_is_exit_status_1(fake: FakeAdmin) -> None:
-    fake.says("GET /v1/group", group(detail="a second process that says it is b is refused"))
+    fake.says("GET /v1/cluster", group(detail="a second process that says it is b is refused"))
 
-    result = run(fake, "group", "status")
+    result = run(fake, "cluster", "status")
 
     assert result.exit_code == 1
     assert "a second process that says it is b is refused" in result.stdout
@@ -196,7 +196,7 @@ def test_a_status_names_leader_term_and_revision() -> None:
         (group(quorum=False), "NO QUORUM"),
         (group("removed"), "REMOVED"),
         (group("damaged"), "ITS LOG IS DAMAGED"),
-        (group("stopped-apply"), "IT HAS STOPPED FOLLOWING"),
+        (group("halted"), "IT HAS STOPPED FOLLOWING"),
     ],
 )
 def test_what_nobody_may_overlook_is_loud(plain: dict[str, Any], says: str) -> None:
@@ -210,27 +210,29 @@ def test_what_nobody_may_overlook_is_loud(plain: dict[str, Any], says: str) -> N
 
 
 def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
-    fake.says("PUT /v1/group/members/d", {"revision": 18})
-    fake.says("DELETE /v1/group/members/c", {"revision": 19})
-    fake.says("POST /v1/group/transfer", {"leader": "b"})
+    fake.says("PUT /v1/cluster/members/d", {"revision": 18})
+    fake.says("DELETE /v1/cluster/members/c", {"revision": 19})
+    fake.says("POST /v1/cluster/transfer-leader", {"leader": "b"})
 
-    added = run(fake, "group", "add", "d", "10.0.0.4:9901", "--note", "more")
+    added = run(fake, "cluster", "add", "d", "10.0.0.4:9901", "--note", "more")
     assert added.exit_code == 0
     assert "invited d, at 10.0.0.4:9901" in added.stderr
     assert fake.last("PUT").plain == {"address": "10.0.0.4:9901"}
     assert fake.last("PUT").query == {"note": "more"}
 
-    removed = run(fake, "group", "remove", "c", "--force")
+    removed = run(fake, "cluster", "remove", "c", "--force")
     assert removed.exit_code == 0
     assert "remove raft/" in removed.stderr
     assert fake.last("DELETE").query == {"force": "true"}
 
-    fake.says("POST /v1/group/renumber", {"revision": 1_000_017})
-    assert "from revision 1000017" in run(fake, "group", "renumber").stderr
-    moved = run(fake, "group", "transfer", "b")
+    fake.says("POST /v1/cluster/bump-revision", {"revision": 1_000_017})
+    assert "from revision 1000017" in run(fake, "cluster", "bump-revision").stderr
+    moved = run(fake, "cluster", "transfer-leader", "b")
     assert moved.stderr == "b leads now\n"
     assert fake.last("POST").plain == {"to": "b"}
-    assert json.loads(run(fake, "group", "transfer", "-o", "json").stdout) == {"leader": "b"}
+    assert json.loads(run(fake, "cluster", "transfer-leader", "-o", "json").stdout) == {
+        "leader": "b"
+    }
     assert fake.last("POST").plain == {}
 
 
@@ -240,9 +242,9 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
 def test_what_the_group_refuses_is_exit_status_5_or_6(
     fake: FakeAdmin, status: int, code: str, exit_status: int
 ) -> None:
-    fake.refuses("PUT /v1/group/members/d", status, code, "there is a d, and it is alive")
+    fake.refuses("PUT /v1/cluster/members/d", status, code, "there is a d, and it is alive")
 
-    result = run(fake, "group", "add", "d", "10.0.0.4:9901")
+    result = run(fake, "cluster", "add", "d", "10.0.0.4:9901")
 
     assert result.exit_code == exit_status
     assert result.stderr == "lb: there is a d, and it is alive\n"
@@ -250,9 +252,9 @@ def test_what_the_group_refuses_is_exit_status_5_or_6(
 
 @pytest.mark.parametrize("ok", [True, False])
 def test_ok_to_stop_is_an_exit_status(fake: FakeAdmin, ok: bool) -> None:
-    fake.says("GET /v1/group/ok-to-stop", {"ok": ok, "reason": "so it is"})
+    fake.says("GET /v1/cluster/ok-to-stop", {"ok": ok, "reason": "so it is"})
 
-    result = run(fake, "group", "ok-to-stop")
+    result = run(fake, "cluster", "ok-to-stop")
 
     assert result.exit_code == (0 if ok else 1)
     assert "so it is" in result.stderr
@@ -261,22 +263,22 @@ def test_ok_to_stop_is_an_exit_status(fake: FakeAdmin, ok: bool) -> None:
 
 
 def test_found_and_recover_say_what_they_do_and_ask_first(fake: FakeAdmin) -> None:
-    fake.says("GET /v1/group", group("forming", waiting_for=["b", "c"]))
-    fake.says("POST /v1/group/found", {"id": "1"})
-    fake.says("POST /v1/group/recover", {"id": "2"})
+    fake.says("GET /v1/cluster", group("forming", waiting_for=["b", "c"]))
+    fake.says("POST /v1/cluster/bootstrap", {"id": "1"})
+    fake.says("POST /v1/cluster/recover", {"id": "2"})
 
-    for words in (["found"], ["recover", "--lost", "b,c"]):
-        unasked = run(fake, "group", *words)
+    for words in (["bootstrap"], ["recover", "--lost", "b,c"]):
+        unasked = run(fake, "cluster", *words)
         assert unasked.exit_code == 2
         assert "b and c" in unasked.stderr
         assert "add --yes" in unasked.stderr
         assert not [each for each in fake.asked if each.method == "POST"]
 
-    assert run(fake, "group", "found", "--yes").exit_code == 0
-    assert fake.last("POST").path == "/v1/group/found"
-    assert run(fake, "group", "recover", "--lost", "b, c", "-y").exit_code == 0
+    assert run(fake, "cluster", "bootstrap", "--yes").exit_code == 0
+    assert fake.last("POST").path == "/v1/cluster/bootstrap"
+    assert run(fake, "cluster", "recover", "--lost", "b, c", "-y").exit_code == 0
     assert fake.last("POST").plain == {"lost": ["b", "c"]}
-    assert run(fake, "group", "recover").exit_code == 2
+    assert run(fake, "cluster", "recover").exit_code == 2
 
 
 # --- Backends, seen by the whole group ----------------------------------------------------------
@@ -301,9 +303,9 @@ def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
     plain = {"revision": 17, "panic": False, "backends": backends, "leaving": []}
     fake.says("GET /v1/upstreams/app", {**plain, "members": members})
 
-    result = run(fake, "backend", "list", "app", "--view", "group", "--consistent")
+    result = run(fake, "backend", "list", "app", "--view", "cluster", "--consistent")
 
-    assert fake.last("GET").query == {"view": "group", "consistent": "true"}
+    assert fake.last("GET").query == {"view": "cluster", "consistent": "true"}
     assert [line.split() for line in result.stdout.splitlines()] == [
         ["BACKEND", "WEIGHT", "STATE", "a", "b", "c"],
         ["x:1", "1", "active", "healthy,", "2", "in", "flight", "-", "-"],
@@ -352,9 +354,9 @@ def entry(address: str, **more: Any) -> dict[str, Any]:
 
 
 def test_a_backup_is_written_whole_and_for_its_owner_only(fake: FakeAdmin, tmp_path: Path) -> None:
-    fake.says("GET /v1/group/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
+    fake.says("GET /v1/cluster/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
 
-    result = run(fake, "group", "backup", "here.json")
+    result = run(fake, "cluster", "backup", "here.json")
 
     assert result.exit_code == 0
     assert "1 upstreams with 2 backends, revision 17" in result.stderr
@@ -362,23 +364,23 @@ def test_a_backup_is_written_whole_and_for_its_owner_only(fake: FakeAdmin, tmp_p
     assert json.loads(written.read_text())["revision"] == 17
     assert stat.S_IMODE(written.stat().st_mode) == 0o600
     assert [each.name for each in tmp_path.iterdir()] == ["here.json"]
-    assert json.loads(run(fake, "group", "backup", "-").stdout)["revision"] == 17
-    told = json.loads(run(fake, "group", "backup", "here.json", "-o", "json").stdout)
-    assert told == {"file": "here.json", "group": "7f00aa11", "revision": 17}
-    nowhere = run(fake, "group", "backup", "no/such/folder.json")
+    assert json.loads(run(fake, "cluster", "backup", "-").stdout)["revision"] == 17
+    told = json.loads(run(fake, "cluster", "backup", "here.json", "-o", "json").stdout)
+    assert told == {"file": "here.json", "cluster": "7f00aa11", "revision": 17}
+    nowhere = run(fake, "cluster", "backup", "no/such/folder.json")
     assert nowhere.exit_code == 1
     assert "cannot be written" in nowhere.stderr
 
 
 def test_a_restore_says_what_changes_and_asks_first(fake: FakeAdmin, tmp_path: Path) -> None:
-    fake.says("GET /v1/group/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
-    fake.says("POST /v1/group/restore", {"revision": 18})
+    fake.says("GET /v1/cluster/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
+    fake.says("POST /v1/cluster/restore", {"revision": 18})
     other = kept(app={"x:1": entry("x:1", weight=3), "x:3": entry("x:3")})
     tmp_path.joinpath("there.json").write_text(json.dumps(other))
 
-    dry = run(fake, "group", "restore", "there.json", "--dry-run")
-    unasked = run(fake, "group", "restore", "there.json")
-    done = run(fake, "group", "restore", "there.json", "--yes", "--note", "back")
+    dry = run(fake, "cluster", "restore", "there.json", "--dry-run")
+    unasked = run(fake, "cluster", "restore", "there.json")
+    done = run(fake, "cluster", "restore", "there.json", "--yes", "--note", "back")
 
     assert dry.exit_code == 0
     assert dry.stdout.splitlines() == [
@@ -421,7 +423,7 @@ def test_differences_name_what_is_not_about_upstreams() -> None:
     assert list(differences(now, then)) == [
         "~ route r is split: old=100% -> old=0%, new=100%",
         "+ client 203.0.113.7 is blocked, if its time is not over",
-        "+ rollout 9 (release 3): in-force",
+        "+ rollout 9 (release 3): active",
         "~ revisions go on far above: nobody can tell which were given since the backup",
     ]
 
@@ -430,7 +432,7 @@ def test_differences_name_what_is_not_about_upstreams() -> None:
 def test_what_is_no_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: str) -> None:
     tmp_path.joinpath("there.json").write_text(text)
 
-    result = run(fake, "group", "restore", "there.json", "--yes")
+    result = run(fake, "cluster", "restore", "there.json", "--yes")
 
     assert result.exit_code == 2
     assert "is no backup" in result.stderr
@@ -441,16 +443,16 @@ def test_what_is_no_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: st
 
 
 def test_certificates_come_from_one_authority_and_carry_the_name(tmp_path: Path) -> None:
-    first = run(None, "group", "cert", "a", "--ca-dir", "ca")
-    second = run(None, "group", "cert", "b", "--ca-dir", "ca", "-o", "json")
+    first = run(None, "cluster", "cert", "a", "--ca-dir", "ca")
+    second = run(None, "cluster", "cert", "b", "--ca-dir", "ca", "-o", "json")
 
     assert first.exit_code == 0
     assert first.stdout == (
-        '[group]\ntls = { cert = "a.pem", key = "a.key", ca = "group-ca.pem" }\n'
+        '[cluster]\ntls = { cert = "a.pem", key = "a.key", ca = "cluster-ca.pem" }\n'
     )
     assert "made the group's authority" in first.stderr
     assert json.loads(second.stdout)["new_ca"] is False
-    ca = x509.load_pem_x509_certificate((tmp_path / "ca/group-ca.pem").read_bytes())
+    ca = x509.load_pem_x509_certificate((tmp_path / "ca/cluster-ca.pem").read_bytes())
     for name in "ab":
         made = x509.load_pem_x509_certificate((tmp_path / f"ca/{name}.pem").read_bytes())
         builder = PolicyBuilder().store(Store([ca]))
@@ -462,30 +464,30 @@ def test_certificates_come_from_one_authority_and_carry_the_name(tmp_path: Path)
 
 
 def test_a_certificate_is_replaced_only_when_told_so(tmp_path: Path) -> None:
-    run(None, "group", "cert", "a", "--ca-dir", "ca")
+    run(None, "cluster", "cert", "a", "--ca-dir", "ca")
     before = (tmp_path / "ca/a.pem").read_bytes()
 
-    again = run(None, "group", "cert", "a", "--ca-dir", "ca")
+    again = run(None, "cluster", "cert", "a", "--ca-dir", "ca")
     assert again.exit_code == 1
     assert "--renew" in again.stderr
     assert (tmp_path / "ca/a.pem").read_bytes() == before
-    assert run(None, "group", "cert", "a", "--ca-dir", "ca", "--renew").exit_code == 0
+    assert run(None, "cluster", "cert", "a", "--ca-dir", "ca", "--renew").exit_code == 0
     assert (tmp_path / "ca/a.pem").read_bytes() != before
 
 
-@pytest.mark.parametrize("name", ["a b", "", "group-ca", "../a", "a" * 64])
+@pytest.mark.parametrize("name", ["a b", "", "cluster-ca", "../a", "a" * 64])
 def test_a_name_that_no_member_can_have_gets_no_certificate(name: str, tmp_path: Path) -> None:
-    result = run(None, "group", "cert", name, "--ca-dir", "ca")
+    result = run(None, "cluster", "cert", name, "--ca-dir", "ca")
 
     assert result.exit_code == 2
     assert not (tmp_path / "ca").exists()
 
 
 def test_half_an_authority_is_not_made_whole(tmp_path: Path) -> None:
-    run(None, "group", "cert", "a", "--ca-dir", "ca")
-    (tmp_path / "ca/group-ca.key").unlink()
+    run(None, "cluster", "cert", "a", "--ca-dir", "ca")
+    (tmp_path / "ca/cluster-ca.key").unlink()
 
-    result = run(None, "group", "cert", "b", "--ca-dir", "ca")
+    result = run(None, "cluster", "cert", "b", "--ca-dir", "ca")
 
     assert result.exit_code == 1
-    assert "group-ca.key is missing" in result.stderr
+    assert "cluster-ca.key is missing" in result.stderr

@@ -146,7 +146,7 @@ def test_the_demo_s_file_is_good(tmp_path: Path) -> None:
     loaded = load(str(path), {})
 
     assert not loaded.warnings
-    assert loaded.config.node.grace == 0
+    assert loaded.config.node.shutdown_delay == 0
     assert loaded.config.node.workers == 1  # So that a b c come in turn.
 
 

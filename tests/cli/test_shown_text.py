@@ -27,10 +27,12 @@ ACTED_ON = {"state", "health", "role", "kind", "ts", "id", "member", "leader", "
 BACKEND = "app 127.0.0.1:9001"
 TYPED = {
     **dict.fromkeys(("check", "config diff", "config show", "config sync", "status"), ""),
-    **dict.fromkeys(("reload", "upstream list", "group status", "group ok-to-stop"), ""),
-    **dict.fromkeys(("group transfer", "split list", "client list", "lock list", "events"), ""),
+    **dict.fromkeys(("reload", "upstream list", "cluster status", "cluster ok-to-stop"), ""),
+    **dict.fromkeys(
+        ("cluster transfer-leader", "split list", "client list", "lock list", "events"), ""
+    ),
     **dict.fromkeys(("rollout status", "rollout history", "rollout confirm"), ""),
-    **dict.fromkeys(("rollout rollback", "rollout release", "plugin list"), ""),
+    **dict.fromkeys(("rollout rollback", "rollout detach", "plugin list"), ""),
     **{f"backend {name}": BACKEND for name in ("add", "drain", "enable", "disable", "remove")},
     "backend set": f"{BACKEND} --weight 2",
     "backend force": f"up {BACKEND}",
@@ -39,10 +41,10 @@ TYPED = {
     "upstream export": "app",
     "upstream remove": "nothing",
     "explain": "GET http://a.example/",
-    "group add": "b 127.0.0.1:1",
-    "group remove": "b",
-    "group backup": "backup.json",
-    "group restore": "backup.json --yes",
+    "cluster add": "b 127.0.0.1:1",
+    "cluster remove": "b",
+    "cluster backup": "backup.json",
+    "cluster restore": "backup.json --yes",
     "split set": "posts app=50%",
     "split reset": "posts",
     "cache purge": "--tag sale",
@@ -54,8 +56,8 @@ TYPED = {
 # These print nothing of an instance's, end it, or draw by `Line`, which is the same function.
 OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
-    *("plugin check", "plugin new", "top", "stop", "upgrade", "store copy", "group cert"),
-    *("group found", "group recover", "group renumber", "storage verify", "storage dump"),
+    *("plugin check", "plugin new", "top", "stop", "upgrade", "store migrate", "cluster cert"),
+    *("cluster bootstrap", "cluster recover", "cluster bump-revision", "wal verify", "wal dump"),
 }
 
 

@@ -1,4 +1,4 @@
-"""`lb storage`: what it says of a log, whole, torn and damaged; and that it changes nothing."""
+"""`lb wal`: what it says of a log, whole, torn and damaged; and that it changes nothing."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def data_dir(tmp_path: Path) -> Path:
 
 
 def run(*words: str) -> Result:
-    return CliRunner().invoke(lb, ["storage", *words], prog_name="lb")
+    return CliRunner().invoke(lb, ["wal", *words], prog_name="lb")
 
 
 def contents(data_dir: Path) -> dict[str, bytes]:

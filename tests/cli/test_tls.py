@@ -44,12 +44,12 @@ def serving(files: Path, name: str = "server", *, demands: bool = False) -> ssl.
 @pytest.fixture
 def fake(files: Path) -> Iterator[FakeAdmin]:
     with fake_admin(serving(files)) as opened:
-        opened.says("GET /v1/group/ok-to-stop", {"ok": True, "reason": "it may"})
+        opened.says("GET /v1/cluster/ok-to-stop", {"ok": True, "reason": "it may"})
         yield opened
 
 
 def ok_to_stop(*words: str, **env: str) -> Result:
-    return CliRunner().invoke(lb, ["group", "ok-to-stop", *words], env=env, prog_name="lb")
+    return CliRunner().invoke(lb, ["cluster", "ok-to-stop", *words], env=env, prog_name="lb")
 
 
 def test_an_authority_is_believed_when_it_is_named(fake: FakeAdmin) -> None:
@@ -75,7 +75,7 @@ def test_a_certificate_for_another_name_is_not_believed(files: Path) -> None:
 def test_the_config_file_s_own_certificate_is_enough(files: Path) -> None:
     """It is the very one that the instance shows; which names are in it does not matter then."""
     with fake_admin(serving(files, "named")) as fake:
-        fake.says("GET /v1/group/ok-to-stop", {"ok": True, "reason": "it may"})
+        fake.says("GET /v1/cluster/ok-to-stop", {"ok": True, "reason": "it may"})
         text = f'[admin]\naddress = "{fake.address}"\ntls = {{ cert = "%s.pem", key = "x.key" }}\n'
         (files / "lb.toml").write_text(text % "named")
         (files / "other.toml").write_text(text % "server")
@@ -87,7 +87,7 @@ def test_the_config_file_s_own_certificate_is_enough(files: Path) -> None:
 
 def test_a_client_s_certificate_is_shown(files: Path) -> None:
     with fake_admin(serving(files, demands=True)) as fake:
-        fake.says("GET /v1/group/ok-to-stop", {"ok": True, "reason": "it may"})
+        fake.says("GET /v1/cluster/ok-to-stop", {"ok": True, "reason": "it may"})
         url = f"https://{fake.address}"
         shown = {"LB_ADMIN": url, "LB_CA": "ca.pem", "LB_CERT": "me.pem", "LB_KEY": "me.key"}
 
@@ -113,13 +113,13 @@ def test_plain_talk_to_a_tls_address_is_one_clear_line(fake: FakeAdmin) -> None:
 def test_a_write_passes_a_proxy_that_closes_after_each_answer(fake: FakeAdmin) -> None:
     """As the fake one does: it speaks HTTP/1.0."""
     fake.says("GET /livez", {"ok": True})
-    fake.says("POST /v1/group/transfer", {"leader": "b"})
+    fake.says("POST /v1/cluster/transfer-leader", {"leader": "b"})
 
     said = CliRunner().invoke(
         lb,
-        ["group", "transfer", "b"],
+        ["cluster", "transfer-leader", "b"],
         env={"LB_ADMIN": f"https://{fake.address}", "LB_CA": "ca.pem"},
     )
 
     assert "closed the connection" not in said.stderr
-    assert fake.last("POST").path == "/v1/group/transfer"
+    assert fake.last("POST").path == "/v1/cluster/transfer-leader"

@@ -39,7 +39,7 @@ def test_a_screen_has_all_backends_and_why_one_is_out(screen: Screen) -> None:
 
 
 def test_a_screen_says_who_fails_though_it_is_in_use(screen: Screen) -> None:
-    screen.overview["upstreams"][0]["backends"][0]["why"] = "7 of its last 9 requests failed"
+    screen.overview["upstreams"][0]["backends"][0]["reason"] = "7 of its last 9 requests failed"
 
     [line] = [each for each in screen.lines(120) if each.row == ("shop", "shop-1")]
 

@@ -7,7 +7,7 @@ import pytest
 from config.kit import SMALLEST, Folder
 
 PLAIN = '[listener.plain]\naddress = ":80"\nupstream = "app"\n'
-GROUP = '[group]\nlisten = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'
+GROUP = '[cluster]\nlisten = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'
 
 
 def ordering(tls: str = '{ acme = "a.example" }', more: str = PLAIN) -> str:

@@ -18,13 +18,13 @@ FILE = {
     "route.r.body_max": '"1MiB"',
     "route.r.upstream": '"app"',
     "upstream.app.backends": '["127.0.0.1:9"]',
-    "upstream.app.panic": '"30%"',
+    "upstream.app.panic_threshold": '"30%"',
     "upstream.app.health.path": '"/healthz"',
     "upstream.app.health.expect": '"200"',
 }
 HOST, PATH, METHOD = "route.r.host", "route.r.path", "route.r.method"
 LISTEN, BACKEND = "listener.web.address", "upstream.app.backends"
-IDLE, BODY, PANIC = "listener.web.timeouts.idle", "route.r.body_max", "upstream.app.panic"
+IDLE, BODY, PANIC = "listener.web.timeouts.idle", "route.r.body_max", "upstream.app.panic_threshold"
 CHECK, EXPECT = "upstream.app.health.path", "upstream.app.health.expect"
 TRUSTED = "listener.web.trusted_proxies"
 

@@ -21,7 +21,7 @@ from lb.plugin import Plugin
 class A(Plugin):
     name = "a"
 """
-USE = f'[plugins]\nfolders = "p"\nuse = "a"\n{SMALLEST}'
+USE = f'[plugins]\ndirs = "p"\nuse = "a"\n{SMALLEST}'
 
 
 def said(folder: Folder, config: str = USE) -> str:
@@ -111,7 +111,7 @@ BAD = {
     ),
     "a hook that wants too much": (
         method("def on_finish(self, req, res, end):\n    pass"),
-        "| ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^ write on_finish(self, req, end)\n".replace(
+        "| ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^ write on_finish(self, req, result)\n".replace(
             "| ^", "|     ^"
         ),
     ),
@@ -182,12 +182,12 @@ def test_a_name_that_is_not_there(folder: Folder) -> None:
 
 
 def test_a_folder_that_is_not_there(folder: Folder) -> None:
-    assert "lb.toml:2:11: error: p cannot be read: No such file" in said(folder)
+    assert "lb.toml:2:8: error: p cannot be read: No such file" in said(folder)
 
 
 def test_a_folder_that_is_none(folder: Folder) -> None:
     folder.write("", "p")
-    assert "lb.toml:2:11: error: p is no folder" in said(folder)
+    assert "lb.toml:2:8: error: p is no folder" in said(folder)
 
 
 @pytest.mark.parametrize("mode", [0o775, 0o757])
@@ -195,7 +195,7 @@ def test_a_folder_that_others_may_write_into(folder: Folder, mode: int) -> None:
     folder.write(GOOD, "p/a.py")
     os.chmod("p", mode)
     text = said(folder)
-    assert "lb.toml:2:11: error: others may write into this folder" in text
+    assert "lb.toml:2:8: error: others may write into this folder" in text
     assert "chmod go-w p" in text
 
 

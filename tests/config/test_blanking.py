@@ -121,21 +121,21 @@ def test_a_config_is_shown_without_headers_that_are_added_and_passwords(tmp_path
 def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
     file = tmp_path / "lb.toml"
     file.write_text(
-        f'[node]\nname = "a"\n[acme]\nsecret = "{MARK}"\n[group]\nlisten = ":1"\n'
+        f'[node]\nname = "a"\n[acme]\nsecret = "{MARK}"\n[cluster]\nlisten = ":1"\n'
         'members = { a = "127.0.0.1:1" }\n'
         f'secret = ["{MARK}-1", "{MARK}-2"]\nstore_password = "{MARK}"\n'
         f'[admin]\ntokens = {{ name = "a", token = "{MARK}", role = "admin" }}\n'
         '[listener.web]\naddress = ":2"\nupstream = "a"\n[upstream.a]\nbackends = []\n'
     )
     config = load(str(file), {}).config
-    assert config.group is not None
-    several = (config.acme.secret, config.group.secret, config.group.store_password)
-    for each in (*several, *config.group.secret, config.admin.tokens[0].token, config):
+    assert config.cluster is not None
+    several = (config.acme.secret, config.cluster.secret, config.cluster.store_password)
+    for each in (*several, *config.cluster.secret, config.admin.tokens[0].token, config):
         for said in (f"{each}", "%s %r" % (each, each), str(each), repr([each])):  # noqa: UP031
             assert MARK not in said
             assert "sha256" not in said
     assert revealed(config.acme.secret) == MARK
-    assert config.group.secret[1].encode() == f"{MARK}-2".encode()
+    assert config.cluster.secret[1].encode() == f"{MARK}-2".encode()
 
 
 def test_a_secret_in_the_place_of_its_file_is_not_repeated(folder: Folder) -> None:

@@ -35,13 +35,13 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             ["2:11 127.0.0.1:9900 is taken by [admin]"],
         ),
         (
-            '[admin]\nprobe = ":81"\n[listener.a]\naddress = "[::]:81"',
-            ["4:11 [::]:81 is taken by [admin] probe"],
+            '[admin]\nprobe_address = ":81"\n[listener.a]\naddress = "[::]:81"',
+            ["4:11 [::]:81 is taken by [admin] probe_address"],
         ),
         # Where operators come in.
         ('[admin]\naddress = "unix:/run/a.sock"\n' + TWO, []),
         ('[admin]\naddress = "[::1]:99"\n' + TWO, []),
-        ('[admin]\nprobe = "0.0.0.0:99"\n' + TWO, []),
+        ('[admin]\nprobe_address = "0.0.0.0:99"\n' + TWO, []),
         (
             '[admin]\naddress = ":99"\n' + TWO,
             ["2:11 others could reach this: it needs TLS and tokens"],
@@ -74,8 +74,8 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ),
         ('[upstream.a]\ndrain = { soft = "10m" }', ["2:9 force comes before soft"]),
         (
-            '[upstream.a]\nprotocol = "h2"\ntls = { name = "host" }',
-            ["3:16 in HTTP/2 requests for many names share a connection"],
+            '[upstream.a]\nprotocol = "h2"\ntls = { server_name = "host" }',
+            ["3:23 in HTTP/2 requests for many names share a connection"],
         ),
         ("[upstream.a]\ndrain.force = '1s'", ["2:15 force comes before soft"]),
         (

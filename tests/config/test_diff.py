@@ -23,7 +23,11 @@ ROUTE = '[route.a]\nupstream = "app"\n'
             "[route.a]\nupstream = { app = '100%' }",
             ['route.a.upstream "app" -> { app = "100%" }'],
         ),
-        ("[upstream.b]\n", "[upstream.b]\npanic = '50%'", ['upstream.b.panic "30%" -> "50%"']),
+        (
+            "[upstream.b]\n",
+            "[upstream.b]\npanic_threshold = '50%'",
+            ['upstream.b.panic_threshold "30%" -> "50%"'],
+        ),
         (
             "[upstream.b]\n",
             "[upstream.b]\nhealth = { path = '/h' }\nretries.attempts = 3",
@@ -45,7 +49,7 @@ ROUTE = '[route.a]\nupstream = "app"\n'
             ["upstream.b.backends no longer set: the file says nothing of them"],
         ),
         ("[upstream.b]", "[upstream.b]\nbackends = []", ["upstream.b.backends set: 0 of them"]),
-        ("", "[node]\ngrace = '1s'", ['node.grace "5s" -> "1s"']),
+        ("", "[node]\nshutdown_delay = '1s'", ['node.shutdown_delay "5s" -> "1s"']),
     ],
 )
 def test_changes(folder: Folder, before: str, after: str, changed: list[str | None]) -> None:
@@ -60,21 +64,21 @@ def test_changes(folder: Folder, before: str, after: str, changed: list[str | No
 
 
 def test_a_version(folder: Folder) -> None:
-    new = folder.load("version = 2\n" + SMALLEST).config
+    new = folder.load("serial = 2\n" + SMALLEST).config
 
-    assert diff(folder.load(SMALLEST).config, new).changed == ["version set to 2"]
+    assert diff(folder.load(SMALLEST).config, new).changed == ["serial set to 2"]
 
 
 def test_what_needs_a_restart(folder: Folder) -> None:
     old = folder.load("[node]\nname = 'a'\n" + SMALLEST).config
     new = folder.load(
-        "[node]\nname = 'b'\nworkers = 2\ndata_dir = '/x'\ndrain = '1s'\n"
+        "[node]\nname = 'b'\nworkers = 2\ndata_dir = '/x'\ndrain_timeout = '1s'\n"
         "[admin]\naddress = '127.0.0.1:99'\n" + SMALLEST
     ).config
     changes = diff(old, new)
 
     assert changes.as_plain() == {
-        "changed": ['node.drain "30s" -> "1s"'],
+        "changed": ['node.drain_timeout "30s" -> "1s"'],
         "needs_restart": [
             'node.name "a" -> "b"',
             f'node.data_dir "{folder.path}/lb-data" -> "/x"',

@@ -101,7 +101,7 @@ def test_the_json_schema() -> None:
     assert listener["required"] == ["address"]
     address = listener["properties"]["address"]["anyOf"]
     assert [each["type"] for each in address] == ["string", "array"]
-    assert schema["$defs"]["Upstream"]["properties"]["panic"]["default"] == "30%"
+    assert schema["$defs"]["Upstream"]["properties"]["panic_threshold"]["default"] == "30%"
     assert "include" in schema["properties"]
 
 

@@ -1,4 +1,4 @@
-"""`[group]`: who the others are, and how they know each other."""
+"""`[cluster]`: who the others are, and how they know each other."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lb.control.reloader import keep_restart_keys
 
 MEMBERS = 'members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901", c = "lb-c.example:9901" }\n'
 LONG = "0123456789abcdef0123456789abcdef"
-GROUP = f'[group]\nlisten = "10.0.0.1:9901"\n{MEMBERS}'
+GROUP = f'[cluster]\nlisten = "10.0.0.1:9901"\n{MEMBERS}'
 NODE = '[node]\nname = "a"\n'
 
 
@@ -33,7 +33,7 @@ TLS = 'tls = { cert = "a.pem", key = "a.key", ca = "ca.pem" }\n'
 
 
 def test_a_group(folder: Folder) -> None:
-    group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.group
+    group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
 
     assert group is not None
     assert group.listen == "10.0.0.1:9901"
@@ -44,23 +44,23 @@ def test_a_group(folder: Folder) -> None:
 
 
 def test_no_group_is_a_group_of_one(folder: Folder) -> None:
-    assert folder.load(SMALLEST).config.group is None
+    assert folder.load(SMALLEST).config.cluster is None
 
 
 @pytest.mark.parametrize(
     ("text", "messages"),
     [
-        ("[group]", ["1:2 [group] needs listen"]),
+        ("[cluster]", ["1:2 [cluster] needs listen"]),
         (
-            '[group]\nlisten = "127.0.0.1:1"',
+            '[cluster]\nlisten = "127.0.0.1:1"',
             ["1:2 a group has neither members nor join: there is nobody to agree with"],
         ),
         (
-            '[group]\nlisten = "unix:/run/g.sock"\njoin = "127.0.0.1:2"',
+            '[cluster]\nlisten = "unix:/run/g.sock"\njoin = "127.0.0.1:2"',
             ["2:10 members talk over TCP"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = ["unix:/x", "https://b:1", "b", 7]',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = ["unix:/x", "https://b:1", "b", 7]',
             [
                 '3:9 "unix:/x" is no member\'s address',
                 '3:20 "https://b:1" is no member\'s address',
@@ -69,63 +69,63 @@ def test_no_group_is_a_group_of_one(folder: Folder) -> None:
             ],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\nmembers = { a = "[::1]:1", c = "[::1]:1" }',
+            '[cluster]\nlisten = "127.0.0.1:1"\nmembers = { a = "[::1]:1", c = "[::1]:1" }',
             ['3:32 "[::1]:1" is a\'s already'],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "maybe"\nvoters = 99',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "maybe"\nvoters = 99',
             ['4:9 "maybe" is none of true, false and "auto"', "5:10 99 is out of range"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "***"',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "***"',
             ["4:10 *** stands for a secret that was left out"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = """a\nb\nc"""',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = """a\nb\nc"""',
             ["4:10 these are 3 secrets"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "x"\n'
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "x"\n'
             'secret_file = "x"',
             ["5:15 a secret stands here or in a file, not both"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\nstore_password = "x"\n'
+            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\nstore_password = "x"\n'
             'store_password_file = "x"',
             ["5:23 a password stands here or in a file, not both"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\n'
+            '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\n'
             'store_tls = { cert = "a.pem" }',
             ["4:22 cert needs its key"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret_file = "x"',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret_file = "x"',
             ["4:15 {folder}/x: no such file"],
         ),
         # What others could reach.
         (
-            f'[group]\nlisten = "10.0.0.1:1"\n{MEMBERS}',
+            f'[cluster]\nlisten = "10.0.0.1:1"\n{MEMBERS}',
             ["2:10 others could reach this: members must know each other by tls or a secret"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = "10.0.0.2:1"',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "10.0.0.2:1"',
             ["2:10 others could reach this: members must know each other by tls or a secret"],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:1"\njoin = "lb-b.example:1"',
+            '[cluster]\nlisten = "127.0.0.1:1"\njoin = "lb-b.example:1"',
             ["2:10 others could reach this: members must know each other by tls or a secret"],
         ),
         (
-            f'[group]\nlisten = ":1"\njoin = "10.0.0.2:1"\nsecret = "{LONG}"',
+            f'[cluster]\nlisten = ":1"\njoin = "10.0.0.2:1"\nsecret = "{LONG}"',
             ['2:10 others could not know where "me" can be reached'],
         ),
         (
-            '[group]\nlisten = "127.0.0.1:9900"\njoin = "127.0.0.1:2"',
+            '[cluster]\nlisten = "127.0.0.1:9900"\njoin = "127.0.0.1:2"',
             ["2:10 127.0.0.1:9900 is taken by [admin]"],
         ),
         (
-            f'[group]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\n{TLS}',
+            f'[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\n{TLS}',
             [
                 "4:16 {folder}/a.pem: no such file",
             ],
@@ -149,10 +149,10 @@ def test_a_group_that_cannot_be(folder: Folder, text: str, messages: list[str]) 
     ],
 )
 def test_on_one_machine_nothing_needs_proof(folder: Folder, text: str) -> None:
-    loaded = folder.load(f"{SMALLEST}{NODE}[group]\n{text}\n")
+    loaded = folder.load(f"{SMALLEST}{NODE}[cluster]\n{text}\n")
 
-    assert loaded.config.group is not None
-    assert loaded.config.group.security == "none"
+    assert loaded.config.cluster is not None
+    assert loaded.config.cluster.security == "none"
     assert [text.partition(": ")[2] for text in loaded.warnings] == [
         "any user of this machine can join it"
     ]
@@ -161,11 +161,11 @@ def test_on_one_machine_nothing_needs_proof(folder: Folder, text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "warning"),
     [
-        ('secret = "short"', "group.secret has less than 16 characters"),
-        (f'{TLS}secret = "{LONG}"', "group.secret is not used, as there is group.tls"),
+        ('secret = "short"', "cluster.secret has less than 16 characters"),
+        (f'{TLS}secret = "{LONG}"', "cluster.secret is not used, as there is cluster.tls"),
         (
             f'secret = "{LONG}"\nstore_password = "x"',
-            "group.store_password is not used, as there is no group.store",
+            "cluster.store_password is not used, as there is no cluster.store",
         ),
         (TLS, "a.pem is for b, c: others of the group will not take it for"),
     ],
@@ -203,20 +203,20 @@ def test_a_certificate_of_the_group_that_fits(folder: Folder) -> None:
     loaded = folder.load(f"{SMALLEST}{NODE}{GROUP}{TLS}")
 
     assert loaded.warnings == ()
-    assert loaded.config.group is not None
-    assert loaded.config.group.security == "tls"
-    assert loaded.config.group.tls is not None
-    assert loaded.config.group.tls.ca == str(folder.path / "ca.pem")
+    assert loaded.config.cluster is not None
+    assert loaded.config.cluster.security == "tls"
+    assert loaded.config.cluster.tls is not None
+    assert loaded.config.cluster.tls.ca == str(folder.path / "ca.pem")
 
 
 def test_a_secret_of_two_lines_is_being_changed(folder: Folder) -> None:
-    folder.write("new-0123456789abcdef\nold-0123456789abcdef\n", "group.secret")
-    (folder.path / "group.secret").chmod(0o600)
-    group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "group.secret"\n').config.group
+    folder.write("new-0123456789abcdef\nold-0123456789abcdef\n", "cluster.secret")
+    (folder.path / "cluster.secret").chmod(0o600)
+    group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config.cluster
     assert group is not None
 
     assert group.secret == ("new-0123456789abcdef", "old-0123456789abcdef")
-    assert group.secret_file == str(folder.path / "group.secret")
+    assert group.secret_file == str(folder.path / "cluster.secret")
 
 
 @pytest.mark.parametrize(
@@ -231,9 +231,9 @@ def test_a_secret_of_two_lines_is_being_changed(folder: Folder) -> None:
     ],
 )
 def test_a_secret_file_that_cannot_be_used(folder: Folder, content: bytes, message: str) -> None:
-    folder.write(content, "group.secret")
+    folder.write(content, "cluster.secret")
 
-    (problem,) = folder.errors(f'{NODE}{GROUP}secret_file = "group.secret"\n{SMALLEST}')
+    (problem,) = folder.errors(f'{NODE}{GROUP}secret_file = "cluster.secret"\n{SMALLEST}')
 
     assert message in problem.message
     assert problem.line == 6
@@ -250,8 +250,8 @@ def test_secrets_are_shown_as_stars(folder: Folder) -> None:
 
 
 def test_where_a_secret_has_a_file_what_is_shown_can_be_loaded(folder: Folder) -> None:
-    folder.write(LONG, "group.secret")
-    config = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "group.secret"\n').config
+    folder.write(LONG, "cluster.secret")
+    config = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config
 
     assert LONG not in show(config)
     assert folder.load(show(config)).config == config
@@ -273,33 +273,33 @@ def test_secrets_reach_our_own_next_process(folder: Folder) -> None:
     again = loaded_from_plain(loaded_to_plain(loaded))
 
     assert again.config == loaded.config
-    assert again.config.group is not None
-    assert again.config.group.secret == (LONG,)
+    assert again.config.cluster is not None
+    assert again.config.cluster.secret == (LONG,)
 
 
 @pytest.mark.parametrize(
     ("before", "after", "changed", "needs_restart"),
     [
-        ("", GROUP + f'secret = "{LONG}"', [], ["group set to {"]),
-        (GROUP + f'secret = "{LONG}"', "", [], ["group no longer set"]),
+        ("", GROUP + f'secret = "{LONG}"', [], ["cluster set to {"]),
+        (GROUP + f'secret = "{LONG}"', "", [], ["cluster no longer set"]),
         (
             GROUP + f'secret = "{LONG}"',
             GROUP + f'secret = "x{LONG}"',
-            ['group.secret "***" -> "***"'],
+            ['cluster.secret "***" -> "***"'],
             [],
         ),
         (
             GROUP + f'secret = "{LONG}"',
             GROUP.replace("10.0.0.2", "10.0.0.9") + f'secret = "{LONG}"\nvoters = 5',
             [],
-            ["group.members.b ", "group.voters 3 -> 5"],
+            ["cluster.members.b ", "cluster.voters 3 -> 5"],
         ),
         (
             GROUP + f'secret = "{LONG}"',
-            '[group]\nlisten = "127.0.0.1:9901"\njoin = "127.0.0.1:2"',
+            '[cluster]\nlisten = "127.0.0.1:9901"\njoin = "127.0.0.1:2"',
             [],
-            ["group.listen ", "group.members.a no", "group.members.b no", "group.members.c no",
-             "group.join ", "group.secret "],
+            ["cluster.listen ", "cluster.members.a no", "cluster.members.b no",
+             "cluster.members.c no", "cluster.join ", "cluster.secret "],
         ),
     ],
 )  # fmt: skip
@@ -316,24 +316,24 @@ def test_what_a_changed_group_needs(
         assert all(line.startswith(start) for line, start in zip(have, want, strict=True))
     assert LONG not in str(got)
     kept = keep_restart_keys(old, new)
-    assert (kept.group is None) is (old.group is None)
-    if kept.group is not None and old.group is not None:
-        assert kept.group.listen == old.group.listen
-        assert kept.group.members == old.group.members
-        assert kept.group.security == old.group.security == "secret"
-    if changed and new.group is not None:
-        assert kept.group == new.group
+    assert (kept.cluster is None) is (old.cluster is None)
+    if kept.cluster is not None and old.cluster is not None:
+        assert kept.cluster.listen == old.cluster.listen
+        assert kept.cluster.members == old.cluster.members
+        assert kept.cluster.security == old.cluster.security == "secret"
+    if changed and new.cluster is not None:
+        assert kept.cluster == new.cluster
 
 
 def test_keys_of_a_group_say_what_needs_a_restart() -> None:
-    assert "A change acts after a restart." in describe("group.members")
-    assert "A change acts after a restart." not in describe("group.secret")
+    assert "A change acts after a restart." in describe("cluster.members")
+    assert "A change acts after a restart." not in describe("cluster.secret")
 
 
 # --- An existing store ------------------------------------------------------------------------
 
 
-STORE = f'{SMALLEST}{NODE}[group]\nlisten = "10.0.0.1:9901"\nsecret = "{LONG}"\n'
+STORE = f'{SMALLEST}{NODE}[cluster]\nlisten = "10.0.0.1:9901"\nsecret = "{LONG}"\n'
 
 
 def test_a_store_says_who_the_others_are(folder: Folder) -> None:
@@ -341,11 +341,11 @@ def test_a_store_says_who_the_others_are(folder: Folder) -> None:
     (folder.path / "store.password").chmod(0o600)
     lines = 'store = "etcd://lb@10.0.0.9,[::1]:2380/x/y"\nstore_password_file = "store.password"\n'
     config = folder.load(STORE + lines).config
-    assert config.group is not None
-    assert config.group.store is not None
-    place = store_place(config.group.store)
+    assert config.cluster is not None
+    assert config.cluster.store is not None
+    place = store_place(config.cluster.store)
     assert place == StorePlace("etcd", ("10.0.0.9:2379", "[::1]:2380"), "lb", "x/y")
-    assert config.group.store_password == "a-password"
+    assert config.cluster.store_password == "a-password"
     assert "a-password" not in repr(config) + show(config)
 
 

@@ -63,9 +63,9 @@ def test_one_run_says_everything(folder: Folder) -> None:
         """
         versoin = 2
         [node]
-        grace = 5
+        shutdown_delay = 5
         [listener.web]
-        limits = { conections = 1, per_client = -3 }
+        limits = { conections = 1, connections_per_client = -3 }
         address = ":80"
         upstream = "ap"
         header_size = "1KiB"
@@ -83,16 +83,16 @@ def test_one_run_says_everything(folder: Folder) -> None:
         [route.b]
         respond = { status = 301 }
         [route.c]
-        [group]
+        [cluster]
         [admin]
         address = "0.0.0.0:9900"
         """
     )
     assert found == [
         '2:1 "versoin" is not a key of this file',
-        "4:9 5 has no unit",
+        "4:18 5 has no unit",
         '6:12 "conections" is not a key of a listener\'s limits',
-        "6:41 -3 is out of range",
+        "6:53 -3 is out of range",
         '8:12 there is no upstream "ap"',
         '9:1 "header_size" is not a key of a listener',
         '11:19 "10.0.0.1" has no port',
@@ -107,7 +107,7 @@ def test_one_run_says_everything(folder: Folder) -> None:
         '20:27 there is no upstream "canary"',
         "22:11 a 301 needs a location",
         "23:8 this route leads nowhere",
-        "24:2 [group] needs listen",
+        "24:2 [cluster] needs listen",
         "26:11 others could reach this: it needs TLS and tokens",
     ]
 
@@ -266,7 +266,7 @@ def test_more_than_a_mebibyte_together(folder: Folder) -> None:
 
 
 def test_includes(folder: Folder) -> None:
-    folder.write('include = ["conf.d/*.toml"]\n[node]\ngrace = "1s"\n', "etc/lb.toml")
+    folder.write('include = ["conf.d/*.toml"]\n[node]\nshutdown_delay = "1s"\n', "etc/lb.toml")
     folder.write('include = "more/c.toml"\n[listener.web]\naddress = ":80"\n', "etc/conf.d/b.toml")
     folder.write("[upstream.a]\n", "etc/conf.d/a.toml")
     folder.write("[upstream.c]\n[route.c]\nupstream = 'c'\n", "etc/conf.d/more/c.toml")
@@ -274,7 +274,7 @@ def test_includes(folder: Folder) -> None:
     loaded = load("etc/lb.toml", {})
 
     assert list(loaded.config.upstream) == ["a", "c"]
-    assert loaded.config.node.grace == 1
+    assert loaded.config.node.shutdown_delay == 1
     names = ["lb.toml", "conf.d/a.toml", "conf.d/b.toml", "conf.d/more/c.toml"]
     assert loaded.files == tuple(str(folder.path / "etc" / name) for name in names)
 
@@ -307,12 +307,12 @@ def test_a_pattern_finds_a_draft_as_it_will_find_the_file(
     (folder.path / "link").symlink_to("real")
     include = pattern.format(real=folder.path / "real")
     folder.write(f'include = "{include}"\n{SMALLEST}', "real/lb.toml")
-    folder.write("version = 7", "part.toml")
+    folder.write("serial = 7", "part.toml")
 
     for way in ("real", "link"):
         draft = Draft(f"{way}/conf.d/{name}", "part.toml")
         if finds:
-            assert load("real/lb.toml", {}, draft=draft).config.version == 7
+            assert load("real/lb.toml", {}, draft=draft).config.serial == 7
         else:
             with pytest.raises(ConfigErrors, match="leads to it"):
                 load("real/lb.toml", {}, draft=draft)
@@ -329,7 +329,7 @@ def test_errors_name_the_included_file(folder: Folder) -> None:
 
 def test_a_table_in_two_files(folder: Folder) -> None:
     folder.write("[upstream.a]\n[upstream.b]\n[node]\n", "one.toml")
-    problems = folder.errors('include = "one.toml"\nversion = 1\n[node]\n[upstream.b]\n')
+    problems = folder.errors('include = "one.toml"\nserial = 1\n[node]\n[upstream.b]\n')
 
     assert [(str(each).split("\n")[0], each.hint) for each in problems] == [
         ("one.toml:2:11: error: [upstream.b] is defined twice", "first in lb.toml:4"),
@@ -377,7 +377,7 @@ def test_variables(folder: Folder) -> None:
         include = "${NONE:-conf.d}/*.toml"
         [node]
         workers = "${COUNT}"
-        grace = "${EMPTY:-2s}"
+        shutdown_delay = "${EMPTY:-2s}"
         [listener.web]
         address = ["${HOST}:${PORT}", "unix:/run/${EMPTY:-}x"]
         [upstream.app]
@@ -391,7 +391,7 @@ def test_variables(folder: Folder) -> None:
     ).config
 
     assert loaded.node.workers == 3
-    assert loaded.node.grace == 2
+    assert loaded.node.shutdown_delay == 2
     assert loaded.listener["web"].address == ["10.0.0.1:8080", "unix:/run/x"]
     assert loaded.route["a"].header == {"x-host": "${HOST} $5 $", "b": ""}
     assert loaded.route["a"].path == ["~^/a$"]

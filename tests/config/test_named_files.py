@@ -17,21 +17,21 @@ NAMED = {
     "admin.client_ca": (
         '[admin]\ntls = {{ cert = "{file}", key = "{file}" }}\nclient_ca = "{file}"'
     ),
-    "group.secret_file": '{group}secret_file = "{file}"',
-    "group.tls": '{group}tls = {{ cert = "{file}", key = "{file}", ca = "{file}" }}',
-    "group.store_password_file": '{group}{store}store_password_file = "{file}"',
-    "group.store_tls": '{group}{store}store_tls = {{ ca = "{file}" }}',
+    "cluster.secret_file": '{group}secret_file = "{file}"',
+    "cluster.tls": '{group}tls = {{ cert = "{file}", key = "{file}", ca = "{file}" }}',
+    "cluster.store_password_file": '{group}{store}store_password_file = "{file}"',
+    "cluster.store_tls": '{group}{store}store_tls = {{ ca = "{file}" }}',
     "listener.tls": '[listener.b]\naddress = ":2"\ntls = {{ cert = "{file}", key = "{file}" }}',
     "listener.error_pages": '[listener.b]\naddress = ":2"\nerror_pages = {{ 502 = "{file}" }}',
     "upstream.tls.ca": '[upstream.b]\nbackends = "https://b:1"\ntls = {{ ca = "{file}" }}',
-    "plugins.folders": '[plugins]\nfolders = "{file}"',
+    "plugins.dirs": '[plugins]\ndirs = "{file}"',
     "a plugin's page": '[plugins]\nuse = {{ use = "maintenance", page = "{file}" }}',
     "a plugin's keys": (
         '[plugins]\nuse = {{ use = "jwt", algorithms = "RS256", jwks_file = "{file}" }}'
     ),
     "a plugin's users": '[plugins]\nuse = {{ use = "basic_auth", file = "{file}" }}',
 }
-GROUP = '[node]\nname = "a"\n[group]\nlisten = "127.0.0.1:9"\nmembers = {{ a = "127.0.0.1:9" }}\n'
+GROUP = '[node]\nname = "a"\n[cluster]\nlisten = "127.0.0.1:9"\nmembers = {{ a = "127.0.0.1:9" }}\n'
 REST = '\n[listener.a]\naddress = ":1"\nupstream = "a"\n[upstream.a]\nbackends = "a:1"\n'
 
 
@@ -51,7 +51,7 @@ KINDS: dict[str, Callable[[Path], None]] = {
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("key", NAMED)
 def test_a_name_that_leads_to_no_file_of_ours(folder: Folder, key: str, kind: str) -> None:
-    if (key, kind) == ("plugins.folders", "folder"):
+    if (key, kind) == ("plugins.dirs", "folder"):
         pytest.skip("that one may be a folder")
     file = folder.path / "odd"
     KINDS[kind](file)

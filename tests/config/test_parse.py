@@ -22,7 +22,7 @@ from lb.plugin import Plugin
 class Greeter(Plugin):
     name = "greeter"
 """
-USES_IT = SMALLEST + "[plugins]\nfolders = 'plugins'\nuse = 'greeter'\n"
+USES_IT = SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'greeter'\n"
 
 Ask = Callable[[str], dict[str, Any]]
 
@@ -63,7 +63,9 @@ def test_good_and_bad_files_one_after_another(folder: Folder, ask: Ask) -> None:
 
     assert good == again
     assert good["build"] == bad["build"] == BUILD
-    assert "panic" not in good["config"]["upstream"]["app"]  # What is a default is not said.
+    assert (
+        "panic_threshold" not in good["config"]["upstream"]["app"]
+    )  # What is a default is not said.
     assert bad["errors"][0]["line"] == 2
 
 

@@ -77,7 +77,7 @@ def test_what_a_plugin_warns_of_at_its_start_is_told_before(folder: Folder) -> N
 def test_another_config_is_one_with_other_code_in_use(folder: Folder) -> None:
     (folder.path / "own").mkdir()
     plugin = "from lb.plugin import Plugin\n\n\nclass P(Plugin[None]):\n    name = '{}'\n"
-    text = "[plugins]\nfolders = ['own']\nuse = ['mine']\n" + SMALLEST
+    text = "[plugins]\ndirs = ['own']\nuse = ['mine']\n" + SMALLEST
 
     def digest(mine: str, other: str) -> str:
         folder.write(plugin.format("mine") + mine, "own/mine.py")

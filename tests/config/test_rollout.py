@@ -123,8 +123,8 @@ def test_it_is_looked_for_in_the_data_dir(folder: Folder) -> None:
     [
         ("x = 1\n[node]\nname = 'a'\n[route.x]\ny = 2", "x = 1\n\n\n[route.x]\ny = 2", ["node"]),
         ("[[admin.tokens]]\nt = '''\n[x]\n'''\n[r]", "\n\n\n\n[r]", ["admin"]),
-        ("node.name = 'a' # why\nversion = 2", "\nversion = 2", ["node"]),
-        ("group = { secret = 'x' }\n[log]\n[log.x]\n", "\n\n\n", ["group", "log"]),
+        ("node.name = 'a' # why\nserial = 2", "\nserial = 2", ["node"]),
+        ("cluster = { secret = 'x' }\n[log]\n[log.x]\n", "\n\n\n", ["cluster", "log"]),
         ("'log' = {}", "", ["log"]),
         ("", "", []),
         ("# only words", "# only words", []),
@@ -138,16 +138,14 @@ def test_what_is_the_instances_own_is_left_out(text: str, left: str, own: list[s
 def test_a_file_and_what_it_includes_are_one_text(folder: Folder) -> None:
     (folder.path / "conf.d").mkdir()
     folder.write(
-        'version = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n'
+        'serial = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n'
     )
     folder.write("# Ours\n[upstream.b]\nbackends = []", "conf.d/b.toml")
     folder.write('[upstream.a]\nbackends = ["127.0.0.1:1"]', "conf.d/a.toml")
     text = joined("lb.toml")
-    assert text.startswith(
-        'version = 2\n\n\n[listener.web]\naddress = ":1"\n\n# From conf.d/a.toml'
-    )
+    assert text.startswith('serial = 2\n\n\n[listener.web]\naddress = ":1"\n\n# From conf.d/a.toml')
     assert list(tomllib.loads(text)["upstream"]) == ["a", "b"]
-    folder.write("version = 3\n[upstream.b]", "conf.d/b.toml")
+    folder.write("serial = 3\n[upstream.b]", "conf.d/b.toml")
     with pytest.raises(ValueError, match=r"b\.toml has keys before its first"):
         joined("lb.toml")
     folder.write('include = "lb.toml"')
@@ -190,7 +188,7 @@ def test_it_has_nobody_see_the_environment(folder: Folder, use: str) -> None:
     """Whoever may roll out would read it from a public listener, or from the answer."""
     folder.write("", "users")
     use = use.replace("FILE", str(folder.path / "users"))
-    group = f'[group]\nlisten = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
+    group = f'[cluster]\nlisten = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
     folder.write(OWN_FILE + group)
     rolled_out = rolled(f"{PLAIN}{use}\n")
     with pytest.raises(ConfigErrors) as raised:

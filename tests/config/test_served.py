@@ -33,10 +33,10 @@ def test_what_we_keep_and_write_is_private(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("more", "said"),
     [
-        ('missing = "/a.html"\nupstream = "app"', "what is not there"),
+        ('fallback = "/a.html"\nupstream = "app"', "what is not there"),
         ("respond = { status = 404 }", "files or an answer"),
-        ('missing = "/.env"', "no page's name"),
-        ('missing = "/404"', "no page's name"),
+        ('fallback = "/.env"', "no page's name"),
+        ('fallback = "/404"', "no page's name"),
         ('types = { "tar.gz" = "a/b" }', "last dot"),
         ('types = { x = "binary" }', "is not a type"),
         ('cache_control = "max-age=\\u00fc"', "ASCII"),

@@ -152,7 +152,7 @@ async def test_a_lock_that_no_member_holds_keeps_nobody_from_ordering(
 ) -> None:
     """Members before this one let anybody take it who may write; there is no hurry at first."""
     name, asked = "a.example", list[str]()
-    config: Any = SimpleNamespace(acme=SimpleNamespace(directory="https://x/dir"), group=True)
+    config: Any = SimpleNamespace(acme=SimpleNamespace(directory="https://x/dir"), cluster=True)
     lock = Lock(Asker("x", 30.0, "k", By(source=holder)), 7, NOW - held_for) if holder else None
 
     async def propose(command: TakeLock) -> Reply:

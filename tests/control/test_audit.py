@@ -193,7 +193,7 @@ def test_rollouts_have_their_words() -> None:
     lines["end-rollout"] = log.write(EndRollout(how="rollback", **of))
     rollout = f"audit: rollout {of['rollout']} (x.toml) is"
     assert lines["offer-rollout"].startswith(f"{rollout} voting, 0 of 1 have voted; ")
-    assert lines["vote-on-rollout"].startswith(f"{rollout} in-force; web d:1 added; ")
+    assert lines["vote-on-rollout"].startswith(f"{rollout} active; web d:1 added; ")
     assert lines["end-rollout"].startswith(f"{rollout} reverted: it was rolled back; ")
 
 

@@ -353,7 +353,7 @@ async def test_the_end_of_a_certificate_is_foretold(
         ("", 'tls = { cert = "a.pem" }', "cert needs its key"),
         ("", 'tls = { ca = "none.pem" }', "none.pem: no such file"),
         ("", 'tls = { ca = "ca.pem", verify = false }', "ca means nothing without verify"),
-        ("", 'tls = { name = "a b" }', "is not a host"),
+        ("", 'tls = { server_name = "a b" }', "is not a host"),
     ],
 )
 def test_what_makes_no_sense_is_an_error(
@@ -402,7 +402,7 @@ async def test_a_probe_speaks_tls() -> None:
 
 @pytest.mark.parametrize(
     ("cert", "cure"),
-    [(OTHER, "tls.name"), (trustme.CA().issue_cert("a.example"), "tls.ca")],
+    [(OTHER, "tls.server_name"), (trustme.CA().issue_cert("a.example"), "tls.ca")],
 )
 async def test_a_probe_believes_no_stranger(cert: trustme.LeafCert, cure: str) -> None:
     answer = await probe(cert, "a.example")

@@ -150,7 +150,7 @@ def test_a_config_says_what_the_registry_is_told() -> None:
                 "none": {"backends": []},
                 "silent": {},
             },
-            "version": 7,
+            "serial": 7,
         }
     )
 

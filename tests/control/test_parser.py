@@ -146,7 +146,7 @@ def test_code_that_ends_its_reader(folder: Folder) -> None:
     code = "from lb.plugin import Plugin\nimport os\nprint('bye', flush=True)\nos._exit(1)\n"
     (folder.path / "plugins").mkdir()
     folder.write(code + "class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
-    folder.write(SMALLEST + "[plugins]\nfolders = 'plugins'\nuse = 'a'\n")
+    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
 
     with pytest.raises(OurError, match="died: bye"):
         parse_once()
@@ -156,7 +156,7 @@ def test_the_last_words_are_the_last(folder: Folder) -> None:
     code = "print('x' * 100_000, flush=True)\nprint('bye', flush=True)\nimport os\nos._exit(1)\n"
     (folder.path / "plugins").mkdir()
     folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
-    folder.write(SMALLEST + "[plugins]\nfolders = 'plugins'\nuse = 'a'\n")
+    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
 
     with pytest.raises(OurError, match="xxx\nbye"):
         parse_once()
@@ -167,7 +167,7 @@ def test_code_that_waits_ends_with_its_parser(folder: Folder) -> None:
     code += "assert not os.read(0, 1)\nsignal.pause()\n"
     (folder.path / "plugins").mkdir()
     folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
-    folder.write(SMALLEST + "[plugins]\nfolders = 'plugins'\nuse = 'a'\n")
+    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
     first = forked_and_asked()
     try:
         written = folder.path / "pid"

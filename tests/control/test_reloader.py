@@ -193,12 +193,12 @@ async def test_a_start_brings_the_file_into_the_registry(tmp_path: Path) -> None
 
 async def test_a_reload_is_live_in_every_worker_before_it_answers(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
-        house.write(FILE.replace("10.0.0.2", "10.0.0.3") + 'panic = "50%"\n')
+        house.write(FILE.replace("10.0.0.2", "10.0.0.3") + 'panic_threshold = "50%"\n')
         reply = await house.reloader.reload(BY)
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
         assert reply["generation"] == 2
         assert reply["changed"] == [
-            'upstream.app.panic "30%" -> "50%"',
+            'upstream.app.panic_threshold "30%" -> "50%"',
             "upstream.app.backends - 10.0.0.2:80",
             "upstream.app.backends + 10.0.0.3:80",
         ]
@@ -325,12 +325,14 @@ async def test_an_upstream_that_would_be_emptied_keeps_its_backends_and_the_rest
     tmp_path: Path,
 ) -> None:
     async with house_of(tmp_path) as house:
-        house.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]") + 'panic = "0%"\n')
+        house.write(
+            FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]") + 'panic_threshold = "0%"\n'
+        )
         reply = await house.reloader.reload(BY)
         assert [each["upstream"] for each in reply["refused"]] == ["app"]
         assert reply["refused"][0]["reason"] == "would-empty"
         assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
-        assert house.reloader.in_force.loaded.config.upstream["app"].panic == 0.0
+        assert house.reloader.in_force.loaded.config.upstream["app"].panic_threshold == 0.0
         # The memory was not moved: the next one asks again, and force passes it.
         assert (await house.reloader.reload(BY))["refused"]
         assert not (await house.reloader.reload(BY, force=True))["refused"]
@@ -368,7 +370,7 @@ async def test_what_was_set_by_hand_outlives_a_reload_and_a_restart(tmp_path: Pa
             upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=Fields(weight=7)
         )
         await house.store.propose(weight)
-        house.write(FILE + 'panic = "50%"\n')
+        house.write(FILE + 'panic_threshold = "50%"\n')
         await house.reloader.reload(BY)
         assert backends(house)["10.0.0.1:80"] == 7
     async with house_of(tmp_path, FILE) as house:
@@ -469,18 +471,18 @@ async def test_reloads_go_one_after_the_other_and_not_too_many_wait(tmp_path: Pa
 
 async def test_keys_that_need_a_restart_are_named_until_there_was_one(tmp_path: Path) -> None:
     async with house_of(tmp_path, FILE + "\n[node]\nworkers = 2\n") as house:
-        house.write(FILE + '\n[node]\nworkers = 3\ndrain = "9s"\n')
+        house.write(FILE + '\n[node]\nworkers = 3\ndrain_timeout = "9s"\n')
         for _ in range(2):
             reply = await house.reloader.reload(BY)
             assert reply["needs_restart"] == ["node.workers 2 -> 3"]
         node = house.reloader.in_force.loaded.config.node
-        assert (node.workers, node.drain) == (2, 9.0)
+        assert (node.workers, node.drain_timeout) == (2, 9.0)
 
 
 async def test_a_reload_that_says_the_same_leaves_the_same_config_in_force(tmp_path: Path) -> None:
     """By the object everybody sees that there is nothing to do."""
     async with house_of(tmp_path) as house:
-        house.write(FILE + 'panic = "50%"\n[node]\nworkers = 7\n')
+        house.write(FILE + 'panic_threshold = "50%"\n[node]\nworkers = 7\n')
         loaded = await house.parse()
 
         async def parse() -> Loaded:

@@ -61,7 +61,7 @@ class Parser:
         backend = {"name": None, "weight": 1, "backup": False}
         backends = [SimpleNamespace(address=f"h{n}:80", **backend) for n in range(BACKENDS_MAX + 1)]
         upstream = SimpleNamespace(backends=backends, active_min=0.0)
-        config = SimpleNamespace(upstream={"app": upstream}, version=None)
+        config = SimpleNamespace(upstream={"app": upstream}, serial=None)
         return SimpleNamespace(config=config, rollout=None)
 
 

@@ -378,7 +378,7 @@ def test_a_long_poll_may_be_long_in_coming() -> None:
             h2.send_data(1, b"news", end_stream=True)
             say(h2, event)
 
-    patience = replace(H2, timeouts=replace(PATIENT, response=0.1))
+    patience = replace(H2, timeouts=replace(PATIENT, response_header=0.1))
     with (
         Origin(speaking(handle)) as origin,
         Proxy([origin], upstream=patience) as proxy,

@@ -22,7 +22,9 @@ from lb.proxy.clients import client
 from wire.kit import LISTENER, Origin, Proxy, answering, response, until
 from wire.plugin_kit import hooked
 
-UPSTREAM = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(30.0, response=0.5, stall=0.5))
+UPSTREAM = Upstream(
+    "app", protocol="h2", timeouts=UpstreamTimeouts(30.0, response_header=0.5, stall=0.5)
+)
 Messages = Iterator[bytes]
 
 

@@ -43,7 +43,7 @@ def test_who_is_quiet_and_who_is_dead(
         asked.write(b"two")
         asked.finish()
 
-    late = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response=0.1, stall=0.1))
+    late = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response_header=0.1, stall=0.1))
     with ends.meet(handle, upstream=late) as between, between.client() as client:
         length = (b"content-length", b"2")
         stream = client.send(path, (b"accept", accept), length, method=b"POST", body=b"{}")

@@ -29,8 +29,8 @@ address = "127.0.0.1:{port}"
 timeouts = {{ stall = "10m" }}
 [upstream.app]
 backends = ["%s"]
-limits = {{ per_backend = 1, queue = 2000, queue_timeout = "10m" }}
-timeouts = {{ response = "10m" }}
+limits = {{ requests_per_backend = 1, queue = 2000, queue_timeout = "10m" }}
+timeouts = {{ response_header = "10m" }}
 """
 
 

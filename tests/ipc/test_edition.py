@@ -334,8 +334,8 @@ def test_the_records_of_a_service_may_weigh_its_endpoints() -> None:
 def test_plans_say_what_the_config_says() -> None:
     config = config_of(
         {
-            "app": {"health": {"path": "/up"}, "panic": "50%", "drain": {"soft": "1s"}},
-            "api": {"health": {"interval": "1s"}, "balance": "weighted", "host": "backend"},
+            "app": {"health": {"path": "/up"}, "panic_threshold": "50%", "drain": {"soft": "1s"}},
+            "api": {"health": {"interval": "1s"}, "balance": "weighted", "host_header": "backend"},
             "tcp": {"health": {"type": "tcp"}, "retries": {"attempts": 3}},
         },
         route={
@@ -368,8 +368,11 @@ def test_plans_say_what_the_config_says() -> None:
     ]
     assert [each.checked for each in plans.upstreams] == [True, False, True]
     assert plans.upstreams[0].drain.soft == 1.0
-    assert plans.upstreams[0].panic == 0.5
-    assert (plans.upstreams[1].balance, plans.upstreams[1].host) == ("round_robin", "backend")
+    assert plans.upstreams[0].panic_threshold == 0.5
+    assert (plans.upstreams[1].balance, plans.upstreams[1].host_header) == (
+        "round_robin",
+        "backend",
+    )
     assert plans.upstreams[2].retries.attempts == 3
     assert plans.access_log.redact == ("query",)
 

@@ -17,7 +17,7 @@ from journeys.kit import Answer, Daemon, free_ports, until
 SECRET = "a-secret-of-the-tests-0123456789"
 FORMING_SECONDS = 60.0  # The machine may be busy; see the bench for how long it really takes.
 ELECTION_SECONDS = 60.0
-NODE = 'grace = "100ms"\ndrain = "2s"'
+NODE = 'shutdown_delay = "100ms"\ndrain_timeout = "2s"'
 
 
 class Network(Protocol):
@@ -45,9 +45,9 @@ class Instance(Daemon):
     def configure(
         self, config: str, members: Mapping[str, str], *, secret: str = SECRET, more: str = ""
     ) -> None:
-        """Write its file: `config`, and who the first members are. `more` is more of [group]."""
+        """Write its file: `config`, and who the first members are. `more` is more of [cluster]."""
         listed = ", ".join(f'{name} = "{address}"' for name, address in members.items())
-        lines = [f'[group]\nlisten = "127.0.0.1:{self.peer_port}"']
+        lines = [f'[cluster]\nlisten = "127.0.0.1:{self.peer_port}"']
         if members:
             lines.append(f"members = {{ {listed} }}")
         if secret:
@@ -58,11 +58,11 @@ class Instance(Daemon):
 
     def status(self) -> dict[str, Any]:
         """Return what it says of its part in the group."""
-        return dict(self.admin("/v1/status", timeout=5.0).json()["group"])
+        return dict(self.admin("/v1/status", timeout=5.0).json()["cluster"])
 
     def standing(self) -> dict[str, Any]:
         """Return what it says of the group."""
-        return dict(self.admin("/v1/group", timeout=5.0).json())
+        return dict(self.admin("/v1/cluster", timeout=5.0).json())
 
     def voters(self) -> set[str]:
         """Return the names of those who vote, as it knows them."""

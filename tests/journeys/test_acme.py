@@ -217,7 +217,7 @@ def test_a_refusal_is_told_in_the_words_of_the_authority(
 
     assert "lost.example: no certificate from https://127.0.0.1:" in lb(one, "status").out
     assert "could not resolve" in one.log()
-    assert 'lb_tls_cert_refused{listener="web",names="lost.example.pem"} 1.0' in (
+    assert 'lb_tls_cert_error{listener="web",names="lost.example.pem"} 1.0' in (
         one.admin("/metrics").text
     )
     os.kill(one.controller(), signal.SIGKILL)

@@ -76,7 +76,7 @@ def test_one_that_stops_is_taken_out_and_comes_back(
     """Faults 1 and 2: by its check, with a bounded number of slow requests."""
     check = (
         'health = { path = "/healthz", interval = "200ms", timeout = "300ms", fall = 2 }\n'
-        'timeouts = { response = "500ms" }\nslow_start = "1s"\n'
+        'timeouts = { response_header = "500ms" }\nslow_start = "1s"\n'
     )
     one = shared(config_for(processes, check))
     stopped = processes[0]
@@ -110,7 +110,7 @@ def test_all_refuse(daemon: Make, panic: str) -> None:
     (port,) = free_ports(1)
     config = (
         '[listener.web]\naddress = "127.0.0.1:{port}"\n[upstream.app]\n'
-        f'backends = ["127.0.0.1:{port}", "{REFUSING}"]\npanic = "{panic}"\n'
+        f'backends = ["127.0.0.1:{port}", "{REFUSING}"]\npanic_threshold = "{panic}"\n'
         'health = { path = "/healthz", interval = "200ms", rise = 1, fall = 1 }\n'
     )
     one = daemon(config).start()
@@ -156,7 +156,7 @@ def test_one_that_is_full_has_a_queue_with_an_end(backends: list[Backend], daemo
         '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "full"\n'
         '[route.other]\npath = "/other"\nupstream = "other"\n'
         f'[upstream.full]\nbackends = ["{full.address}"]\n'
-        'limits = { per_backend = 1, queue = 2, queue_timeout = "300ms" }\n'
+        'limits = { requests_per_backend = 1, queue = 2, queue_timeout = "300ms" }\n'
         f'[upstream.other]\nbackends = ["{other.address}"]\n'
     )
     one = daemon(config, workers=1).start()

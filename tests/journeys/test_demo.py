@@ -167,7 +167,7 @@ def group_demo(started: list[Command], folder: Path) -> tuple[Command, list[int]
     row = ports_in_a_row(10)
     proxies, admins = row[:3], row[3:6]
     words = ("--port", proxies[0], "--admin-port", admins[0], "--backend-port", row[6])
-    each = Command(folder, "demo", "--group", *map(str, words), program=True)
+    each = Command(folder, "demo", "--cluster", *map(str, words), program=True)
     started.append(each)
 
     def greeted() -> bool:
@@ -224,7 +224,7 @@ def test_the_group_s_demo_agrees_survives_its_leader_and_ends_with_ctrl_c(
 ) -> None:
     each, proxies, admins = group_demo(start, tmp_path)
 
-    status = tried(advice(each, "group status"), tmp_path)
+    status = tried(advice(each, "cluster status"), tmp_path)
     assert status.returncode == 0, status.stderr
     assert "3 voters" in status.stdout
     assert "demo: d added" not in each.said
@@ -235,7 +235,7 @@ def test_the_group_s_demo_agrees_survives_its_leader_and_ends_with_ctrl_c(
     drained = tried(advice(each, "backend drain"), tmp_path)
     assert drained.returncode == 0, drained.stderr
 
-    leader = ask(admins[0], "/v1/status").json()["group"]["leader"]
+    leader = ask(admins[0], "/v1/status").json()["cluster"]["leader"]
     os.kill(int(advice(each, "kill -9").split()[2]), signal.SIGKILL)
     until(lambda: "leads now" in each.said, "another leader", GROUP_PATIENCE)
     other = next(port for port, name in zip(admins, "abc", strict=True) if name != leader)
@@ -267,7 +267,7 @@ def test_the_group_s_demo_says_which_port_is_taken(
 ) -> None:
     port, admin = backends[0].port, ports_in_a_row(3)[0]
     each = Command(
-        tmp_path, "demo", "--group", "--port", str(port), "--admin-port", str(admin), program=True
+        tmp_path, "demo", "--cluster", "--port", str(port), "--admin-port", str(admin), program=True
     )
     start.append(each)
 

@@ -38,8 +38,10 @@ def test_a_recent_request_is_explained_by_what_was_known_then(
     said = lb(one, "explain", id_).out
 
     assert (told["path"], told["status"], told["backend"]) == ("/chairs", 200, first.address)
-    assert told["tries"] == [{"backend": first.address, "ms": told["tries"][0]["ms"], "end": "ok"}]
-    why = {each["backend"]: (each["why"], each["tried"]) for each in told["candidates"]}
+    assert told["tries"] == [
+        {"backend": first.address, "duration_ms": told["tries"][0]["duration_ms"], "outcome": "ok"}
+    ]
+    why = {each["backend"]: (each["reason"], each["tried"]) for each in told["candidates"]}
     assert why == {first.address: ("yes", "ok"), second.address: ("no: unhealthy", None)}
     assert "/chairs?page=2" in said
     assert "by web in HTTP/1.1" in said
@@ -53,10 +55,10 @@ def test_without_a_log_those_that_failed_are_remembered(shared: Shared) -> None:
     )
     assert one.ask("/lost").status == 502
 
-    [failed] = one.admin("/v1/exchanges").json()["exchanges"]
+    [failed] = one.admin("/v1/requests").json()["requests"]
 
-    assert (failed["path"], failed["end"]) == ("/lost", "backend_refused")
-    assert one.admin(f"/v1/exchanges/{failed['id']}").json()["candidates"][0]["tried"]
+    assert (failed["path"], failed["outcome"]) == ("/lost", "backend_refused")
+    assert one.admin(f"/v1/requests/{failed['id']}").json()["candidates"][0]["tried"]
     unknown = lb(one, "explain", "1-2")
     assert (unknown.status, unknown.out) == (1, "")
     assert "nobody remembers a request 1-2" in unknown.err
@@ -71,7 +73,7 @@ def test_who_asks_most_is_shown_and_kept_out_for_a_while(
 
     [client] = one.admin("/v1/clients").json()["clients"]
     assert client["client"] == "127.0.0.1"
-    assert client["per_s"] > 0
+    assert client["requests_per_s"] > 0
     written = one.admin("/v1/clients/127.0.0.0%2F24/block?for=1h", "PUT").json()
     assert written["routed"]
     assert one.ask().status == 403

@@ -107,7 +107,7 @@ def test_an_answer_that_comes_too_late(backends: list[Backend], daemon: Make) ->
     late.answer = lambda handler: bool(  # type: ignore[method-assign]
         handler.rfile.readline() and late.hold.wait(PATIENCE)
     )
-    one = daemon(beside(backends, late.address, 'response = "400ms"'), workers=1).start()
+    one = daemon(beside(backends, late.address, 'response_header = "400ms"'), workers=1).start()
     with loaded(one.port) as load:
         for number in range(1, 4):
             began = time.monotonic()
@@ -131,7 +131,7 @@ def test_a_head_octet_by_octet(raw: MakeRaw, backends: list[Backend], shared: Sh
             slow.pause(0.1)
 
     slow = raw(trickle)
-    one = shared(beside(backends, slow.address, 'response = "600ms"'))
+    one = shared(beside(backends, slow.address, 'response_header = "600ms"'))
     began = time.monotonic()
     assert one.ask(SLOW).status == 504
     assert time.monotonic() - began < SOON
@@ -149,7 +149,7 @@ def test_a_body_octet_by_octet(raw: MakeRaw, backends: list[Backend], shared: Sh
             slow.pause(silence)
 
     slow = raw(trickle)
-    one = shared(beside(backends, slow.address, 'response = "5s", stall = "700ms"'))
+    one = shared(beside(backends, slow.address, 'response_header = "5s", stall = "700ms"'))
     began = time.monotonic()
     assert one.ask(SLOW).text == "a long story"
     assert time.monotonic() - began > 1.4, "twice the time that it may be silent"
@@ -184,7 +184,7 @@ def test_checks_that_hang_or_are_answered_otherwise(
         f'"{each}"' for each in (*(b.address for b in bad.values()), good.address)
     )
     check = (
-        'panic = "0%"\nhealth = { path = "/healthz", expect = "200", body = "well", '
+        'panic_threshold = "0%"\nhealth = { path = "/healthz", expect = "200", body = "well", '
         'interval = "100ms", timeout = "300ms", fall = 2, rise = 1 }\n'
     )
     one = shared(config_of([good], check).replace(f'"{good.address}"', addresses))

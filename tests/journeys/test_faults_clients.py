@@ -181,7 +181,7 @@ class Field:
         self.tls_port, self.proxied_port = free_ports(2)
         cert = folder / "a.pem"
         CA.issue_cert("a.example").private_key_and_cert_chain_pem.write_to_path(cert)
-        self.one = Daemon(folder / "one", self.config(cert), workers=1, node='drain = "2s"')
+        self.one = Daemon(folder / "one", self.config(cert), workers=1, node='drain_timeout = "2s"')
         self._stack.callback(self.one.end)
         self.one.start()
         self.worker = self.one.workers()[0]
@@ -203,7 +203,7 @@ class Field:
             f'[upstream.talk]\nbackends = ["127.0.0.1:{chat}"]\n'
             f'[route.talk]\npath = "/talk"\nupstream = "talk"\n'
             f'[upstream.small]\nbackends = ["{self.backends[0].address}"]\n'
-            f'limits = {{ per_backend = 1, queue_timeout = "10s" }}\n'
+            f'limits = {{ requests_per_backend = 1, queue_timeout = "10s" }}\n'
             f'[route.small]\npath = "/hold"\nupstream = "small"\n'
         )
 

@@ -1,6 +1,6 @@
 """
 What fate does to one group of three real instances: disks that are slow or full, clocks that
-jump, a file that has lost its `[group]`. Traffic goes on throughout, and no write that was
+jump, a file that has lost its `[cluster]`. Traffic goes on throughout, and no write that was
 answered is lost.
 """
 
@@ -246,13 +246,13 @@ def test_a_file_without_its_group(three: Group) -> None:
     victim = three.followers()[0]
     others = [each for each in three if each is not victim]
     whole = victim.config
-    group, listener = whole.index("[group]"), whole.index("[listener.")
+    group, listener = whole.index("[cluster]"), whole.index("[listener.")
     assert write(victim, weight=4) in (200, 201)
     with in_use(three):
         victim.write(whole[:group] + whole[listener:])
         said = victim.admin("/v1/config/reload", "POST")
         assert said.status == 200, said.text
-        assert "group" in said.text, "it is told that this waits for a restart"
+        assert "cluster" in said.text, "it is told that this waits for a restart"
         assert write(victim, weight=5) == 200, "a member as before"
     assert victim.stop() == 0
     victim.start()

@@ -94,7 +94,7 @@ def test_an_idle_instance_stops_at_once(daemon: Make, plain: str) -> None:
     assert one.wait() == 0
     # Somebody has asked for readiness just now: the grace is theirs.
     assert time.monotonic() - at < 5.0 + SOON
-    two = daemon(plain, name="two", node='grace = "0s"').start()
+    two = daemon(plain, name="two", node='shutdown_delay = "0s"').start()
     at = time.monotonic()
     two.send(signal.SIGTERM)
     assert two.wait() == 0
@@ -190,8 +190,8 @@ class Stamp(Plugin[None]):
 def test_many_reloads_cost_no_request_and_leave_nothing_behind(
     daemon: Make, backends: list[Backend]
 ) -> None:
-    to_app = 'upstream = "app"\nplugins = "stamp"\n[plugins]\nfolders = "plugins"\n'
-    one = daemon(config_of(backends, listener=to_app), node='drain = "1s"')
+    to_app = 'upstream = "app"\nplugins = "stamp"\n[plugins]\ndirs = "plugins"\n'
+    one = daemon(config_of(backends, listener=to_app), node='drain_timeout = "1s"')
     plugin = one.folder / "plugins" / "stamp.py"
     plugin.parent.mkdir()
     plugin.write_text(PLUGIN.format(number=0))

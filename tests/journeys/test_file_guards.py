@@ -17,11 +17,11 @@ HASH = "$2b$04$" + "a" * 53
 LISTENER = '[listener.web]\naddress = "127.0.0.1:{port}"\n'
 ROUTES = f"""
 [route]
-site = {{ files = "site", plugins = {{ use = "rewrite", strip = "/v1" }} }}
+site = {{ files = "site", plugins = {{ use = "rewrite", strip_prefix = "/v1" }} }}
 again = {{ path = "/again/", files = "alias" }}
 old = {{ path = "~^/old/", files = "site", plugins = [
     {{ use = "rewrite", match = '^/old(/.*)', to = '\\1' }} ] }}
-spa = {{ path = "/spa/", files = "site", missing = "/report.html" }}
+spa = {{ path = "/spa/", files = "site", fallback = "/report.html" }}
 deny = {{ respond.status = 403, path = [
     "/report.html", "/@staff/", "/c%2b%2B/", "/%C3%BC/", "=/index-only/", "/short", "/a;b/",
     "~^/re,gex", "~^/en%3Dcoded", "/v1/versioned.txt", "/old/moved.html", "=/hidden.css.gz",

@@ -84,13 +84,13 @@ def all_are_up(three: Group, asked: Instance) -> None:
 
     until(known, lambda: f"one config: {asked.standing()}")
     for each in three:
-        plain = each.admin("/v1/group/ok-to-stop").json()
+        plain = each.admin("/v1/cluster/ok-to-stop").json()
         assert plain["ok"], plain
     refused = asked.admin("/v1/upstreams/spare", "DELETE")
     assert refused.json()["code"] == "upstream-in-use"
     for name in three.instances:
         assert name in refused.json()["detail"]
-    told = asked.admin("/v1/overview?view=group").json()["members"]
+    told = asked.admin("/v1/overview?view=cluster").json()["members"]
     assert {name: each["ready"] for name, each in told.items()} == dict.fromkeys(told, True)
     assert told.keys() == set(three.instances)
     tells_of_anothers_requests(three, asked)
@@ -101,7 +101,7 @@ def tells_of_anothers_requests(three: Group, asked: Instance) -> None:
     other = next(each for each in three if each is not asked)
     assert other.ask("/somewhere").status == 200
     line = until(lambda: other.out.read_text().splitlines()[-1:], "it is in the log")[0]
-    told = asked.admin(f"/v1/exchanges/{json.loads(line)['id']}").json()
+    told = asked.admin(f"/v1/requests/{json.loads(line)['id']}").json()
     assert (told["path"], told["node"]) == ("/somewhere", other.name)
 
 
@@ -114,11 +114,11 @@ def one_is_down(asked: Instance, gone: Instance) -> None:
 
     until(missed, lambda: f"{gone.name} missed: {asked.standing()}")
     until(lambda: asked.status()["quorum"], "a quorum of two")
-    assert not asked.admin("/v1/group/ok-to-stop").json()["ok"]
+    assert not asked.admin("/v1/cluster/ok-to-stop").json()["ok"]
 
     written = asked.put(BACKEND, query="?wait=all", state="disabled", weight=2).json()
     assert (written["behind"], written["unreachable"]) == ([], [gone.name])
-    view = asked.admin("/v1/upstreams/app?view=group").json()["members"]
+    view = asked.admin("/v1/upstreams/app?view=cluster").json()["members"]
     assert "error" in view[gone.name]
     assert sum("error" in each for each in view.values()) == 1
     assert asked.admin("/v1/upstreams/app?consistent=true").status == 200
@@ -137,7 +137,7 @@ def no_quorum(asked: Instance) -> None:
         assert (answer.status, answer.json()["code"]) == (503, "no-quorum")
         assert answer.headers["Retry-After"]
         assert monotonic() - began < QUORUM_SECONDS_MAX
-    backup = asked.admin("/v1/group/backup")
+    backup = asked.admin("/v1/cluster/backup")
     assert backup.status == 200
     keys = {each["address"] for each in backup.json()["upstreams"]["app"]["backends"]}
     assert BACKEND in keys
@@ -146,11 +146,11 @@ def no_quorum(asked: Instance) -> None:
 
 def test_a_backup_is_put_back_and_events_begin_with_this_controller(three: Group) -> None:
     first, other = three["a"], three["b"]
-    kept = first.admin("/v1/group/backup").json()
+    kept = first.admin("/v1/cluster/backup").json()
     first.put(BACKEND, state="disabled")
     before = first.status()["revision"]
 
-    restored = other.admin("/v1/group/restore?wait=all", "POST", body=kept).json()
+    restored = other.admin("/v1/cluster/restore?wait=all", "POST", body=kept).json()
 
     back = restored["revision"]
     assert back > before + 1_000_000

@@ -133,7 +133,7 @@ def test_the_leader_is_stopped_in_order(three: Group) -> None:
 
 def test_leadership_is_handed_over_when_asked(three: Group) -> None:
     to = three.followers()[1]
-    answer = three.followers()[0].admin("/v1/group/transfer", "POST", body={"to": to.name})
+    answer = three.followers()[0].admin("/v1/cluster/transfer-leader", "POST", body={"to": to.name})
     assert answer.status == 200, answer.text
     assert answer.json()["leader"] == to.name
     assert three.leader() is to
@@ -292,7 +292,7 @@ def test_a_data_dir_that_was_put_back(three: Group, tmp_path: Path) -> None:
     until(lambda: "gone back" in victim.standing()["detail"], lambda: f"seen\n{three.log()}")
     said = f"{victim.name} takes no part"
     until(lambda: said in leader.standing()["detail"], "the others know")
-    assert not leader.admin("/v1/group/ok-to-stop").json()["ok"]
+    assert not leader.admin("/v1/cluster/ok-to-stop").json()["ok"]
     [other] = {*three} - {leader, victim}
     other.stop()
     until(lambda: leader.standing()["state"] == "no-quorum", "one more is lost")

@@ -80,7 +80,7 @@ def test_one_missing_is_named_and_need_not_be_waited_for(group: MakeGroup, plain
     until(waiting, "c is waited for")
     assert three["a"].put("127.0.0.1:9", state="disabled").status == 503
     assert three["a"].routes() == {"a", "b"}
-    done = lb(three["a"], "group", "found", "--yes", config=False)
+    done = lb(three["a"], "cluster", "bootstrap", "--yes", config=False)
     assert done.status == 0, done.err
     three.formed("ab")
     three["c"].start()

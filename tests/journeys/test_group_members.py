@@ -41,7 +41,7 @@ def test_a_member_is_added_and_follows(three: Group, alone: Alone, plain: str) -
     fourth.configure(plain, {}, more=f'join = ["127.0.0.1:{nobody}"]')
     fourth.start()
     assert fourth.standing()["state"] == "forming"
-    path = "/v1/group/members/d"
+    path = "/v1/cluster/members/d"
     added = three.followers()[0].admin(path, "PUT", body={"address": fourth.peer_address})
     assert added.status in (200, 201, 202), added.text
     until(lambda: fourth.standing()["state"] == "ok", lambda: f"it has joined\n{fourth.log()}")
@@ -54,7 +54,7 @@ def test_a_member_is_added_and_follows(three: Group, alone: Alone, plain: str) -
 
 def test_a_member_is_removed_and_knows_it(three: Group) -> None:
     gone = three.followers()[0]
-    removed = three.leader().admin(f"/v1/group/members/{gone.name}", "DELETE")
+    removed = three.leader().admin(f"/v1/cluster/members/{gone.name}", "DELETE")
     assert removed.status == 200, removed.text
     others = [each for each in three if each is not gone]
     until(lambda: all(gone.name not in names(each) for each in others), "it is out")
@@ -79,7 +79,7 @@ def test_a_member_is_removed_and_knows_it(three: Group) -> None:
 def test_the_leader_is_removed(three: Group) -> None:
     leader = three.leader()
     left = three.followers()
-    removed = left[0].admin(f"/v1/group/members/{leader.name}", "DELETE")
+    removed = left[0].admin(f"/v1/cluster/members/{leader.name}", "DELETE")
     assert removed.status == 200, removed.text
     until(lambda: left[0].put("127.0.0.1:9", state="disabled").status in (200, 201), "goes on")
     until(lambda: all(leader.name not in names(each) for each in left), "it is out")
@@ -87,7 +87,7 @@ def test_the_leader_is_removed(three: Group) -> None:
 
 def test_the_leader_takes_itself_out(three: Group) -> None:
     leader = three.leader()
-    removed = leader.admin(f"/v1/group/members/{leader.name}", "DELETE")
+    removed = leader.admin(f"/v1/cluster/members/{leader.name}", "DELETE")
     assert removed.status == 200, removed.text + leader.log()
     until(lambda: leader.standing()["state"] == "removed", lambda: f"it knows\n{leader.log()}")
 
@@ -97,7 +97,7 @@ def test_a_member_is_replaced(three: Group, plain: str) -> None:
     old = three.followers()[0]
     other = three.leader()
     old.end()
-    removed = other.admin(f"/v1/group/members/{old.name}", "DELETE")
+    removed = other.admin(f"/v1/cluster/members/{old.name}", "DELETE")
     assert removed.status == 200, removed.text
     old.wipe()
     old.launch()
@@ -120,7 +120,7 @@ def test_a_copy_of_a_member_may_not_take_the_others_for_lost(
     copy.start()
     until(lambda: "is a copy" in copy.standing()["detail"], lambda: f"it knows\n{copy.log()}")
     others = sorted(copy.voters() - {member.name})  # Those that it knew of when it was copied.
-    answer = copy.admin("/v1/group/recover", "POST", body={"lost": others})
+    answer = copy.admin("/v1/cluster/recover", "POST", body={"lost": others})
     assert answer.status == 409, answer.text
     assert "not lost" in answer.text
 
@@ -138,7 +138,7 @@ def test_roles_hold_on_every_instance(group: MakeGroup, plain: str) -> None:
     three.everywhere(lambda each: each.admin("/readyz", fields=boss).status == 200, "ready")
 
     def voters() -> bool:
-        said = three["a"].admin("/v1/group", fields=boss).json()
+        said = three["a"].admin("/v1/cluster", fields=boss).json()
         return len([each for each in said["members"] if each["role"] == "voter"]) == 3
 
     until(voters, lambda: f"three vote\n{three.log()}", 30.0)
@@ -156,7 +156,7 @@ def test_roles_hold_on_every_instance(group: MakeGroup, plain: str) -> None:
             assert each.admin("/v1/upstreams/app", fields=fields).status == read, token
             wrote = each.admin(path, "PUT", body=body, fields=fields)
             assert wrote.status in (write, write + 1), (token, wrote.text)
-            handed = each.admin("/v1/group/transfer", "POST", body={}, fields=fields)
+            handed = each.admin("/v1/cluster/transfer-leader", "POST", body={}, fields=fields)
             assert handed.status == lead, (token, handed.text)
     leased = three["b"].admin(
         "/v1/upstreams/app/backends/10.9.6.2:80",
@@ -192,7 +192,7 @@ class Papers:
         self._authority.cert_pem.write_to_path(self.authority)
 
     def of(self, name: str) -> str:
-        """Return the line of [group] for a member of this name."""
+        """Return the line of [cluster] for a member of this name."""
         cert, key = self._folder / f"{name}.pem", self._folder / f"{name}.key"
         made = self._authority.issue_cert(name, common_name=name)
         made.private_key_pem.write_to_path(key)

@@ -35,7 +35,7 @@ def test_an_older_member_is_named_until_it_is_upgraded(
     refused = purge(three["a"], tag="product-17")
     assert (refused.status, refused.json()["code"]) == (409, "needs-upgrade"), refused.text
     assert refused.json()["detail"].endswith(": b")
-    assert purge(three["a"], "?here=true", tag="product-17").json()["routed"] is True
+    assert purge(three["a"], "?local=true", tag="product-17").json()["routed"] is True
 
     three["b"].end()
     three["b"].environ = {}

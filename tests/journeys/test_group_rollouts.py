@@ -121,7 +121,7 @@ def test_everywhere_in_one_revision_and_back(three: Group, config: str) -> None:
     instance.path.write_text(before + '\n[upstream.more]\nbackends = ["127.0.0.1:1"]\n')
     refused = instance.admin("/v1/config/reload", "POST")
     assert refused.status == 409
-    assert refused.json()["code"] == "rollout-in-force"
+    assert refused.json()["code"] == "rollout-active"
     instance.path.write_text(before)
 
     act(asked, rollout["id"], "rollback")
@@ -215,7 +215,7 @@ def test_the_leader_dies_before_it_is_confirmed(three: Group, config: str) -> No
     three.formed()
     # It may have died before it went by the new one, and so the old one alone says nothing.
     why = "it was not confirmed within 2 s"
-    until(lambda: rollouts(leader)["rollouts"][0]["why"] == why, lambda: f"it\n{three.log()}")
+    until(lambda: rollouts(leader)["rollouts"][0]["reason"] == why, lambda: f"it\n{three.log()}")
     until(lambda: leader.routes(3) == {"old"}, lambda: f"the old one\n{three.log()}")
 
 
@@ -244,5 +244,5 @@ def test_who_comes_later_gets_it_too_and_keeps_the_last_good_if_it_cannot(
     assert rollouts(asked)["members"][newcomer.name]["problem"] == ""
     assert ask(int(newcomer.environ["PORT"])).text.strip() == "new"
     assert os.path.exists(newcomer.data_dir / "rollout.toml")
-    act(asked, rollout["id"], "release")
+    act(asked, rollout["id"], "detach")
     assert newcomer.routes(3) == {"new"}, "a release changes nothing by itself"

@@ -63,12 +63,19 @@ def test_a_running_group_moves_into_an_etcd_without_its_workers(tmp_path: Path) 
         group.start()
         workers = [each.workers() for each in group]
         before = a.put("10.9.9.9:80", state="disabled").json()["revision"]
-        words = ["store", "copy", "--admin", f"http://127.0.0.1:{a.admin_port}", "--to", server.url]
+        words = [
+            "store",
+            "migrate",
+            "--admin",
+            f"http://127.0.0.1:{a.admin_port}",
+            "--to",
+            server.url,
+        ]
         moved = CliRunner().invoke(lb, words, env={"LB_TOKEN": TOKEN})
         assert moved.exit_code == 0, moved.output
         assert "lb reload" in moved.output
-        assert a.put("10.9.9.9:80", weight=2).json()["code"] == "moved"
-        assert "has moved to" in a.admin("/v1/group").json()["detail"]
+        assert a.put("10.9.9.9:80", weight=2).json()["code"] == "store-migrated"
+        assert "has moved to" in a.admin("/v1/cluster").json()["detail"]
         for each in group:
             each.configure(group.config, group.members, more=f'store = "{server.url}"')
             reloaded = each.admin("/v1/config/reload", "POST").json()

@@ -76,6 +76,6 @@ def test_an_upgrade_can_be_taken_back(alone: Callable[[str], Instance], tmp_path
         one.start()
         assert one.put(f"10.9.9.{number}:80").status == 201
         assert len(one.backends()) == number + 1
-        assert (one.standing()["step_back_s"] > 0) == (environ is newer)
+        assert (one.standing()["downgrade_window_s"] > 0) == (environ is newer)
     assert take(one, "x").status == 201
-    assert one.standing()["step_back_s"] == 0
+    assert one.standing()["downgrade_window_s"] == 0

@@ -155,7 +155,7 @@ def test_consistent_reads_see_what_was_written_elsewhere(three: Group) -> None:
 
 
 def test_the_view_of_the_group(three: Group) -> None:
-    shown = three["a"].admin("/v1/upstreams/app?view=group").json()
+    shown = three["a"].admin("/v1/upstreams/app?view=cluster").json()
     text = json.dumps(shown)
     assert all(f'"{name}"' in text for name in "abc"), text
 

@@ -23,8 +23,8 @@ CONFIG = """\
 name = "{name}"
 data_dir = "{folder}/data"
 workers = 1
-grace = "4s"
-drain = "1s"
+shutdown_delay = "4s"
+drain_timeout = "1s"
 [listener.web]
 address = ":80"
 [route.all]

@@ -14,7 +14,9 @@ BUSY = "503 Service Unavailable"
 
 
 def rule(eject: str) -> str:
-    return f'panic = "0%"\noutlier = {{ errors = 3, within = "10s", eject = "{eject}" }}\n'
+    return (
+        f'panic_threshold = "0%"\noutlier = {{ errors = 3, within = "10s", eject = "{eject}" }}\n'
+    )
 
 
 def ejected(daemon: Daemon, address: str) -> bool:

@@ -100,9 +100,9 @@ def test_commands_do_what_their_page_says(three: Group, desk: Path, page: str) -
     for line in lines_of(ROOT / f"docs/{page}.md"):
         if line.startswith("lb lock break"):
             three["b"].admin("/v1/locks/migrate", "PUT", body={"owner": "b", "ttl": "1h"})
-        if line.startswith("lb rollout release"):
+        if line.startswith("lb rollout detach"):
             run("lb rollout apply new.toml", three["a"], desk)
-        if line.startswith("lb group recover"):
+        if line.startswith("lb cluster recover"):
             three["b"].end()
             three["c"].end()
         done = run(line, three["a"], desk)

@@ -58,7 +58,7 @@ def write_plugin(daemon: Daemon, name: str, text: str) -> None:
 
 
 def with_plugins(backends: list[Backend], uses: str) -> str:
-    return f'[plugins]\nfolders = ["plugins"]\nuse = [{uses}]\n' + config_of(backends)
+    return f'[plugins]\ndirs = ["plugins"]\nuse = [{uses}]\n' + config_of(backends)
 
 
 def has_restarted(daemon: Daemon, times: int) -> bool:
@@ -68,7 +68,7 @@ def has_restarted(daemon: Daemon, times: int) -> bool:
 
 def with_trouble(backends: list[Backend]) -> str:
     return (
-        config_of(backends, listener='upstream = "app"') + '[plugins]\nfolders = ["plugins"]\n'
+        config_of(backends, listener='upstream = "app"') + '[plugins]\ndirs = ["plugins"]\n'
         '[route.bad]\npath = "/"\nheader = { x-bad = "1" }\nupstream = "app"\n'
         'plugins = ["trouble"]\n'
     )
@@ -85,7 +85,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
         '[route.first]\npath = "/first"\nupstream = "checked"\n'
         '[upstream.checked]\nbalance = "first"\n'
         'health = { type = "greeting", interval = "100ms", timeout = "200ms" }\n'
-        f'panic = "0%"\nbackends = ["{backends[1].address}", "{backends[0].address}"]\n'
+        f'panic_threshold = "0%"\nbackends = ["{backends[1].address}", "{backends[0].address}"]\n'
     )
     written = re.sub(r"\[node\]\n.*\n", "", config)
     written = written.replace('"127.0.0.1:8080"', '"127.0.0.1:{port}"')

@@ -144,9 +144,9 @@ def test_asked_copied_and_compressed(daemon: Make) -> None:
             f'{{ use = "forward_auth", url = "http://{judge.address}/verify",'
             ' backend_headers = ["x-user"] },'
             f'{{ use = "mirror", url = "http://{shadow.address}" }},'
-            '{ use = "compress", codings = "gzip" }'
+            '{ use = "compress", encodings = "gzip" }'
         )
-        made = daemon(with_route(app.address, plugins), node='grace = "0s"').start()
+        made = daemon(with_route(app.address, plugins), node='shutdown_delay = "0s"').start()
         for whole in (by_length, in_chunks, by_length, in_chunks):
             answer = sent_raw(made.port, whole)
             assert answer.startswith(b"HTTP/1.1 200 "), answer

@@ -30,13 +30,13 @@ def test_paths_fields_and_ids(shared: Shared) -> None:
             config_with(
                 app.address,
                 {
-                    "/api": '{ use = "rewrite", strip = "/api", add = "/v2" }',
+                    "/api": '{ use = "rewrite", strip_prefix = "/api", add_prefix = "/v2" }',
                     "/old": '{ use = "redirect", match = "^/old(.*)", to = "/new\\\\1" }',
                     "/plain": '{ use = "redirect", https = true }',
                     "/fields": '{ use = "headers", request = { set = { X-Who = "{client}" } },'
                     ' response = { remove = "server", set = { X-Id = "{id}" } } }',
                 },
-                '{ use = "request_id", accept = true, form = "uuid" }',
+                '{ use = "request_id", accept = true, format = "uuid" }',
             )
         )
 
@@ -86,9 +86,10 @@ def test_closed_kept_out_and_harmed(daemon: Make, backends: list[Backend]) -> No
         config_with(
             backends[0].address,
             {
-                "/shop": f'{{ use = "maintenance", switch = "{switch}", open = "/shop/ok" }}',
+                "/shop": f'{{ use = "maintenance", flag_file = "{switch}",'
+                ' exempt_paths = "/shop/ok" }',
                 "/inside": '{ use = "ip_filter", deny = "127.0.0.0/8", status = 404 }',
-                "/slow": '{ use = "fault", delay = "100%", wait = "300ms", abort = "100%" }',
+                "/slow": '{ use = "fault", delay_share = "100%", delay = "300ms", abort = "100%" }',
                 "/asked": '{ use = "fault", header = "x-fault" }',
             },
         )

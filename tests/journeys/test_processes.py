@@ -209,7 +209,7 @@ def test_python_without_asserts_is_refuses(daemon: Make, plain: str) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_graceful_stop(daemon: Make, plain: str, number: signal.Signals) -> None:
-    one = daemon(plain, node='grace = "100ms"').start()
+    one = daemon(plain, node='shutdown_delay = "100ms"').start()
     children = [one.controller(), *one.workers()]
     one.send_all(number)  # As a terminal does it: children are not to take it for theirs.
     assert one.wait() == 0
@@ -222,7 +222,7 @@ def test_a_stop_finishes_what_runs_and_is_not_ready_meanwhile(
 ) -> None:
     listener = 'ready_path = "/-/ready"'
     config = config_of(backends, listener=listener)
-    one = daemon(config, workers=1, node='grace = "2s"').start()
+    one = daemon(config, workers=1, node='shutdown_delay = "2s"').start()
     assert one.ask("/-/ready").status == 200  # Now somebody looks, so the grace is kept.
     got: list[Answer] = []
     client = threading.Thread(target=lambda: got.append(one.ask("/hold")))
@@ -244,7 +244,7 @@ def test_a_stop_finishes_what_runs_and_is_not_ready_meanwhile(
 def test_a_second_signal_stops_now(
     daemon: Make, backends: list[Backend], second: signal.Signals
 ) -> None:
-    one = daemon(config_of(backends), node='grace = "0s"\ndrain = "5m"').start()
+    one = daemon(config_of(backends), node='shutdown_delay = "0s"\ndrain_timeout = "5m"').start()
     with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
         client.sendall(b"GET /hold HTTP/1.1\r\nHost: x\r\n\r\n")
         until(lambda: any(backend.holding.is_set() for backend in backends), "it is under way")
@@ -261,7 +261,7 @@ def test_a_stop_at_once_cuts_what_is_half_said(daemon: Make) -> None:
         server.settimeout(PATIENCE)
         address = f"127.0.0.1:{server.getsockname()[1]}"
         config = '[listener.web]\naddress = "127.0.0.1:{port}"\n[upstream.app]\n'
-        one = daemon(f'{config}backends = ["{address}"]\n', node='grace = "0s"').start()
+        one = daemon(f'{config}backends = ["{address}"]\n', node='shutdown_delay = "0s"').start()
         with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
             client.sendall(b"GET /half HTTP/1.0\r\n\r\n")
             backend, _ = server.accept()
@@ -277,11 +277,11 @@ def test_a_stop_at_once_cuts_what_is_half_said(daemon: Make) -> None:
                     client.recv(4096)
         assert one.wait() == 0
     lines = [line for line in one.out.read_text().splitlines() if '"/half"' in line]
-    assert [json.loads(line)["end"] for line in lines] == ["shutdown"]
+    assert [json.loads(line)["outcome"] for line in lines] == ["shutdown"]
 
 
 def test_a_stop_by_the_admin(daemon: Make, plain: str) -> None:
-    one = daemon(plain, node='grace = "0s"').start()
+    one = daemon(plain, node='shutdown_delay = "0s"').start()
     assert one.admin("/v1/stop", "POST", body={"drain": "1s"}).status == 202
     assert one.wait() == 0
 

@@ -60,14 +60,14 @@ def test_an_agent_leads_nowhere_near_and_nobody_to_an_admin(
     assert one.ask().status == 503
     assert first.connections == 0, "not even by a check"
     shown = one.admin(f"/v1/upstreams/app/backends/{named}", fields=DEPLOY).json()
-    assert f"127.0.0.1:{first.port} is outside" in shown["why"]
+    assert f"127.0.0.1:{first.port} is outside" in shown["reason"]
 
     # Whoever may write may name what is on this machine, as a sidecar is, but no admin.
     for address in (f"127.0.0.1:{one.admin_port}", f"app.test:{one.admin_port}"):
         assert put(one, address, DEPLOY) in (200, 201)
         assert one.ask("/livez").status == 503
         shown = one.admin(f"/v1/upstreams/app/backends/{address}", fields=DEPLOY).json()
-        assert "admin" in shown["why"]
+        assert "admin" in shown["reason"]
     assert put(one, named, DEPLOY) == 200
     until(lambda: one.ask().text == first.name, "it is served")
 

@@ -28,7 +28,7 @@ LINES = [  # Each with a secret at least, and one a plugin that has two.
     f' {{ name = "board", token = "{secret()}", role = "read" }}]  # It was {secret()}',
     "[log]",
     'level = "debug"',
-    "[group]",
+    "[cluster]",
     f'listen = "127.0.0.1:{GROUP}"',
     f'members = {{ a = "127.0.0.1:{GROUP}" }}',
     f'secret = """{secret()}\n{secret()}"""',
@@ -90,14 +90,14 @@ def typed(daemon: Daemon, *words: str) -> tuple[str, str]:
 def commands(daemon: Daemon) -> Iterator[tuple[str, str]]:
     """Run those that read a config, or what the instance says of it."""
     ours = ("check", "config show", "config diff", "plugin list")
-    for words in (*ours, "status", "group status", "rollout history", "explain GET http://a/"):
+    for words in (*ours, "status", "cluster status", "rollout history", "explain GET http://a/"):
         yield typed(daemon, *words.split())
 
 
 def answers(daemon: Daemon) -> Iterator[tuple[str, str]]:
     """Ask for all that can be read; a backup has the rollouts' texts, as it is to restore them."""
     for row in operations():
-        if row.method == "GET" and row.path not in ("/v1/events", "/v1/group/backup"):
+        if row.method == "GET" and row.path not in ("/v1/events", "/v1/cluster/backup"):
             target = row.path.replace("{upstream}", "app").replace("{backend}", "127.0.0.1:9")
             yield f"GET {row.path}", daemon.admin(target, fields=bearer()).text
 
@@ -149,6 +149,6 @@ def test_a_rollout_shows_no_secret(daemon: Daemon) -> None:
         offered.write_text(text.replace("{port}", str(daemon.port)))
         assert shown([typed(daemon, "rollout", "apply", str(offered))]) == []
 
-    assert daemon.admin("/v1/rollouts", fields=bearer()).json()["in_force"]
+    assert daemon.admin("/v1/rollouts", fields=bearer()).json()["active"]
     assert shown(itertools.chain(answers(daemon), commands(daemon))) == []
     assert MARK not in daemon.log()

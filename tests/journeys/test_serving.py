@@ -213,7 +213,7 @@ def test_the_counters_say_what_was_sent(shop: Shop) -> None:
             "in": counted(daemon, "lb_request_bytes_total", route="api-writes"),
             "2xx": counted(daemon, "lb_backend_requests_total", upstream="api", code="2xx"),
             "4xx": counted(daemon, "lb_backend_requests_total", upstream="blog", code="4xx"),
-            "seen": counted(daemon, "lb_request_seconds_count", route="api"),
+            "seen": counted(daemon, "lb_request_duration_seconds_count", route="api"),
             "connections": counted(daemon, "lb_connections_total", listener="web"),
         }
 
@@ -272,7 +272,7 @@ def test_the_status(shop: Shop) -> None:
     assert [worker["pid"] for worker in plain["workers"]] == shop.daemon.workers()
     assert {worker["up"] for worker in plain["workers"]} == {True}
     assert plain["config"]["source"] == str(shop.daemon.path)
-    assert plain["group"]["quorum"] is True
+    assert plain["cluster"]["quorum"] is True
     assert plain["traffic"]["requests"] > 0
     said = lb(shop.daemon, "status")
     assert said.status == 0
@@ -303,13 +303,13 @@ def test_json_lines(shop: Shop) -> None:
         "route": "api",
         "upstream": "api",
         "backend": shop.backends["api"].address,
-        "end": "ok",
+        "outcome": "ok",
     }
     assert {name: line[name] for name in expected} == expected
-    assert 0 < line["first_byte_ms"] <= line["ms"]
+    assert 0 < line["first_byte_ms"] <= line["duration_ms"]
     assert line["bytes_out"] > len("api")
     [tried] = line["tries"]
-    assert (tried["backend"], tried["end"]) == (line["backend"], "ok")
+    assert (tried["backend"], tried["outcome"]) == (line["backend"], "ok")
     assert line["id"]
 
 
@@ -474,7 +474,7 @@ def test_all_addresses_of_both_families(daemon: Make, backends: list[Backend]) -
 
 
 def test_waiting_until_it_is_ready_and_exit_statuses(daemon: Make, plain: str) -> None:
-    one = daemon(plain, node='grace = "0s"')
+    one = daemon(plain, node='shutdown_delay = "0s"')
     assert lb(one, "status").status == 4
     unready = lb(one, "status", "--wait", "ready", "300ms")
     assert unready.status == 4

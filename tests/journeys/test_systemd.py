@@ -86,7 +86,7 @@ def any_manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mana
 
 def service(daemon: Make, config: str, manager: Manager, **more: str) -> Daemon:
     environ = {"NOTIFY_SOCKET": manager.address, **more}
-    return daemon(config, environ=environ, node='drain = "1s"')
+    return daemon(config, environ=environ, node='drain_timeout = "1s"')
 
 
 def test_start_reload_and_stop_are_told(
@@ -167,7 +167,7 @@ def activate(one: Daemon, socks: list[socket.socket], **environ: str) -> None:
 def test_sockets_that_are_given_are_used_and_refuse_nobody(
     daemon: Make, backends: list[Backend], tmp_path: Path
 ) -> None:
-    one = daemon(config_of(backends), node='drain = "1s"')
+    one = daemon(config_of(backends), node='drain_timeout = "1s"')
     [other] = free_ports(1)
     path = tmp_path / "app.sock"
     more = f'[listener.more]\naddress = "unix:{path}"\nupstream = "app"\n'

@@ -76,7 +76,8 @@ def test_now_cuts_what_runs(backends: list[Backend], shared: Shared) -> None:
 def test_force_acts_here_whatever_state_and_check_say(
     backends: list[Backend], shared: Shared
 ) -> None:
-    check = 'health = { path = "/healthz", interval = "100ms", rise = 1, fall = 1 }\npanic = "0%"'
+    check = 'health = { path = "/healthz", interval = "100ms", rise = 1, fall = 1 }\n'
+    check += 'panic_threshold = "0%"'
     one = shared(config_of(backends, check))
     first, second = backends
     first.healthy = False

@@ -164,7 +164,7 @@ def test_a_pair_that_does_not_match_keeps_the_old_and_alarms(
 
     assert "is not the key of" in certificate(one)["error"]
     assert "is not the key of" in one.log()
-    refused = 'lb_tls_cert_refused{listener="web",names="a.example,old.example"}'
+    refused = 'lb_tls_cert_error{listener="web",names="a.example,old.example"}'
     assert f"{refused} 1.0" in one.admin("/metrics").text
     assert names(one) == {"a.example", "old.example"}
     files.put_key(new)

@@ -34,7 +34,7 @@ from journeys.kit import (
 )
 from journeys.programs import Command, lb, pressed
 
-HOLD = 'timeouts = { response = "5m" }'  # For a request that outlasts an upgrade.
+HOLD = 'timeouts = { response_header = "5m" }'  # For a request that outlasts an upgrade.
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def under_way(daemon: Daemon, backends: list[Backend]) -> Iterator[list[Answer]]
 
 
 def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> None:
-    one = daemon(config_of(backends, HOLD), node='drain = "5m"').start()
+    one = daemon(config_of(backends, HOLD), node='drain_timeout = "5m"').start()
     before = [one.controller(), *one.workers()]
     with (
         loaded(one.port) as kept,
@@ -121,7 +121,7 @@ def test_who_stays_with_the_program_before_gets_nothing_that_was_kept(
     daemon: Make, backends: list[Backend]
 ) -> None:
     """No purge reaches it any more."""
-    cached = '[route.all]\nupstream = "app"\ncache = { lifetime = "1h" }\n'
+    cached = '[route.all]\nupstream = "app"\ncache = { default_ttl = "1h" }\n'
     one = daemon(config_of(backends) + cached).start()
     client = HTTPConnection("127.0.0.1", one.port)
 
@@ -139,7 +139,7 @@ def test_who_stays_with_the_program_before_gets_nothing_that_was_kept(
 
 @pytest.mark.long
 def test_wrk_notices_nothing_of_upgrades(daemon: Make, backends: list[Backend]) -> None:
-    one = daemon(config_of(backends), node='drain = "2s"').start()
+    one = daemon(config_of(backends), node='drain_timeout = "2s"').start()
     with pressed(one.port, seconds=30) as wrk:
         for _ in range(2):
             one.send(signal.SIGUSR2)
@@ -181,7 +181,7 @@ def test_a_websocket_lives_until_its_worker_has_drained(daemon: Make) -> None:
             '[listener.web]\naddress = "127.0.0.1:{port}"\n'
             f'[upstream.app]\nbackends = ["127.0.0.1:{port}"]\n'
         )
-        one = daemon(config, node='drain = "4s"').start()
+        one = daemon(config, node='drain_timeout = "4s"').start()
         with connect(f"ws://127.0.0.1:{one.port}/", proxy=None) as client:
             client.send("before")
             assert client.recv(PATIENCE) == "before"
@@ -209,7 +209,7 @@ def test_sockets_that_are_files_stay(daemon: Make, backends: list[Backend], tmp_
 
 @pytest.mark.long
 def test_workers_change_with_an_upgrade(daemon: Make, backends: list[Backend]) -> None:
-    one = daemon(config_of(backends), node='drain = "1s"').start()
+    one = daemon(config_of(backends), node='drain_timeout = "1s"').start()
     with loaded(one.port, fresh=True) as load:
         for count in (3, 1):
             one.workers_count = count
@@ -438,7 +438,7 @@ MOMENTS = ("trying what is installed", "taking over from", "the new workers serv
 
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_stop_in_the_middle_of_it(daemon: Make, plain: str, moment: str) -> None:
-    one = daemon(plain, node='grace = "0s"\ndrain = "1s"').start()
+    one = daemon(plain, node='shutdown_delay = "0s"\ndrain_timeout = "1s"').start()
     one.send(signal.SIGUSR2)
     until(lambda: moment in one.log(), moment)
     one.send(signal.SIGTERM)
@@ -451,7 +451,7 @@ def test_a_stop_in_the_middle_of_it(daemon: Make, plain: str, moment: str) -> No
 
 
 def test_signals_in_any_order(daemon: Make, plain: str) -> None:
-    one = daemon(plain, node='drain = "1s"').start()
+    one = daemon(plain, node='drain_timeout = "1s"').start()
     many = (signal.SIGUSR2, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP)
     with loaded(one.port, fresh=True) as load:
         for number in many:

@@ -49,7 +49,7 @@ def test_its_backup_is_restored(daemon: Make, tmp_path: Path, version: Path) -> 
     left = unpacked(version, tmp_path / "left")
     one = daemon((left / "lb.toml").read_text(), name="a", token=TOKEN).start()
 
-    said = lb(one, "group", "restore", str(left / "backup"), "--yes")
+    said = lb(one, "cluster", "restore", str(left / "backup"), "--yes")
 
     assert said.status == 0, said.err
     seen, then = seen_by(one), read(left / "seen.json")
@@ -63,7 +63,9 @@ def test_an_upgrade_from_it_and_back_costs_no_request(
     daemon: Make, backends: list[Backend], tmp_path: Path, version: Path
 ) -> None:
     program = unpacked(version, tmp_path / "left") / "program"
-    one = daemon(config_of(backends), node='drain = "1s"', environ={"PYTHONPATH": str(program)})
+    one = daemon(
+        config_of(backends), node='drain_timeout = "1s"', environ={"PYTHONPATH": str(program)}
+    )
     one.start()
     before = one.admin("/v1/status").json()["version"]
     assert before == version.name.removesuffix(".tar.xz")
@@ -93,7 +95,7 @@ def test_it_is_a_member_beside_this_one(
 
     for number, leader in enumerate("bca"):
         until(lambda: three["a"].standing()["quorum"], "a quorum")
-        moved = three["a"].admin("/v1/group/transfer", "POST", body={"to": leader})
+        moved = three["a"].admin("/v1/cluster/transfer-leader", "POST", body={"to": leader})
         assert moved.status == 200, moved.text
         for name in "abc":
             assert three[name].put(f"10.9.9.{number}:80", weight=number + 1).status in (200, 201)

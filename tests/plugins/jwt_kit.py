@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from lb.plugin import Plugin
-from lb.testing import Bench, Outcome, call, make
+from lb.testing import FakeContext, Outcome, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "jwt.py"
 jwt = importlib.import_module("jwt")  # By an import, a type checker finds the plugin.
@@ -87,13 +87,13 @@ def secret_token(claims: dict[str, Any] | None = None, **how: Any) -> str:
     return str(jwt.PyJWS().encode(written, SECRET, **{"algorithm": "HS256", **how}))
 
 
-def made(bench: Bench | None = None, **config: Any) -> Plugin[Any]:
+def made(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
     if not {"secret", "key_file", "jwks_file", "jwks_url"} & set(config):
         config["secret"] = SECRET
     if "secret" in config:
         config.setdefault("algorithms", ["HS256"])
     config.setdefault("algorithms", ["RS256"])
-    return make(PLUGIN, config, bench or Bench())
+    return make(PLUGIN, config, bench or FakeContext())
 
 
 def ask(plugin: Plugin[Any], bearer: str, more: str = "") -> Outcome:

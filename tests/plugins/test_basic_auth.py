@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from lb.errors import OperatorError
 from lb.plugin import Plugin
-from lb.testing import Bench, Outcome, call, call_async, make
+from lb.testing import FakeContext, Outcome, call, call_async, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "basic_auth.py"
 THREADS, WAITING = 1, 32
@@ -35,10 +35,10 @@ def argoned(password: str) -> str:
 USERS = {"alice": bcrypted("wonder:land"), "Zoë": argoned("pä$$")}
 
 
-def made(bench: Bench | None = None, **config: Any) -> Plugin[Any]:
+def made(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
     if "file" not in config:
         config.setdefault("users", USERS)
-    return make(PLUGIN, config, bench or Bench())
+    return make(PLUGIN, config, bench or FakeContext())
 
 
 def field(name: str, password: str, scheme: str = "Basic") -> str:
@@ -149,8 +149,8 @@ def test_by_default_the_backend_gets_what_came() -> None:
 
 
 def test_right_credentials_are_remembered_for_a_while() -> None:
-    bench = Bench()
-    plugin = made(bench, remember="60s")
+    bench = FakeContext()
+    plugin = made(bench, cache_ttl="60s")
     for _ in range(3):
         assert status(plugin, "alice", "wonder:land") == 200
     assert bench.counts["verified"] == 1
@@ -161,7 +161,7 @@ def test_right_credentials_are_remembered_for_a_while() -> None:
 
 
 def test_wrong_ones_are_not() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench)
     for _ in range(2):
         assert status(plugin, "alice", "wonderland") == 401
@@ -170,7 +170,7 @@ def test_wrong_ones_are_not() -> None:
 
 
 def test_an_unknown_name_costs_a_hash_too() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench)
 
     assert status(plugin, "bob", "wonder:land") == 401
@@ -197,7 +197,7 @@ async def test_others_are_served_while_a_hash_is_worked_out() -> None:
 
 
 async def test_who_comes_with_the_same_credentials_waits_for_the_same_hash() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench, users={"alice": bcrypted("x", 8)})
     request = f"GET /\nAuthorization: {field('alice', 'x')}"
 
@@ -218,8 +218,8 @@ async def test_one_who_leaves_does_not_take_the_others_with_him() -> None:
 
 
 async def test_too_many_hashes_at_once_are_put_off() -> None:
-    bench = Bench()
-    plugin = made(bench, users={"alice": bcrypted("x", 6)}, at_once=THREADS)
+    bench = FakeContext()
+    plugin = made(bench, users={"alice": bcrypted("x", 6)}, max_concurrent=THREADS)
     requests = [f"GET /\nAuthorization: {field('alice', str(n))}" for n in range(50)]
 
     outcomes = await asyncio.gather(*(call_async(plugin, request) for request in requests))
@@ -235,8 +235,10 @@ async def test_too_many_hashes_at_once_are_put_off() -> None:
 
 
 async def test_who_guesses_waits_for_himself() -> None:
-    bench = Bench()
-    plugin = made(bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, at_once=1)
+    bench = FakeContext()
+    plugin = made(
+        bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, max_concurrent=1
+    )
     assert (
         await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
     ).got.status == 200
@@ -272,8 +274,8 @@ async def test_who_waits_for_long_comes_again_and_is_known_then(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Hashes of two seconds and a crowd that guesses: no hook may run into its time limit."""
-    bench, gate = Bench(), threading.Event()
-    plugin = made(bench, users={"alice": bcrypted("x")}, at_once=1)
+    bench, gate = FakeContext(), threading.Event()
+    plugin = made(bench, users={"alice": bcrypted("x")}, max_concurrent=1)
     module = sys.modules[type(plugin).__module__]
     matches = module._matches
     monkeypatch.setattr(module, "WAIT_S", 0.05)
@@ -293,7 +295,7 @@ async def test_who_waits_for_long_comes_again_and_is_known_then(
 
 
 def test_who_is_known_to_one_worker_is_known_to_all() -> None:
-    one, other = Bench(), Bench()
+    one, other = FakeContext(), FakeContext()
     other.tables = one.tables
     assert status(made(one), "alice", "wonder:land") == 200
     assert status(made(other), "alice", "wonder:land") == 200
@@ -312,7 +314,7 @@ def test_a_hash_that_cannot_be_worked_out_is_no_failure_of_ours(
     assert status(plugin, "alice", "x") == 200
     with monkeypatch.context() as patch:
         patch.setattr("threading.Thread.start", _no_thread)
-        fresh = made(users={"alice": bcrypted("x")}, at_once=1)
+        fresh = made(users={"alice": bcrypted("x")}, max_concurrent=1)
         assert [status(fresh, "alice", "x") for _ in range(3)] == [503] * 3
     assert status(fresh, "alice", "x") == 200
     plugin.stop()
@@ -327,7 +329,7 @@ def _no_thread(_: threading.Thread) -> None:
 # --- The file ---------------------------------------------------------------------------------
 
 
-def looked(bench: Bench) -> None:
+def looked(bench: FakeContext) -> None:
     for seconds, look in bench.periodic:
         assert seconds == 1.0
         look()
@@ -342,7 +344,7 @@ def replace(file: Path, text: str) -> None:
 def test_a_file_that_changes_is_read_again(tmp_path: Path) -> None:
     file = tmp_path / "users"
     file.write_text(f"# ours\n\nalice:{bcrypted('one')}\r\nZoë:{argoned('two')}\n")
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench, file=str(file))
     assert status(plugin, "alice", "one") == 200
     assert status(plugin, "Zoë", "two") == 200
@@ -361,7 +363,7 @@ def test_a_file_that_went_bad_changes_nothing(
 ) -> None:
     file = tmp_path / "users"
     file.write_text(f"alice:{bcrypted('one')}\n")
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench, file=str(file))
     if text is None:
         file.unlink()
@@ -418,7 +420,7 @@ def test_what_htpasswd_writes_by_default_is_taken_and_spoken_of(
         ({"users": {"a": argoned("x").replace("m=8", "m=99999999")}}, "too much"),
         ({"users": {"a:b": bcrypted("x")}}, "colon"),
         ({"users": USERS, "realm": "ä"}, "realm"),
-        ({"users": USERS, "at_once": 0}, "at_once"),
+        ({"users": USERS, "max_concurrent": 0}, "max_concurrent"),
         ({"users": USERS, "user_header": "x-forwarded-for"}, "load balancer itself"),
     ],
 )

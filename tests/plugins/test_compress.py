@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from lb.errors import OperatorError
 from lb.plugin import Plugin
-from lb.testing import Bench, Outcome, call, call_async, make
+from lb.testing import FakeContext, Outcome, call, call_async, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "compress.py"
 brotli = importlib.import_module("brotli")
@@ -25,8 +25,8 @@ ALL = "gzip, deflate, br, zstd"
 best_of = make(PLUGIN).start.__globals__["best_of"]
 
 
-def made(bench: Bench | None = None, **config: Any) -> Plugin[Any]:
-    return make(PLUGIN, config, bench or Bench())
+def made(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
+    return make(PLUGIN, config, bench or FakeContext())
 
 
 def got(
@@ -109,8 +109,8 @@ def test_whatever_is_accepted_is_understood(accepted: str) -> None:
 
 
 def test_codings_may_be_fewer_and_in_another_order() -> None:
-    assert coding_of(got(plugin=made(codings=["gzip", "br"]))) == "gzip"
-    assert coding_of(got("zstd", plugin=made(codings="gzip"))) is None
+    assert coding_of(got(plugin=made(encodings=["gzip", "br"]))) == "gzip"
+    assert coding_of(got("zstd", plugin=made(encodings="gzip"))) is None
 
 
 # --- What is left alone -----------------------------------------------------------------------
@@ -338,8 +338,8 @@ def test_sizes(coding: str, size: int) -> None:
 
 
 async def test_more_bodies_than_allowed_pass_as_they_are() -> None:
-    bench, gate = Bench(), asyncio.Event()
-    plugin: Any = made(bench, at_once=1)
+    bench, gate = FakeContext(), asyncio.Event()
+    plugin: Any = made(bench, max_concurrent=1)
 
     class Slow(type(plugin)):  # type: ignore[misc]
         async def on_response(self, req: Any, res: Any) -> None:
@@ -381,11 +381,11 @@ def test_what_is_remembered_is_bounded() -> None:
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({"codings": []}, "at least one"),
-        ({"codings": ["deflate"]}, "deflate"),
+        ({"encodings": []}, "at least one"),
+        ({"encodings": ["deflate"]}, "deflate"),
         ({"types": ["html"]}, "html is no type"),
         ({"types": ["text/html; charset=utf-8"]}, "is no type"),
-        ({"at_once": 0}, "at_once"),
+        ({"max_concurrent": 0}, "max_concurrent"),
         ({"levels": {"gzip": 10}}, "levels.gzip is from 1 to 9"),
         ({"levels": {"br": 11}}, "levels.br is from 0 to 6"),
         ({"levels": {"lz4": 1}}, "lz4"),

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from lb.errors import OperatorError
-from lb.testing import Bench, call, make
+from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "fault.py"
 
 
 def test_a_share_is_refused() -> None:
-    bench = Bench(seed=7)
+    bench = FakeContext(seed=7)
     made = make(PLUGIN, {"abort": "30%", "status": 502}, bench)
     statuses = [call(made).got.status for _ in range(500)]
     assert set(statuses) == {200, 502}
@@ -30,8 +30,8 @@ def test_who_is_to_wait_waits_and_nobody_else(monkeypatch: pytest.MonkeyPatch) -
         waited.append(seconds)
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
-    bench = Bench()
-    made = make(PLUGIN, {"delay": "100%", "wait": "3s"}, bench)
+    bench = FakeContext()
+    made = make(PLUGIN, {"delay_share": "100%", "delay": "3s"}, bench)
     assert call(made).got.status == 200
     assert waited == [3.0]
     assert bench.counts["delayed"] == 1
@@ -52,7 +52,7 @@ def test_by_a_header(value: str, status: int) -> None:
     [
         ({}, "nothing to do"),
         ({"abort": "1%", "status": 200}, "from 400"),
-        ({"delay": "1%", "wait": "1m"}, "at most"),
+        ({"delay_share": "1%", "delay": "1m"}, "at most"),
         ({"abort": 1}, "no unit"),
     ],
 )

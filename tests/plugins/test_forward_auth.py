@@ -16,7 +16,7 @@ from aiohttp import web
 
 from lb.errors import OperatorError
 from lb.plugin import Plugin
-from lb.testing import Bench, Outcome, call_async, make
+from lb.testing import FakeContext, Outcome, call_async, make
 from plugins.web_kit import Handler, never, odd, serving, stopped
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "forward_auth.py"
@@ -46,10 +46,10 @@ class Judge:
 
 @asynccontextmanager
 async def asking(
-    handler: Handler, bench: Bench | None = None, **config: Any
+    handler: Handler, bench: FakeContext | None = None, **config: Any
 ) -> AsyncIterator[Plugin[Any]]:
     async with serving(handler) as url:
-        plugin = make(PLUGIN, {"url": f"{url}/verify?rd=1", **config}, bench or Bench())
+        plugin = make(PLUGIN, {"url": f"{url}/verify?rd=1", **config}, bench or FakeContext())
         yield plugin
         stopped(plugin)
 
@@ -180,7 +180,7 @@ async def test_any_other_answer_is_the_clients(status: int) -> None:
     assert outcome.sent is None
     assert len(judge.asked) == 1, "where it leads is for the client to see"
     assert outcome.reply is not None
-    assert outcome.reply.end == ("denied" if status >= 400 else "ok")
+    assert outcome.reply.outcome == ("denied" if status >= 400 else "ok")
 
 
 async def test_a_compressed_answer_is_passed_on_as_it_is() -> None:
@@ -213,7 +213,7 @@ async def cut(request: web.Request) -> web.StreamResponse:
 async def test_without_an_answer(
     handler: Handler, on_failure: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    bench = Bench()
+    bench = FakeContext()
     config = {"timeout": "200ms", "on_failure": on_failure, "backend_headers": ["x-user"]}
     async with asking(handler, bench, **config) as plugin:
         for _ in range(2):
@@ -250,7 +250,7 @@ async def test_nobody_listens() -> None:
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         port = held.getsockname()[1]
-        plugin = make(PLUGIN, {"url": f"http://127.0.0.1:{port}/"}, Bench())
+        plugin = make(PLUGIN, {"url": f"http://127.0.0.1:{port}/"}, FakeContext())
         assert (await call_async(plugin)).got.status == 503
         stopped(plugin)
 
@@ -264,7 +264,7 @@ async def test_more_questions_than_allowed_are_not_asked() -> None:
         await gate.wait()
         return await judge.answer(request)
 
-    async with asking(slowly, at_once=1) as plugin:
+    async with asking(slowly, max_concurrent=1) as plugin:
         first = asyncio.ensure_future(call_async(plugin))
         await there.wait()
         assert (await call_async(plugin)).got.status == 503
@@ -283,7 +283,7 @@ async def test_who_leaves_makes_room() -> None:
             await asyncio.Event().wait()
         return await judge.answer(request)
 
-    async with asking(slowly_once, at_once=1) as plugin:
+    async with asking(slowly_once, max_concurrent=1) as plugin:
         first = asyncio.ensure_future(call_async(plugin))
         await there.wait()
         first.cancel()
@@ -305,7 +305,7 @@ async def test_connections_are_kept_and_cookies_are_not() -> None:
 
 
 def test_a_plugin_that_asked_nobody_has_nothing_to_close() -> None:
-    make(PLUGIN, {"url": "http://127.0.0.1:1/"}, Bench()).stop()
+    make(PLUGIN, {"url": "http://127.0.0.1:1/"}, FakeContext()).stop()
 
 
 # --- Settings ---------------------------------------------------------------------------------
@@ -322,7 +322,7 @@ def test_a_plugin_that_asked_nobody_has_nothing_to_close() -> None:
         ({"url": "http://a:99999/"}, "is no URL"),
         ({"url": "http://a/", "timeout": "60s"}, "at most 25s"),
         ({"url": "http://a/", "timeout": "0s"}, "more than 0"),
-        ({"url": "http://a/", "at_once": 0}, "at_once"),
+        ({"url": "http://a/", "max_concurrent": 0}, "max_concurrent"),
         ({"url": "http://a/", "headers": ["host"]}, "load balancer itself"),
         ({"url": "http://a/", "backend_headers": ["x-forwarded-for"]}, "load balancer itself"),
         ({"url": "http://a/", "method": "PUT"}, "method"),

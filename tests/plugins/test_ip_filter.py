@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from lb.errors import OperatorError
 from lb.plugin.code import load
-from lb.testing import Bench, call, make
+from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "ip_filter.py"
 
@@ -47,7 +47,7 @@ def test_who_gets_in(config: dict[str, Any], client: str, status: int) -> None:
 
 
 def test_those_who_are_out_are_counted() -> None:
-    bench = Bench()
+    bench = FakeContext()
     made = make(PLUGIN, {"deny": "192.0.2.0/24"}, bench)
     call(made)
     assert bench.counts["denied"] == 1

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from lb.errors import OperatorError
 from lb.http1.lists import COOKIES_MAX
-from lb.testing import Bench, call, make
+from lb.testing import FakeContext, call, make
 from plugins.jwt_kit import (
     PLUGIN,
     SECRET,
@@ -238,7 +238,7 @@ def test_the_token_goes_on_or_not(strip: bool) -> None:
 
 
 def test_a_good_token_is_remembered_until_it_ends() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench)
     good = secret_token({"exp": From(600)})
     for _ in range(3):
@@ -254,7 +254,7 @@ def test_a_good_token_is_remembered_until_it_ends() -> None:
 
 
 def test_a_bad_one_is_not() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench)
     for _ in range(2):
         assert status(plugin, secret_token({"exp": From(-60)})) == 401

@@ -14,14 +14,14 @@ import trustme
 from aiohttp import web
 
 from lb.plugin import Plugin
-from lb.testing import Bench, call_async
+from lb.testing import FakeContext, call_async
 from plugins.jwt_kit import jwk, made, pem, status, token, why
 from plugins.web_kit import serving
 
 # --- Keys from files --------------------------------------------------------------------------
 
 
-def looked(bench: Bench) -> None:
+def looked(bench: FakeContext) -> None:
     for _, look in bench.periodic:
         look()
 
@@ -35,7 +35,7 @@ def write_keys(file: Path, *keys: dict[str, Any]) -> None:
 def test_keys_in_a_file_change(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "jwks.json"
     write_keys(file, jwk("RSA", "one"))
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench, jwks_file=str(file), algorithms=["RS256", "ES256"])
     old, new = token(kid="one"), token(None, "P-256", "ES256", kid="two")
     assert [status(plugin, old), status(plugin, new)] == [200, 401]
@@ -109,13 +109,13 @@ async def asked(plugin: Plugin[Any], bearer: str) -> int:
     return (await call_async(plugin, f"GET /\nAuthorization: Bearer {bearer}")).got.status
 
 
-async def periodically(bench: Bench) -> None:
+async def periodically(bench: FakeContext) -> None:
     looked(bench)
     await bench.settle()
 
 
 async def test_keys_are_fetched_and_fetched_again() -> None:
-    issuer, bench = Issuer(jwk("RSA", "one")), Bench()
+    issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
         plugin = made(bench, jwks_url=f"{url}/jwks", refresh="10m")
         assert [await asked(plugin, token(kid="one")) for _ in range(2)] == [200, 200]
@@ -130,7 +130,7 @@ async def test_keys_are_fetched_and_fetched_again() -> None:
 async def test_the_last_good_keys_are_kept(
     bad: int | bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    issuer, bench = Issuer(jwk("RSA", "one")), Bench()
+    issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
         plugin = made(bench, jwks_url=url)
         assert await asked(plugin, token(kid="one")) == 200
@@ -147,7 +147,7 @@ async def test_the_last_good_keys_are_kept(
 
 
 async def test_a_new_key_is_asked_for_at_once_and_not_again_and_again() -> None:
-    issuer, bench = Issuer(jwk("RSA", "one")), Bench()
+    issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
         plugin = made(bench, jwks_url=url)
         new = token(None, "P-256", "ES256", kid="two")
@@ -169,7 +169,7 @@ async def test_a_new_key_is_asked_for_at_once_and_not_again_and_again() -> None:
 
 
 async def test_without_any_keys_it_is_our_fault() -> None:
-    issuer, bench = Issuer(jwk("RSA", "one")), Bench()
+    issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     issuer.status = 503
     async with serving(issuer.answer) as url:
         plugin = made(bench, jwks_url=url)
@@ -186,7 +186,7 @@ async def test_without_any_keys_it_is_our_fault() -> None:
 
 async def test_whoever_leaves_while_keys_are_fetched_leaves_them_to_others() -> None:
     """Nor does he have them fetched again and again by that."""
-    issuer, bench = Issuer(jwk("RSA", "one")), Bench()
+    issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     there, gate = asyncio.Event(), asyncio.Event()
     came = 0
 

@@ -26,8 +26,8 @@ URL = "http://127.0.0.1:9/"
         ("jwt", "aiohttp", {"algorithms": ["RS256"], "jwks_url": URL}),
         ("forward_auth", "aiohttp", {"url": URL}),
         ("mirror", "aiohttp", {"url": URL}),
-        ("compress", "brotli", {"codings": ["gzip", "br"]}),
-        ("compress", "zstandard", {"codings": ["zstd"]}),
+        ("compress", "brotli", {"encodings": ["gzip", "br"]}),
+        ("compress", "zstandard", {"encodings": ["zstd"]}),
     ],
 )
 def test_it_is_said_how_to_get_it(

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from lb.errors import OperatorError
-from lb.plugin.outside import stamp_of
-from lb.testing import Bench, call, make
+from lb.plugin.external import stamp_of
+from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "maintenance.py"
 
@@ -42,7 +42,7 @@ def test_nobody_is_told_to_come_at_once() -> None:
 
 
 def test_who_gets_through_and_where() -> None:
-    made = make(PLUGIN, {"allow": ["10.0.0.0/8", "2001:db8::/32"], "open": ["/healthz/"]})
+    made = make(PLUGIN, {"allow": ["10.0.0.0/8", "2001:db8::/32"], "exempt_paths": ["/healthz/"]})
     local = make(PLUGIN, {"allow": "unix"})
     assert call(local, client="unix:").got.status == 200
     assert call(local).got.status == 503
@@ -60,8 +60,8 @@ def test_who_gets_through_and_where() -> None:
 
 
 def test_a_switch_is_looked_at_now_and_then(tmp_path: Path) -> None:
-    switch, bench = tmp_path / "closed", Bench()
-    made = make(PLUGIN, {"switch": str(switch)}, bench)
+    switch, bench = tmp_path / "closed", FakeContext()
+    made = make(PLUGIN, {"flag_file": str(switch)}, bench)
     ((seconds, look),) = bench.periodic
     assert seconds == 1.0
     assert call(made).got.status == 200
@@ -77,7 +77,7 @@ def test_a_switch_is_looked_at_now_and_then(tmp_path: Path) -> None:
 def test_a_new_version_of_the_page_is_shown(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    page, bench = tmp_path / "page.html", Bench()
+    page, bench = tmp_path / "page.html", FakeContext()
     page.write_text("back at nine")
     made = make(PLUGIN, {"page": str(page)}, bench)
     ((_, look),) = bench.periodic
@@ -107,10 +107,10 @@ def test_a_file_is_another_one_once_others_may_read_it(tmp_path: Path) -> None:
     ("config", "says"),
     [
         ({"status": 200}, "from 400"),
-        ({"switch": "x"}, "not absolute"),
+        ({"flag_file": "x"}, "not absolute"),
         ({"page": "/not/there"}, "/not/there cannot be read: No such"),
         ({"allow": "10.0.0.1/8"}, "not a network"),
-        ({"open": "x"}, "not a path"),
+        ({"exempt_paths": "x"}, "not a path"),
         ({"content_type": "a\nb"}, "visible ASCII"),
         ({"content_type": ""}, "visible ASCII"),
     ],

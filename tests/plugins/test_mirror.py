@@ -15,7 +15,7 @@ from aiohttp import web
 
 from lb.errors import OperatorError
 from lb.plugin import Plugin
-from lb.testing import Bench, Outcome, call_async, make
+from lb.testing import FakeContext, Outcome, call_async, make
 from plugins.web_kit import Handler, never, odd, serving, stopped
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "mirror.py"
@@ -42,7 +42,7 @@ class Shadow:
         )
 
 
-class Live(Bench):
+class Live(FakeContext):
     """A context that does what is spawned at once, as a worker does."""
 
     def __init__(self, **how: Any) -> None:
@@ -58,10 +58,10 @@ class Live(Bench):
 
 @asynccontextmanager
 async def mirroring(
-    handler: Handler, bench: Bench | None = None, base: str = "", **config: Any
+    handler: Handler, bench: FakeContext | None = None, base: str = "", **config: Any
 ) -> AsyncIterator[Plugin[Any]]:
     async with serving(handler) as url:
-        plugin = make(PLUGIN, {"url": url + base, **config}, bench or Bench())
+        plugin = make(PLUGIN, {"url": url + base, **config}, bench or FakeContext())
         yield plugin
         stopped(plugin)
 
@@ -113,7 +113,7 @@ async def test_a_copy_is_the_request_and_says_that_it_is_one() -> None:
 async def test_a_body_keeps_its_length() -> None:
     """Or the original would come in chunks, which not every backend takes."""
     shadow = Shadow()
-    bench = Bench()
+    bench = FakeContext()
     async with mirroring(shadow.answer, bench) as plugin:
         seen = []
 
@@ -141,7 +141,7 @@ async def test_what_is_nobodys_business_is_left_out() -> None:
         shadow,
         "GET /\nAuthorization: x\nCookie: a=b\nX-A: 1",
         strip=["authorization", "cookie"],
-        mark="x-copy",
+        marker_header="x-copy",
     )
 
     assert {"authorization", "cookie"}.isdisjoint(shadow.headers[0])
@@ -166,7 +166,7 @@ async def test_what_becomes_another_protocol_is_not_copied() -> None:
 
 async def test_a_share() -> None:
     shadow = Shadow()
-    await copied(shadow, *["GET /"] * 200, share="25%", bench=Bench(seed=7))
+    await copied(shadow, *["GET /"] * 200, share="25%", bench=FakeContext(seed=7))
 
     assert 30 <= len(shadow.got) <= 70
 
@@ -185,12 +185,12 @@ async def test_where_an_answer_leads_is_not_followed_and_cookies_are_not_kept() 
 
 @pytest.mark.parametrize("declared", [True, False])
 async def test_a_body_that_is_too_large_is_not_copied(declared: bool) -> None:
-    shadow, bench = Shadow(), Bench()
+    shadow, bench = Shadow(), FakeContext()
     head = "POST /" if declared else "POST /\nTransfer-Encoding: chunked"
     body = [b"x" * 1000] * 3
 
     (outcome, again) = await copied(
-        shadow, head, head, body=body, bench=bench, body_max="2000B", at_once=1
+        shadow, head, head, body=body, bench=bench, body_max="2000B", max_concurrent=1
     )
 
     assert outcome.sent is not None
@@ -216,7 +216,7 @@ async def test_the_original_waits_for_no_copy_and_copies_are_few() -> None:
         await gate.wait()
         return await shadow.answer(request)
 
-    async with mirroring(slowly, bench, at_once=2) as plugin:
+    async with mirroring(slowly, bench, max_concurrent=2) as plugin:
         for _ in range(5):
             outcome = await call_async(plugin, "POST /", body=b"x")
             assert outcome.got.status == 200
@@ -230,8 +230,8 @@ async def test_the_original_waits_for_no_copy_and_copies_are_few() -> None:
 
 
 async def test_a_body_that_never_comes_whole_is_let_go() -> None:
-    bench, shadow = Bench(), Shadow()
-    async with mirroring(shadow.answer, bench, at_once=1) as plugin:
+    bench, shadow = FakeContext(), Shadow()
+    async with mirroring(shadow.answer, bench, max_concurrent=1) as plugin:
 
         class Cut(type(plugin)):  # type: ignore[misc]
             def on_request(self, req: Any) -> None:
@@ -252,8 +252,8 @@ async def test_a_body_that_never_comes_whole_is_let_go() -> None:
 async def test_a_copy_that_fails_is_counted_and_said_now_and_then(
     handler: Handler, caplog: pytest.LogCaptureFixture
 ) -> None:
-    bench = Bench()
-    async with mirroring(handler, bench, timeout="100ms", at_once=1) as plugin:
+    bench = FakeContext()
+    async with mirroring(handler, bench, timeout="100ms", max_concurrent=1) as plugin:
         for _ in range(3):
             assert (await call_async(plugin)).got.status == 200
     assert bench.counts == {"failed": 3}
@@ -262,7 +262,7 @@ async def test_a_copy_that_fails_is_counted_and_said_now_and_then(
 
 
 async def test_nobody_listens() -> None:
-    bench = Bench()
+    bench = FakeContext()
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{held.getsockname()[1]}"
@@ -273,7 +273,7 @@ async def test_nobody_listens() -> None:
 
 
 async def test_of_a_long_answer_only_so_much_is_read() -> None:
-    shadow, bench = Shadow(200, b"x" * 4_000_000), Bench()
+    shadow, bench = Shadow(200, b"x" * 4_000_000), FakeContext()
     await copied(shadow, "GET /", "GET /", bench=bench)
 
     assert bench.counts == {"sent": 2}
@@ -290,10 +290,10 @@ async def test_of_a_long_answer_only_so_much_is_read() -> None:
         ({"url": "shadow:9000"}, "is no URL"),
         ({"url": "http://shadow/?a=b"}, "is no URL"),
         ({"url": "http://a:b@shadow/"}, "is no URL"),
-        ({"url": "http://a/", "at_once": 501}, "at_once is from 1 to 500"),
-        ({"url": "http://a/", "at_once": 500, "body_max": "1MiB"}, "at most 256MiB"),
+        ({"url": "http://a/", "max_concurrent": 501}, "max_concurrent is from 1 to 500"),
+        ({"url": "http://a/", "max_concurrent": 500, "body_max": "1MiB"}, "at most 256MiB"),
         ({"url": "http://a/", "timeout": "2m"}, "at most 60s"),
-        ({"url": "http://a/", "mark": "host"}, "load balancer itself"),
+        ({"url": "http://a/", "marker_header": "host"}, "load balancer itself"),
         ({"url": "http://a/", "strip": ["connection"]}, "load balancer itself"),
         ({"url": "http://a/", "share": "200%"}, "share"),
     ],

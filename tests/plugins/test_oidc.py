@@ -19,7 +19,7 @@ from aiohttp import web
 from journeys.kit import PATIENCE
 from lb.errors import OperatorError
 from lb.plugin import Plugin
-from lb.testing import Bench, Outcome, call_async, make
+from lb.testing import FakeContext, Outcome, call_async, make
 from plugins.web_kit import serving, stopped
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "oidc.py"
@@ -132,7 +132,7 @@ class Browser:
 async def browsing(provider: Provider, **config: Any) -> AsyncIterator[Browser]:
     async with serving(provider.answer) as url:
         provider.url = url
-        plugin = make(PLUGIN, {"issuer": url, **SETTINGS, **config}, Bench())
+        plugin = make(PLUGIN, {"issuer": url, **SETTINGS, **config}, FakeContext())
         yield Browser(plugin)
         stopped(plugin)
 
@@ -173,7 +173,7 @@ async def test_all_with_the_same_secret_know_a_session_and_no_others_do() -> Non
             (False, {**same, "client_id": "other"}),
             (False, {**same, "claims": {"email": "x-user"}, "allow": {"level": ["9"]}}),
         ):
-            other = make(PLUGIN, config, Bench())
+            other = make(PLUGIN, config, FakeContext())
             browser.plugin = other
             assert ((await browser.ask(PAGE)).reply is None) == known, config
             stopped(other)
@@ -305,7 +305,7 @@ async def test_a_login_outlives_a_change_of_secrets() -> None:
         sent = await browser.ask(PAGE)
         query = provider.authorize(sent.got.headers.get("location") or "")
         turned = {"issuer": provider.url, **SETTINGS, "cookie_secret": [newer, older]}
-        browser.plugin = other = make(PLUGIN, turned, Bench())
+        browser.plugin = other = make(PLUGIN, turned, FakeContext())
         await browser.ask(f"GET /-/login?{query}\nHost: shop.example")
         assert (await browser.ask(PAGE)).reply is None
         stopped(other)
@@ -316,7 +316,7 @@ async def test_who_is_allowed_here_is_not_kept_out_by_a_session_from_there() -> 
     async with browsing(provider, claims={}, allow={"groups": ["ops"]}) as browser:
         await browser.log_in(provider)
         there = {"issuer": provider.url, **SETTINGS, "claims": {}, "allow": {"groups": ["dev"]}}
-        browser.plugin = other = make(PLUGIN, there, Bench())
+        browser.plugin = other = make(PLUGIN, there, FakeContext())
         await browser.log_in(provider)
         assert (await browser.ask(PAGE)).reply is None
         stopped(other)
@@ -371,7 +371,7 @@ async def test_sessions_live_on_while_the_provider_does_not(
         await browser.log_in(provider)
         provider.up = False
         assert (await browser.ask(PAGE)).reply is None
-        fresh = make(PLUGIN, {"issuer": provider.url, **SETTINGS}, Bench())
+        fresh = make(PLUGIN, {"issuer": provider.url, **SETTINGS}, FakeContext())
         other = Browser(fresh)
         lost = await other.ask(PAGE)
         assert lost.got.status == 502
@@ -395,7 +395,7 @@ async def test_a_crowd_asks_a_provider_once_who_it_is() -> None:
 
     async with serving(counted) as url:
         provider.url = url
-        plugin = make(PLUGIN, {"issuer": url, **SETTINGS}, Bench())
+        plugin = make(PLUGIN, {"issuer": url, **SETTINGS}, FakeContext())
         outcomes = await asyncio.gather(*(call_async(plugin, PAGE) for _ in range(20)))
         assert {outcome.got.status for outcome in outcomes} == {302}
         assert came == 2, "once for all, and once as it starts"
@@ -430,7 +430,7 @@ async def test_logging_out() -> None:
 
 async def test_a_session_ends_and_an_altered_one_is_none() -> None:
     provider = Provider()
-    async with browsing(provider, session="2h") as browser:
+    async with browsing(provider, session_ttl="2h") as browser:
         await browser.log_in(provider)
         name = next(name for name in browser.cookies if "session" in name)
         good = browser.cookies[name]
@@ -447,7 +447,7 @@ async def test_a_session_ends_and_an_altered_one_is_none() -> None:
 
 async def test_an_old_session_is_over() -> None:
     provider = Provider()
-    async with browsing(provider, session="1s") as browser:
+    async with browsing(provider, session_ttl="1s") as browser:
         await browser.log_in(provider)
         deadline = time.monotonic() + PATIENCE
         while (await browser.ask(PAGE)).got.status != 302:

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from lb.errors import OperatorError
 from lb.ipc.shared_table import SharedTables, create
 from lb.plugin import Plugin
-from lb.testing import Bench, Outcome, call, make
+from lb.testing import FakeContext, Outcome, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "rate_limit.py"
 
 
-def made(bench: Bench | None = None, **config: Any) -> Plugin[Any]:
-    return make(PLUGIN, {"rate": "10/s", **config}, bench or Bench())
+def made(bench: FakeContext | None = None, **config: Any) -> Plugin[Any]:
+    return make(PLUGIN, {"rate": "10/s", **config}, bench or FakeContext())
 
 
 def passes(plugin: Plugin[Any], request: str = "GET /", **given: Any) -> bool:
@@ -34,7 +34,7 @@ def allowed(plugin: Plugin[Any], times: int = 100, **given: Any) -> int:
 
 
 @pytest.mark.parametrize(
-    ("rate", "burst", "at_once"),
+    ("rate", "burst", "max_concurrent"),
     [
         ("10/s", None, 10),
         ("30/m", None, 1),
@@ -44,10 +44,10 @@ def allowed(plugin: Plugin[Any], times: int = 100, **given: Any) -> int:
         ("1/m", 20, 20),
     ],
 )
-def test_the_burst(rate: str, burst: int | None, at_once: int) -> None:
+def test_the_burst(rate: str, burst: int | None, max_concurrent: int) -> None:
     config = {"rate": rate} if burst is None else {"rate": rate, "burst": burst}
 
-    assert allowed(made(**config), 50) == at_once
+    assert allowed(made(**config), 50) == max_concurrent
 
 
 def test_some_are_not_counted() -> None:
@@ -58,7 +58,7 @@ def test_some_are_not_counted() -> None:
 
 
 def test_it_comes_back_as_the_rate_says() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench, burst=2)
     assert allowed(plugin) == 2
 
@@ -77,7 +77,7 @@ def test_it_comes_back_as_the_rate_says() -> None:
     waits=st.lists(st.floats(0, 0.5), min_size=1, max_size=100),
 )
 def test_never_more_than_rate_and_burst(rate: int, burst: int, waits: list[float]) -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = make(PLUGIN, {"rate": f"{rate}/s", "burst": burst}, bench)
     began, through = bench.time, 0
     for wait in waits:
@@ -88,7 +88,7 @@ def test_never_more_than_rate_and_burst(rate: int, burst: int, waits: list[float
 
 @given(rate=st.integers(1, 1000), burst=st.integers(1, 50), count=st.integers(1, 60))
 def test_who_keeps_to_the_rate_is_never_turned_away(rate: int, burst: int, count: int) -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = make(PLUGIN, {"rate": f"{rate}/s", "burst": burst}, bench)
     for number in range(count):
         bench.time = 1000.0 + number / rate
@@ -96,7 +96,7 @@ def test_who_keeps_to_the_rate_is_never_turned_away(rate: int, burst: int, count
 
 
 def test_who_is_turned_away_loses_nothing_by_asking() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench, burst=1)
     assert passes(plugin)
     assert allowed(plugin) == 0
@@ -106,7 +106,7 @@ def test_who_is_turned_away_loses_nothing_by_asking() -> None:
 
 
 def test_a_slower_limit_of_before_a_reload_does_not_last() -> None:
-    bench = Bench()
+    bench = FakeContext()
     slow = make(PLUGIN, {"rate": "1/h", "burst": 10}, bench)
     assert allowed(slow) == 10
     fast = made(bench, burst=2)
@@ -183,9 +183,9 @@ def test_all_are_counted_together() -> None:
 
 
 def test_each_use_counts_for_itself() -> None:
-    bench = Bench(place="route.a")
+    bench = FakeContext(config_path="route.a")
     first = made(bench, **ONE)
-    bench.place = "route.b"
+    bench.config_path = "route.b"
     second = made(bench, **ONE)
 
     assert passes(first)
@@ -212,8 +212,8 @@ def test_what_is_remembered_of_networks_is_bounded() -> None:
 
 
 def test_a_limit_of_the_group_is_divided_by_who_lives() -> None:
-    bench = Bench(instances=5)
-    plugin = made(bench, shared="group")
+    bench = FakeContext(instances=5)
+    plugin = made(bench, scope="cluster")
     assert allowed(plugin) == 2
     bench.time += 1
     assert allowed(plugin) == 2
@@ -226,8 +226,8 @@ def test_a_limit_of_the_group_is_divided_by_who_lives() -> None:
 
 
 def test_in_a_large_group_one_request_is_the_least() -> None:
-    bench = Bench(instances=50)
-    plugin = made(bench, shared="group")
+    bench = FakeContext(instances=50)
+    plugin = made(bench, scope="cluster")
 
     assert allowed(plugin) == 1
     bench.time += 4.9
@@ -237,13 +237,13 @@ def test_in_a_large_group_one_request_is_the_least() -> None:
 
 
 def test_a_limit_of_an_instance_does_not_care_how_many_there_are() -> None:
-    bench = Bench(instances=5)
+    bench = FakeContext(instances=5)
 
     assert allowed(made(bench)) == 10
     assert not bench.periodic
 
 
-class Worker(Bench):
+class Worker(FakeContext):
     """A context with the table of an instance's workers."""
 
     def __init__(self, tables: SharedTables) -> None:
@@ -286,7 +286,7 @@ def refused(plugin: Plugin[Any]) -> Outcome:
 def test_a_429_says_when_to_come_again(
     config: dict[str, Any], wait: str, policy: str, limit: str | None
 ) -> None:
-    bench = Bench()
+    bench = FakeContext()
     outcome = refused(made(bench, **config))
 
     assert outcome.got.status == 429
@@ -294,12 +294,12 @@ def test_a_429_says_when_to_come_again(
     assert outcome.got.headers.get("RateLimit-Policy") == policy
     assert limit is None or outcome.got.headers.get("RateLimit") == limit
     assert outcome.reply is not None
-    assert outcome.reply.end == "limited"
+    assert outcome.reply.outcome == "rate_limited"
     assert bench.counts["limited"] == 1
 
 
 def test_who_waits_as_long_as_he_is_told_is_let_in() -> None:
-    bench = Bench()
+    bench = FakeContext()
     plugin = made(bench, rate="7/m", burst=3)
     outcome = refused(plugin)
 
@@ -313,7 +313,7 @@ def test_by_default_only_a_429_tells() -> None:
 
 
 def test_all_answers_tell_if_asked() -> None:
-    plugin = made(burst=2, tell="always")
+    plugin = made(burst=2, send_headers="always")
     limits = [call(plugin).got.headers.all("RateLimit") for _ in range(3)]
 
     assert limits == [['"default";r=1;t=0'], ['"default";r=0;t=1'], ['"default";r=0;t=1']]
@@ -333,7 +333,7 @@ def test_all_answers_tell_if_asked() -> None:
         ({"rate": "1/s", "key": "address"}, "client_ip"),
         ({"rate": "1/s", "key": "header:"}, "client_ip"),
         ({"rate": "1/s", "key": "header:X-Forwarded-For"}, "believed"),
-        ({"rate": "1/s", "shared": "worker"}, "shared"),
+        ({"rate": "1/s", "scope": "worker"}, "scope"),
         ({"rate": "1/s", "policy": 'a"b'}, "policy"),
     ],
 )

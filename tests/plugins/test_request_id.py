@@ -24,7 +24,7 @@ def test_as_it_is_and_told() -> None:
 
 @pytest.mark.parametrize(("form", "pattern"), [("uuid", UUID), ("hex", "[0-9a-f]{32}")])
 def test_forms(form: str, pattern: str) -> None:
-    sent = call(PLUGIN, config={"form": form, "echo": "x-trace"}).sent
+    sent = call(PLUGIN, config={"format": form, "echo": "x-trace"}).sent
     assert sent is not None
     assert re.fullmatch(pattern, sent.id)
 
@@ -62,7 +62,7 @@ def test_from_socket_files_if_they_are_named() -> None:
     [
         ({"echo": "content-length"}, "no field for this"),
         ({"accept_from": "10.0.0.0/8"}, "accept = true"),
-        ({"form": "uuid7"}, "uuid"),
+        ({"format": "uuid7"}, "uuid"),
     ],
 )
 def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:

@@ -19,23 +19,23 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "rewrite.py"
 @pytest.mark.parametrize(
     ("config", "target", "becomes"),
     [
-        ({"strip": "/api"}, "/api/v1?x=1", "/v1?x=1"),
-        ({"strip": "/api/"}, "/api", "/"),
-        ({"strip": "/api"}, "/apis", "/apis"),
-        ({"strip": "/api"}, "/api?q", "/?q"),
-        ({"add": "/v2"}, "/a", "/v2/a"),
-        ({"strip": "/a", "add": "/b"}, "/a/c", "/b/c"),
+        ({"strip_prefix": "/api"}, "/api/v1?x=1", "/v1?x=1"),
+        ({"strip_prefix": "/api/"}, "/api", "/"),
+        ({"strip_prefix": "/api"}, "/apis", "/apis"),
+        ({"strip_prefix": "/api"}, "/api?q", "/?q"),
+        ({"add_prefix": "/v2"}, "/a", "/v2/a"),
+        ({"strip_prefix": "/a", "add_prefix": "/b"}, "/a/c", "/b/c"),
         ({"match": r"^/u/(\d+)(.*)", "to": r"/user?id=\1&rest=\2"}, "/u/7/x", "/user?id=7&rest=/x"),
         ({"match": "^/no", "to": "/yes"}, "/other", "/other"),
         ({"match": "^/a/(.*)", "to": r"/\1"}, "/a/b", "/b"),
         ({"match": "^/a(/.*)", "to": r"/\1"}, "/a/b", "/b"),
         ({"match": "^/api/", "to": "/"}, "/%61pi/x", "/"),
-        ({"strip": "/api"}, "/%61pi/x", "/x"),
-        ({"strip": "/api"}, "/x/../api/y", "/y"),
-        ({"strip": "/api"}, "/api//evil.example", "/evil.example"),
-        ({"strip": "/caf%c3%a9"}, "/caf%C3%A9/x", "/x"),
-        ({"strip": "/api"}, "/x/../%61", "/x/../%61"),
-        ({"strip": "/a", "add": "/b"}, "/a", "/b"),
+        ({"strip_prefix": "/api"}, "/%61pi/x", "/x"),
+        ({"strip_prefix": "/api"}, "/x/../api/y", "/y"),
+        ({"strip_prefix": "/api"}, "/api//evil.example", "/evil.example"),
+        ({"strip_prefix": "/caf%c3%a9"}, "/caf%C3%A9/x", "/x"),
+        ({"strip_prefix": "/api"}, "/x/../%61", "/x/../%61"),
+        ({"strip_prefix": "/a", "add_prefix": "/b"}, "/a", "/b"),
     ],
 )
 def test_paths(config: dict[str, Any], target: str, becomes: str) -> None:
@@ -72,7 +72,7 @@ def test_nobody_gets_around_a_prefix(segments: list[str]) -> None:
         seen = normalise(path)
     except ClientError:
         return  # Nobody's, and never gets here.
-    sent = call(PLUGIN, f"GET {path}", config={"strip": "/api", "add": "/v2"}).sent
+    sent = call(PLUGIN, f"GET {path}", config={"strip_prefix": "/api", "add_prefix": "/v2"}).sent
     assert sent is not None
     assert normalise(sent.target).startswith("/v2")
     inside = seen == "/api" or seen.startswith("/api/")
@@ -80,7 +80,7 @@ def test_nobody_gets_around_a_prefix(segments: list[str]) -> None:
 
 
 def test_a_request_for_the_whole_server_goes_on() -> None:
-    sent = call(PLUGIN, "OPTIONS *", config={"strip": "/api"}).sent
+    sent = call(PLUGIN, "OPTIONS *", config={"strip_prefix": "/api"}).sent
     assert sent is not None
     assert sent.target == "*"
 
@@ -92,9 +92,9 @@ def test_a_request_for_the_whole_server_goes_on() -> None:
         ({"match": "("}, "go together"),
         ({"match": "(", "to": ""}, "not a regular expression"),
         ({"match": "a", "to": r"\3"}, "not a regular expression"),
-        ({"match": "a", "to": "/b", "strip": "/x"}, "leave these out"),
+        ({"match": "a", "to": "/b", "strip_prefix": "/x"}, "leave these out"),
         ({"match": "a", "to": "b"}, 'write "/b"'),
-        ({"strip": "x"}, "is not a path"),
+        ({"strip_prefix": "x"}, "is not a path"),
         ({"host": "a b"}, "is not a host"),
     ],
 )

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from lb.testing import Bench, Outcome, call, call_async, make
+from lb.testing import FakeContext, Outcome, call, call_async, make
 from plugins.web_kit import serving
 
 json_format = pytest.importorskip("google.protobuf.json_format")
@@ -118,9 +118,9 @@ def test_a_collector_understands_what_it_is_told() -> None:
         got.append(await request.read())
         return web.json_response({}, status=503 if len(got) > 1 else 200)
 
-    async def tell() -> Bench:
+    async def tell() -> FakeContext:
         async with serving(collect) as url:
-            bench = Bench(node="a")
+            bench = FakeContext(node="a")
             plugin = make(PLUGIN, {"endpoint": f"{url}/v1/traces"}, bench)
             asked = f"GET /a?b=c\ntraceparent: 00-{TRACE}-{PARENT}-01"
             for _ in range(2):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from lb.plugin import Plugin, Reply, Request
-from lb.testing import Bench, call, call_async
+from lb.testing import FakeContext, call, call_async
 
 
 class Ear:
@@ -32,7 +32,7 @@ class Listens(Plugin[None]):
 
 
 def test_what_is_watched_passes_unchanged_and_keeps_its_length() -> None:
-    plugin = Listens(None, Bench())
+    plugin = Listens(None, FakeContext())
 
     outcome = call(plugin, "POST /", body=[b"on", b"e"])
 
@@ -44,7 +44,9 @@ def test_what_is_watched_passes_unchanged_and_keeps_its_length() -> None:
 
 
 def test_a_plugin_knows_where_the_file_has_it() -> None:
-    assert Listens(None, Bench(place="listener.web#2")).ctx.place == "listener.web#2"
+    assert (
+        Listens(None, FakeContext(config_path="listener.web#2")).ctx.config_path == "listener.web#2"
+    )
 
 
 class Remembers(Plugin[None]):
@@ -58,6 +60,6 @@ class Remembers(Plugin[None]):
 
 
 async def test_calls_may_share_a_loop() -> None:
-    plugin = Remembers(None, Bench())
+    plugin = Remembers(None, FakeContext())
     await call_async(plugin)
     await call_async(plugin)

@@ -28,7 +28,7 @@ from lb.telemetry.metric_names import FAMILIES
 # The data path keeps things in these, which are nobody else's.
 OURS_WITHIN = (lb.plugin.Request, lb.plugin.Response, lb.plugin.Headers)
 # The dashboard comes with the daemon that it asks, and a demo is looked at once.
-UNPROMISED = ("/", "/v1/history", "/v1/overview", "/v1/session", "History", "Overview", "Session")
+UNPROMISED = ("/", "/v1/traffic", "/v1/overview", "/v1/session", "Traffic", "Overview", "Session")
 UNPROMISED_COMMAND = " demo"
 RECORD = Path(__file__).with_name("recorded.txt")
 
@@ -156,12 +156,12 @@ def _testing() -> Iterator[tuple[str, str]]:
                 yield f"testing {name}.{field.name}", str(field.type)
         else:
             yield f"testing {name}", str(inspect.signature(value))
-    bench = lb.testing.Bench()
+    bench = lb.testing.FakeContext()
     for attribute in dir(bench):
         if not attribute.startswith("_"):
-            member = getattr(lb.testing.Bench, attribute, None)
+            member = getattr(lb.testing.FakeContext, attribute, None)
             shape = str(inspect.signature(member)) if inspect.isfunction(member) else "an attribute"
-            yield f"testing Bench.{attribute}", shape
+            yield f"testing FakeContext.{attribute}", shape
 
 
 if __name__ == "__main__":

@@ -290,7 +290,7 @@ def test_long_fields_are_cut_for_a_pipe_and_not_for_a_file(
     assert first["path"] == "/" + "p" * 511 + "..."
     assert first["query"] == "q" * 512 + "..."
     assert second["path"].endswith("...")
-    assert second["end"] == "ok"
+    assert second["outcome"] == "ok"
     whole = [json.loads(line) for line in (tmp_path / "file").read_text().splitlines()]
     assert len(whole[0]["path"]) == 9_001
     assert len(whole[1]["tries"]) == 30
@@ -353,7 +353,7 @@ def test_a_reader_that_stops_costs_lines_and_no_time(
     assert b"resumed" in received
     os.close(reader)
     for line in received.splitlines():
-        assert json.loads(line)["end"] == "ok"
+        assert json.loads(line)["outcome"] == "ok"
     assert dropped(meters) == lost
 
 
@@ -443,7 +443,7 @@ def test_a_terminal_gets_lines_from_the_thread(
     log = open_log(meters, "stdout")
     log.append(record())
     log.close()
-    assert b'"end":"ok"' in os.read(master, 1 << 16)
+    assert b'"outcome":"ok"' in os.read(master, 1 << 16)
     os.close(master)
     os.close(slave)
 

@@ -56,7 +56,7 @@ def test_who_asks_now_does_not_hide_behind_hours_of_calm(in_lines: bool) -> None
     batch = [named(1, ended=997.0, client_address="192.0.2.66")] * 30
     recent.take(FORM.lines(batch) if in_lines else batch)
 
-    told = {each["client"]: each["per_s"] for each in json.loads(recent.clients(998.0))}
+    told = {each["client"]: each["requests_per_s"] for each in json.loads(recent.clients(998.0))}
     assert told == {"192.0.2.66": 3.0, "192.0.2.1": 1.0}
 
 
@@ -65,7 +65,7 @@ def test_what_fills_the_memory_at_once_is_counted_by_the_time_that_it_took() -> 
     for tenth in range(10):
         recent.take([named(1, ended=1_000 + tenth / 20)] * 250)
     [told] = json.loads(recent.clients(1_000.5))
-    assert 4_000 < told["per_s"] < 6_000
+    assert 4_000 < told["requests_per_s"] < 6_000
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])

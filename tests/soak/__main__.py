@@ -30,7 +30,7 @@ WARM_UP = 5.0
 BETWEEN = 1.0
 UPSTREAM = """
 slow_start = "1s"
-timeouts = { connect = "1s", response = "2s", stall = "5s" }
+timeouts = { connect = "1s", response_header = "2s", stall = "5s" }
 health = { path = "/healthz", interval = "300ms", timeout = "500ms", fall = 2, rise = 1 }
 outlier = { eject = "1s" }
 """
@@ -95,7 +95,7 @@ def scene_in(folder: Path, rng: random.Random) -> Iterator[Scene]:
         stack.callback(close)
         config = config_of(backends, UPSTREAM, 'upstream = "app"')  # type: ignore[arg-type]  # They have addresses.
         log = f'[access_log]\noutput = "{folder}/access.log"\n'
-        one = Daemon(folder, log + config, node='grace = "0s"\ndrain = "5s"')
+        one = Daemon(folder, log + config, node='shutdown_delay = "0s"\ndrain_timeout = "5s"')
         stack.callback(one.end)
         one.start()
         scene = Scene(one, backends, rng)

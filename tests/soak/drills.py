@@ -111,7 +111,7 @@ class Drills:
         self._start_anew(victim)
 
     def _replaced(self, victim: Instance) -> None:
-        answer = self._group.leader().admin(f"/v1/group/members/{victim.name}", "DELETE")
+        answer = self._group.leader().admin(f"/v1/cluster/members/{victim.name}", "DELETE")
         assert answer.status == 200, answer.text
         victim.end()
         victim.wipe()

@@ -229,7 +229,7 @@ def main() -> int:
             f"limits = {{ connections = {2 * given.clients} }}\n"
             f"[upstream.app]\nbackends = {addresses}\n"
         )
-        times = f'grace = "{GRACE:g}s"\ndrain = "{DRAIN:g}s"'
+        times = f'shutdown_delay = "{GRACE:g}s"\ndrain_timeout = "{DRAIN:g}s"'
         instances = [
             Daemon(folder / name, config, name=name, workers=1, node=times)
             for name in ("ab" if given.how == "stop" else "a")

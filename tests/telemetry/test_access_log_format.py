@@ -65,7 +65,7 @@ def test_json_has_every_field_in_order() -> None:
         "query": "b=c",
         "proto": "HTTP/1.1",
         "status": 200,
-        "ms": 12.346,
+        "duration_ms": 12.346,
         "connect_ms": None,
         "first_byte_ms": 10.0,
         "bytes_in": 3,
@@ -73,13 +73,13 @@ def test_json_has_every_field_in_order() -> None:
         "route": "api",
         "upstream": "app",
         "backend": "10.0.0.4:80",
-        "tries": [{"backend": "10.0.0.4:80", "ms": 11.0, "end": "ok"}],
+        "tries": [{"backend": "10.0.0.4:80", "duration_ms": 11.0, "outcome": "ok"}],
         "reused": True,
-        "end": "ok",
+        "outcome": "ok",
     }
     documented = (
-        "ts id node worker listener client method scheme host path query proto status ms "
-        "connect_ms first_byte_ms bytes_in bytes_out route upstream backend tries reused end"
+        "ts id node worker listener client method scheme host path query proto status duration_ms "
+        "connect_ms first_byte_ms bytes_in bytes_out route upstream backend tries reused outcome"
     )
     assert " ".join(JSON_FIELDS) == documented
 
@@ -165,7 +165,7 @@ def test_combined() -> None:
     ("template", "line"),
     [
         ("{client} {status}", "192.0.2.7 200"),
-        ("{{{method}}} 100% {ms}", "{GET} 100% 12.346"),
+        ("{{{method}}} 100% {duration_ms}", "{GET} 100% 12.346"),
         ("{node}/{worker} {reused} {connect_ms}", "a/1 true -"),
         ("{header:X-Note}|{header:nope}|{referer}", "one|-|http://x/y?token=1"),
         ("{backend} {endpoint}", "10.0.0.4:80 10.0.0.4:80"),
@@ -251,7 +251,7 @@ def test_any_bytes_make_one_ascii_json_line(sent: list[bytes]) -> None:
     line = line_of(request_id=request_id, method=method, host=host, target=target)
     read = json.loads(line)
     assert read["method"] == method.decode("ascii", "backslashreplace")
-    assert read["end"] == "ok"
+    assert read["outcome"] == "ok"
 
 
 @given(st.binary(max_size=60), st.binary(max_size=60))

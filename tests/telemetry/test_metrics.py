@@ -154,12 +154,12 @@ def test_refresh_sees_new_counts_and_new_series(memory: int) -> None:
 
 def test_histogram_and_its_quantiles(memory: int) -> None:
     meters = Meters(memory)
-    base = meters.histogram("lb_request_seconds", route="r", upstream="u")
+    base = meters.histogram("lb_request_duration_seconds", route="r", upstream="u")
     for seconds in (0.0005, 0.001, 0.0015, 0.3, 60.0):  # A bound belongs to its bucket.
         meters.view[base + bisect_left(BOUNDS, seconds)] += 1
         meters.view[base + SUM] += int(seconds * 1e6)
     reading = Reading([memory])
-    histogram = reading.histogram("lb_request_seconds", upstream="u")
+    histogram = reading.histogram("lb_request_duration_seconds", upstream="u")
 
     assert histogram.buckets == (2, 1, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1)
     assert histogram.seconds == pytest.approx(60.303)
@@ -167,9 +167,9 @@ def test_histogram_and_its_quantiles(memory: int) -> None:
     assert histogram.quantile(0.2) == pytest.approx(0.0005)
     assert histogram.quantile(0.6) == pytest.approx(0.0025)
     assert histogram.quantile(0.99) == 10.0  # Over the last bound: more is not known.
-    assert reading.histogram("lb_request_seconds", upstream="none").quantile(0.5) is None
+    assert reading.histogram("lb_request_duration_seconds", upstream="none").quantile(0.5) is None
     meters.observe(base, 0.02)
-    since = reading.refresh().histogram("lb_request_seconds").minus(histogram)
+    since = reading.refresh().histogram("lb_request_duration_seconds").minus(histogram)
     assert since.observations == 1
     assert since.quantile(0.5) == pytest.approx(0.0175)
     assert since.seconds == pytest.approx(0.02)
@@ -195,16 +195,16 @@ def test_a_successor_keeps_counts_and_zeroes_gauges(memory: int) -> None:
     slot = before.counter("lb_requests_total", **REQUESTS)
     before.view[slot] += 5
     before.view[before.gauge("lb_connections", listener="web")] = 9
-    histogram = before.histogram("lb_request_seconds", route="r", upstream="u")
+    histogram = before.histogram("lb_request_duration_seconds", route="r", upstream="u")
     before.observe(histogram, 0.5)
 
     after = Meters(memory)
     reading = Reading([memory])
 
     assert after.counter("lb_requests_total", **REQUESTS) == slot
-    assert after.histogram("lb_request_seconds", route="r", upstream="u") == histogram
+    assert after.histogram("lb_request_duration_seconds", route="r", upstream="u") == histogram
     assert reading.total("lb_requests_total") == 5
-    assert reading.histogram("lb_request_seconds").observations == 1
+    assert reading.histogram("lb_request_duration_seconds").observations == 1
     assert reading.total("lb_connections") == 0
     fresh = backend_slot(after, "new")
     assert fresh > max(slot, histogram)
@@ -238,7 +238,8 @@ def test_ten_thousand_backends_come_and_go(memory: int) -> None:
         for *_, backend in present:
             meters.view[backend_slot(meters, backend)] += 1
             meters.observe(
-                meters.histogram("lb_backend_seconds", upstream="app", backend=backend), 0.1
+                meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=backend),
+                0.1,
             )
             meters.view[meters.gauge("lb_backend_ejected", upstream="app", backend=backend)] = 1
         meters.keep(present, now)
@@ -253,7 +254,7 @@ def test_ten_thousand_backends_come_and_go(memory: int) -> None:
     kept = reading.by("lb_backend_requests_total", "backend")
     assert len(kept) == 200  # Those that are here, and those that left within the 10 minutes.
     assert set(kept.values()) == {1}, "a slot starts at zero for its next owner"
-    assert reading.histogram("lb_backend_seconds").observations == 200
+    assert reading.histogram("lb_backend_first_byte_seconds").observations == 200
 
 
 def test_a_backend_that_returns_within_ten_minutes_keeps_its_counts(memory: int) -> None:
@@ -284,7 +285,7 @@ def count_route(meters: Meters, name: str) -> set[metrics.Name]:
     """Count a request of a route and an upstream of that name; return what they are known by."""
     labels = {"listener": "web", "route": name, "upstream": name}
     meters.view[meters.counter("lb_requests_total", **labels, method="GET", code="200")] += 1
-    meters.observe(meters.histogram("lb_request_seconds", route=name, upstream=name), 0.1)
+    meters.observe(meters.histogram("lb_request_duration_seconds", route=name, upstream=name), 0.1)
     backend_slot(meters, "a", upstream=name)
     return {("listener", "web"), ("route", name), ("upstream", name), ("backend", name, "a")}
 
@@ -330,7 +331,13 @@ def test_who_is_back_keeps_its_place_where_others_want_one(
 
 def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) -> None:
     meters = Meters(memory)
-    labels = {"upstream": "app", "backend": "", "method": "GET", "code": "503", "end": "no_backend"}
+    labels = {
+        "upstream": "app",
+        "backend": "",
+        "method": "GET",
+        "code": "503",
+        "outcome": "no_backend",
+    }
     meters.view[meters.counter("lb_failures_total", **labels)] += 1
     living: set[metrics.Name] = {("upstream", "app")}
     for names, count in ((living, 1), (set[metrics.Name](), 0)):
@@ -365,7 +372,7 @@ def test_past_the_bound_counts_go_to_dropped(memory: int, monkeypatch: pytest.Mo
     slots = [backend_slot(meters, str(i)) for i in range(100)]
     for slot in slots:
         meters.view[slot] += 1
-    base = meters.histogram("lb_request_seconds", route="r", upstream="u")
+    base = meters.histogram("lb_request_duration_seconds", route="r", upstream="u")
     meters.observe(base, 0.2)
     meters.observe(base, 99.0)
     gauge = meters.gauge("lb_connections", listener="web")
@@ -376,7 +383,7 @@ def test_past_the_bound_counts_go_to_dropped(memory: int, monkeypatch: pytest.Mo
     assert 0 < kept < 40
     assert reading.total("lb_metrics_dropped_total") == (100 - kept) + 2 + 1
     assert reading.total("lb_connections") == 0
-    assert reading.histogram("lb_request_seconds").observations == 0
+    assert reading.histogram("lb_request_duration_seconds").observations == 0
 
 
 def test_the_true_bound_of_slots(memory: int) -> None:
@@ -422,7 +429,9 @@ def test_garbage_never_crashes_the_reader_nor_the_successor(seed: int) -> None:
     meters = Meters(block)
     for i in range(50):
         meters.view[backend_slot(meters, f"10.0.0.{i}:80")] += 1
-        meters.observe(meters.histogram("lb_backend_seconds", upstream="app", backend=str(i)), 1)
+        meters.observe(
+            meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend=str(i)), 1
+        )
     used = meters.view[metrics.END] * 8
     reading = Reading([block])
     whole = Reading([block]).total("lb_backend_requests_total")
@@ -475,7 +484,7 @@ def test_nobody_can_shorten_a_block_under_its_readers(memory: int) -> None:
 def test_the_accept_header_chooses_the_text(memory: int, accept: str, content_type: str) -> None:
     meters = Meters(memory)
     meters.view[meters.counter("lb_requests_total", **REQUESTS)] += 3
-    meters.observe(meters.histogram("lb_request_seconds", route="r", upstream="u"), 0.3)
+    meters.observe(meters.histogram("lb_request_duration_seconds", route="r", upstream="u"), 0.3)
 
     body, got = exposition(Reading([memory]), accept=accept)
 
@@ -484,7 +493,7 @@ def test_the_accept_header_chooses_the_text(memory: int, accept: str, content_ty
     assert parsed["lb_requests"].type == "counter"
     assert parsed["lb_requests"].samples[0].labels == REQUESTS
     assert parsed["lb_requests"].samples[0].value == 3
-    buckets = {s.labels.get("le"): s.value for s in parsed["lb_request_seconds"].samples}
+    buckets = {s.labels.get("le"): s.value for s in parsed["lb_request_duration_seconds"].samples}
     assert (buckets["0.25"], buckets["0.5"], buckets["+Inf"]) == (0, 1, 1)
 
 
@@ -568,7 +577,7 @@ def test_requests_are_counted_by_the_next_tick(memory: int) -> None:
     reading.refresh()
     assert reading.total("lb_requests_total", code="200") == 2
     assert reading.total("lb_response_bytes_total") == 200
-    times = reading.histogram("lb_request_seconds")
+    times = reading.histogram("lb_request_duration_seconds")
     assert (times.buckets[0], times.observations) == (1, 2)
     assert times.seconds == pytest.approx(0.3004)
 
@@ -578,7 +587,9 @@ def test_a_scrape_of_a_hundred_backends_is_quick(memory: int) -> None:
     for i in range(100):
         for code in ("1xx", "2xx", "3xx", "4xx", "5xx"):
             backend_slot(meters, f"10.0.0.{i}:8080", code)
-        meters.histogram("lb_backend_seconds", upstream="app", backend=f"10.0.0.{i}:8080")
+        meters.histogram(
+            "lb_backend_first_byte_seconds", upstream="app", backend=f"10.0.0.{i}:8080"
+        )
     reading = Reading([memory])
     took = []
     for _ in range(5):
@@ -594,14 +605,14 @@ def test_what_was_read_is_nothing_to_the_garbage_collector(memory: int) -> None:
     meters = Meters(memory)
     for number in range(10):
         meters.counter("lb_backend_errors_total", upstream="a", backend=str(number), kind="reset")
-        meters.histogram("lb_backend_seconds", upstream="a", backend=str(number))
+        meters.histogram("lb_backend_first_byte_seconds", upstream="a", backend=str(number))
     reading = Reading([memory], look=False).anew()
 
     for _ in range(3):  # One for each depth of tuples in tuples.
         gc.collect()
 
     [block] = reading._blocks
-    names = "lb_backend_errors_total", "lb_backend_seconds"
+    names = "lb_backend_errors_total", "lb_backend_first_byte_seconds"
     series = {key: values for name in names for key, values in reading.series(name).items()}
     assert len(series) == 20
     assert not any(map(gc.is_tracked, [*series, *series.values(), *block._entries[0]]))

@@ -28,9 +28,9 @@ lb_backend_errors_total{upstream="u",backend="b",kind="abandoned"} 0+10x30
 lb_upstream_panic{upstream="u"}                          1x30
 lb_requests_total{upstream="u",code="200"}               0+90x30
 lb_requests_total{upstream="u",code="502"}               0+10x30
-lb_request_seconds_bucket{upstream="u",le="3.0"}         0+90x30
-lb_request_seconds_bucket{upstream="u",le="5.0"}         0+100x30
-lb_request_seconds_bucket{upstream="u",le="+Inf"}        0+100x30
+lb_request_duration_seconds_bucket{upstream="u",le="3.0"}         0+90x30
+lb_request_duration_seconds_bucket{upstream="u",le="5.0"}         0+100x30
+lb_request_duration_seconds_bucket{upstream="u",le="+Inf"}        0+100x30
 lb_queue_length{upstream="u"}                            50x30
 lb_worker_shed_ratio{worker="0"}                         0.1x30
 lb_worker_restarts_total{worker="0"}                     0+1x30
@@ -38,8 +38,8 @@ lb_worker_open_fds{worker="0"}                           900x30
 lb_worker_max_fds{worker="0"}                            1024x30
 lb_tls_cert_expiry_timestamp_seconds{names="a"}          86400x30
 lb_tls_cert_lifetime_seconds{names="a"}                  7776000x30
-lb_tls_cert_refused{names="a"}                           1x30
-lb_group_quorum                                          0x30
+lb_tls_cert_error{names="a"}                           1x30
+lb_cluster_quorum                                          0x30
 lb_config_last_reload_success                            0x30
 lb_access_log_dropped_total{worker="0"}                  0+1x30
 """
@@ -67,7 +67,7 @@ lb_tls_cert_expiry_timestamp_seconds{names="a"}          9000000x30
 lb_tls_cert_lifetime_seconds{names="a"}                  7776000x30
 lb_tls_cert_expiry_timestamp_seconds{names="short"}      172800x30
 lb_tls_cert_lifetime_seconds{names="short"}              518400x30
-lb_group_quorum                                          1x30
+lb_cluster_quorum                                          1x30
 lb_config_last_reload_success                            1x30
 lb_config_on_disk{state="invalid"}                       0x30
 lb_alarm{alarm="client-errors"}                          0x30

@@ -27,7 +27,7 @@ def test_each_answer_counts_once_by_its_kind_and_its_time(
     slots = Slots[int](
         lambda kind: meters.counter("lb_backend_requests_total", **labels, code=f"{kind}xx")
     )
-    base = meters.histogram("lb_backend_seconds", **labels)
+    base = meters.histogram("lb_backend_first_byte_seconds", **labels)
     tally = Tally(meters, slots, base)
     for answers in ticks:
         for kind, seconds in answers:

@@ -105,7 +105,7 @@ def main() -> None:
             one.start()
             write_everything(one)
             (folder / "seen.json").write_text(json.dumps(seen_by(one), indent=1))
-            (folder / "backup").write_bytes(one.admin("/v1/group/backup").body)
+            (folder / "backup").write_bytes(one.admin("/v1/cluster/backup").body)
             one.send(signal.SIGTERM)
             assert one.wait() == 0
         finally:

@@ -61,7 +61,7 @@ def refused(proxy: Proxy, reason: str) -> float:
 
 
 def limit_met(proxy: Proxy, limit: str) -> float:
-    return proxy.reading.refresh().by("lb_limits_total", "limit").get((limit,), 0)
+    return proxy.reading.refresh().by("lb_limit_rejections_total", "limit").get((limit,), 0)
 
 
 # --- What a trusted proxy says -------------------------------------------------------------------
@@ -248,7 +248,7 @@ def test_a_stop_ends_who_has_not_said_its_header() -> None:
 
 # --- Connections counted by client ---------------------------------------------------------------
 
-LIMITED = replace(LISTENER, limits=ListenerLimits(per_client=3))
+LIMITED = replace(LISTENER, limits=ListenerLimits(connections_per_client=3))
 
 
 def test_connections_of_one_client_are_bounded() -> None:
@@ -259,8 +259,12 @@ def test_connections_of_one_client_are_bounded() -> None:
             read_response(sock)
         answer = proxy.talk(b"")
         assert answer.startswith(b"HTTP/1.1 429 "), answer
-        assert b"limits.per_client (3) are open from your address" in answer
-        assert refused(proxy, "per_client") == limit_met(proxy, "per_client") == 1
+        assert b"limits.connections_per_client (3) are open from your address" in answer
+        assert (
+            refused(proxy, "connections_per_client")
+            == limit_met(proxy, "connections_per_client")
+            == 1
+        )
         with socket.create_connection(  # Another address is another client.
             ("127.0.0.1", proxy.port), DEADLINE_S, source_address=("127.0.0.2", 0)
         ) as other:
@@ -275,12 +279,12 @@ def test_connections_of_one_client_are_bounded() -> None:
 
 def test_the_refusal_has_its_own_word_in_the_log(tmp_path: Path) -> None:
     log = tmp_path / "access.log"
-    listener = replace(LISTENER, limits=ListenerLimits(per_client=1))
+    listener = replace(LISTENER, limits=ListenerLimits(connections_per_client=1))
     with serving(listener, str(log)) as (proxy, _), proxy.connect():
         until(lambda: proxy.clients, "the first in")
         proxy.talk(b"")
     [line] = map(json.loads, log.read_text().splitlines())
-    assert (line["status"], line["end"]) == (429, "client_limited")
+    assert (line["status"], line["outcome"]) == (429, "client_limited")
 
 
 def test_what_is_refused_is_in_the_log_as_it_was_asked(tmp_path: Path) -> None:
@@ -300,7 +304,7 @@ def test_what_is_refused_is_in_the_log_as_it_was_asked(tmp_path: Path) -> None:
 
 
 def test_clients_behind_a_proxy_are_counted_by_its_headers() -> None:
-    listener = replace(PROXIED, limits=ListenerLimits(per_client=1))
+    listener = replace(PROXIED, limits=ListenerLimits(connections_per_client=1))
     with serving(listener) as (proxy, _), ExitStack() as stack:
         for last in range(3):
             sock = stack.enter_context(proxy.connect())
@@ -312,7 +316,7 @@ def test_clients_behind_a_proxy_are_counted_by_its_headers() -> None:
 
 
 def test_hosts_of_one_ipv6_network_are_one_client() -> None:
-    listener = replace(PROXIED, limits=ListenerLimits(per_client=1))
+    listener = replace(PROXIED, limits=ListenerLimits(connections_per_client=1))
 
     def header(address: str) -> bytes:
         return write_proxy_header("v1", Ends((address, 1), ("2001:db8::1", 443)))
@@ -334,7 +338,7 @@ def test_a_trusted_proxys_connections_are_not_one_clients() -> None:
 
 
 def test_the_limit_holds_during_handshakes_too() -> None:
-    listener = replace(LISTENER, tls=TLS, limits=ListenerLimits(per_client=2))
+    listener = replace(LISTENER, tls=TLS, limits=ListenerLimits(connections_per_client=2))
     with serving(listener) as (proxy, _), ExitStack() as stack:
         for _ in range(2):
             stack.enter_context(proxy.connect())  # It never says hello.
@@ -354,24 +358,27 @@ def test_who_left_before_we_looked_is_nobodys_neighbour() -> None:
             with proxy.connect() as sock:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
-    listener = replace(LISTENER, limits=ListenerLimits(per_client=1))
+    listener = replace(LISTENER, limits=ListenerLimits(connections_per_client=1))
     with serving(listener) as (proxy, _):
         proxy.call(look)
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 200 ")
-        assert refused(proxy, "per_client") == 0
+        assert refused(proxy, "connections_per_client") == 0
 
 
 def test_limits_in_all_and_per_client_are_counted_apart() -> None:
-    limits = ListenerLimits(connections=1, per_client=5)
+    limits = ListenerLimits(connections=1, connections_per_client=5)
     with serving(replace(LISTENER, limits=limits)) as (proxy, _), proxy.connect() as sock:
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n")  # It stays.
         until(lambda: proxy.backends[0].running == 1, "the first at work")
         assert proxy.talk(b"").startswith(b"HTTP/1.1 503 ")
-        assert (limit_met(proxy, "connections"), limit_met(proxy, "per_client")) == (1, 0)
+        assert (limit_met(proxy, "connections"), limit_met(proxy, "connections_per_client")) == (
+            1,
+            0,
+        )
 
 
 def test_a_resetting_client_leaves_nothing_behind() -> None:
-    listener = replace(PROXIED, limits=ListenerLimits(per_client=2))
+    listener = replace(PROXIED, limits=ListenerLimits(connections_per_client=2))
     with serving(listener) as (proxy, _):
         for octets in (b"", V1[:9], V1, V1 + GET[:9], V1 + GET):
             for _ in range(5):

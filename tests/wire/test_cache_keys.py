@@ -96,8 +96,12 @@ def fetch(proxy: Proxy, path: str, lines: list[str], *, http2: bool) -> tuple[by
     ("upstream", "trusted", "plugin"),
     [
         (Upstream("app"), False, False),
-        (Upstream("app", underscores=True), True, True),
-        (Upstream("app", underscores=True, via=False, host="fixed.example"), False, True),
+        (Upstream("app", underscores_in_headers=True), True, True),
+        (
+            Upstream("app", underscores_in_headers=True, via=False, host="fixed.example"),
+            False,
+            True,
+        ),
         (Upstream("app", protocol=HTTP2), True, False),
     ],
 )
@@ -142,7 +146,10 @@ def test_a_hit_is_what_the_backend_would_have_returned(
 def test_requests_that_differ_for_the_backend_do_not_share_an_entry_without_vary(
     first: list[str], second: list[str]
 ) -> None:
-    with caching(counting(MINUTE), upstream=Upstream("app", underscores=True)) as (proxy, _):
+    with caching(counting(MINUTE), upstream=Upstream("app", underscores_in_headers=True)) as (
+        proxy,
+        _,
+    ):
         assert [body(ask(proxy, "/", *lines)) for lines in (first, second)] == [b"1", b"2"]
 
 

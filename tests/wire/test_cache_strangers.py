@@ -167,7 +167,7 @@ def test_nobody_waits_for_another_ones_news() -> None:
         )
         connection.request()  # Until its client leaves.
 
-    route = replace(ROUTE, cache=RouteCache(lifetime=1.0))
+    route = replace(ROUTE, cache=RouteCache(default_ttl=1.0))
     with caching(script, route) as (proxy, _), proxy.connect() as one, proxy.connect() as other:
         for sock in (one, other):
             sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")

@@ -78,7 +78,7 @@ def test_who_has_waited_has_time_of_his_own_in_a_queue() -> None:
             if number == 1:
                 return
 
-    busy = Upstream("app", limits=UpstreamLimits(per_backend=1, queue_timeout=60.0))
+    busy = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     with caching(script, upstream=busy) as (proxy, _), crowd(proxy, 5) as socks:
         queue = proxy.server.config.upstreams["app"]._queue
 

@@ -104,7 +104,7 @@ def test_a_request_in_the_queue_goes_with_its_client(ahead: bytes) -> None:
             go_on.wait(30)
             connection.send(response())
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1, queue_timeout=60.0))
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         with proxy.connect() as first:
             first.sendall(GET)

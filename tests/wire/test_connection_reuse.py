@@ -162,7 +162,7 @@ def asking(scheme: bytes, token: bytes) -> bytes:
 
 @pytest.mark.parametrize("scheme", [b"NTLM", b"Negotiate", b"negotiate", b"Kerberos"])
 def test_a_login_of_a_connection_stays_with_its_client(scheme: bytes) -> None:
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1))
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1))
     with (
         Origin(logging_in) as one,
         Origin(logging_in) as other,
@@ -218,7 +218,7 @@ def test_a_login_that_passes_the_limit_makes_no_room_for_others() -> None:
                 go.wait(DEADLINE_S)
             connection.send(response())
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1, queue_timeout=60.0))
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     with (
         Origin(script) as origin,
         Proxy([origin], upstream=upstream) as proxy,

@@ -399,7 +399,7 @@ def test_interim_answers_move_the_backends_deadline() -> None:
             connection.send(b"HTTP/1.1 102 Processing\r\n\r\n")
         connection.send(response(b"done"))
 
-    policy = Upstream("app", timeouts=UpstreamTimeouts(response=1.0))
+    policy = Upstream("app", timeouts=UpstreamTimeouts(response_header=1.0))
     with Origin(script) as origin, Proxy([origin], upstream=policy) as proxy:
         assert proxy.talk(GET_CLOSE).endswith(b"done")
 
@@ -524,7 +524,7 @@ def test_duty_17_which_codes_are_ours() -> None:
     """503 and 504 are made here and never 421; a backend's own 421 passes."""
     with Proxy([]) as proxy:
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 503 ")
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.1))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
 
     def silent(connection: Connection, number: int) -> None:
         connection.request()

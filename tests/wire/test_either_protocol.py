@@ -88,7 +88,7 @@ def test_uploads(ends: Ends, body: bytes, told: bool) -> None:
 
 
 def test_a_host_may_be_said_for_the_client(ends: Ends) -> None:
-    upstream = Upstream("app", host="fixed.example", timeouts=PATIENT)
+    upstream = Upstream("app", host_header="fixed.example", timeouts=PATIENT)
     with ends.meet(upstream=upstream) as between, between.client() as client:
         client.ask()
 
@@ -282,7 +282,7 @@ def test_nobody_is_there(ends: Ends) -> None:
 
 def test_a_silent_backend_is_given_up(ends: Ends) -> None:
     given_up = threading.Event()
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response=0.3))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response_header=0.3))
 
     def handle(_: Asked) -> None:
         given_up.wait(DEADLINE_S)
@@ -365,7 +365,7 @@ def test_plugins_hear_how_each_request_ended(ends: Ends) -> None:
             self.waits = True
             await asyncio.Event().wait()
     def on_finish(self, req, end):
-        self.ends.append((req.path, end.status, end.cause))
+        self.ends.append((req.path, end.status, end.outcome))
     """
     with (
         ends.origin() as origin,

@@ -188,7 +188,7 @@ def test_backend_that_closes_exactly_at_reuse() -> None:
         assert sum(request.startswith(b"POST") for request in origin.requests) == 1
 
         def failures() -> dict[tuple[str, ...], float]:
-            return proxy.reading.refresh().by("lb_failures_total", "method", "code", "end")
+            return proxy.reading.refresh().by("lb_failures_total", "method", "code", "outcome")
 
         until(lambda: failures() == {("POST", "502", "backend_stale"): 1}, "it to be counted so")
         for _ in range(50):
@@ -321,12 +321,12 @@ def stalling(octets: bytes) -> Callable[[Connection, int], None]:
 
 
 def test_slow_response_head_is_a_504_and_never_repeated() -> None:
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.3))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.3))
     with Origin(stalling(b"HTTP/1.1 200")) as origin, Proxy([origin], upstream=upstream) as proxy:
         answer = proxy.talk(GET_CLOSE)
 
     assert answer.startswith(b"HTTP/1.1 504 ")
-    assert b"timeouts.response" in answer
+    assert b"timeouts.response_header" in answer
     assert len(origin.requests) == 1
 
 
@@ -400,7 +400,7 @@ def test_a_stop_answers_what_it_ends() -> None:
         answer = read_all(sock)
 
     assert answer.startswith(b"HTTP/1.1 503 ")
-    assert b"node.drain" in answer
+    assert b"node.drain_timeout" in answer
 
 
 def test_connections_over_the_limit_are_told() -> None:

@@ -133,7 +133,7 @@ def test_underscores_pass_where_they_may_but_for_what_passes_for_another() -> No
     def on_request(self, req):
         req.headers.remove("X-User")
     """
-    upstream = Upstream("app", underscores=True)
+    upstream = Upstream("app", underscores_in_headers=True)
     with (
         Origin(answering(response())) as origin,
         hooked([origin], {"one": hook}, upstream=upstream) as proxy,
@@ -412,10 +412,10 @@ def test_absolute_form_decides_the_host() -> None:
 
 @pytest.mark.parametrize(
     ("policy", "host"),
-    [("keep", b"a.example"), ("backend", None), ("fixed.example", b"fixed.example")],
+    [("preserve", b"a.example"), ("backend", None), ("fixed.example", b"fixed.example")],
 )
 def test_host_policy(policy: str, host: bytes | None) -> None:
-    upstream = Upstream("app", host=policy)
+    upstream = Upstream("app", host_header=policy)
     with Origin(answering(response())) as origin, Proxy([origin], upstream=upstream) as proxy:
         proxy.talk(GET_CLOSE)
 

@@ -83,7 +83,7 @@ class Seen(NamedTuple):
     body: bytes | None
 
 
-class Bench:
+class FakeContext:
     """A proxy between a raw client and an origin that lets h11 read."""
 
     def __init__(self, folder: Path, patience: float = 0.2) -> None:
@@ -93,7 +93,7 @@ class Bench:
         self.complaints: list[str] = []
         self.answer: Sequence[bytes] = ()  # pieces that answer what is not ALIVE, if any
         self._origin = Origin(self._serve)
-        timeouts = UpstreamTimeouts(response=patience, stall=patience)
+        timeouts = UpstreamTimeouts(response_header=patience, stall=patience)
         upstream = Upstream("app", timeouts=timeouts)
         self.proxy = Proxy([self._origin], upstream=upstream, log=str(self._log))
 
@@ -195,7 +195,7 @@ class Bench:
         # Where all went well all of it must have come; else some of it may have.
         whole = {each.id: each.body for each in self.seen if each.body is not None}
         for number, line in forwarded.items():
-            if line["end"] == "ok":
+            if line["outcome"] == "ok":
                 assert len(whole[number]) == line["bytes_in"], line
 
 
@@ -304,7 +304,7 @@ quick = settings(
 
 
 def test_requests_made_of_plausible_parts(tmp_path: Path) -> None:
-    with Bench(tmp_path) as bench:
+    with FakeContext(tmp_path) as bench:
 
         @quick
         @given(st.lists(requests, min_size=1, max_size=3), places, ends)
@@ -316,7 +316,7 @@ def test_requests_made_of_plausible_parts(tmp_path: Path) -> None:
 
 def test_good_requests_arrive_whatever_the_pieces(tmp_path: Path) -> None:
     """Each with its own field and body, and with nothing of its neighbours."""
-    with Bench(tmp_path, patience=20.0) as bench:
+    with FakeContext(tmp_path, patience=20.0) as bench:
 
         @quick
         @given(st.lists(good_requests, min_size=1, max_size=4), places)
@@ -334,7 +334,7 @@ def test_good_requests_arrive_whatever_the_pieces(tmp_path: Path) -> None:
 
 def test_requests_mutated(tmp_path: Path) -> None:
     rng = random.Random(SEED)
-    with Bench(tmp_path) as bench:
+    with FakeContext(tmp_path) as bench:
         for _ in rounds():
             sent = b"".join(rng.choices(REQUESTS, k=rng.randint(1, 3)))
             mutant = mutate(sent, REQUESTS, rng)
@@ -344,7 +344,7 @@ def test_requests_mutated(tmp_path: Path) -> None:
 
 def test_responses_mutated(tmp_path: Path) -> None:
     rng = random.Random(SEED)
-    with Bench(tmp_path) as bench:
+    with FakeContext(tmp_path) as bench:
         for _ in rounds():
             method = rng.choice([b"GET", b"HEAD", b"DELETE"])
             mutant = mutate(rng.choice(RESPONSES), RESPONSES, rng)
@@ -354,7 +354,7 @@ def test_responses_mutated(tmp_path: Path) -> None:
 
 
 def test_responses_made_of_plausible_parts(tmp_path: Path) -> None:
-    with Bench(tmp_path) as bench:
+    with FakeContext(tmp_path) as bench:
 
         @quick
         @given(st.integers(100, 599), fields, st.binary(max_size=40), places)

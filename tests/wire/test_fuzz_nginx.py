@@ -72,12 +72,12 @@ http {{
         yield port
 
 
-class Bench:
+class FakeContext:
     """A proxy in front of nginx, and what each of them says afterwards."""
 
     def __init__(self, folder: Path, port: int) -> None:
         self.folder = folder
-        timeouts = UpstreamTimeouts(response=5.0, stall=5.0)
+        timeouts = UpstreamTimeouts(response_header=5.0, stall=5.0)
         self.proxy = Proxy(
             [Endpoint("nginx", f"127.0.0.1:{port}")],
             upstream=Upstream("app", timeouts=timeouts),
@@ -105,9 +105,9 @@ class Bench:
 
 
 @contextmanager
-def bench(folder: Path) -> Iterator[Bench]:
+def bench(folder: Path) -> Iterator[FakeContext]:
     with nginx(folder) as port:
-        made = Bench(folder, port)
+        made = FakeContext(folder, port)
         with made.proxy as proxy:
             yield made
             assert proxy.talk(ALIVE).startswith(b"HTTP/1.1 200 ")
@@ -115,11 +115,11 @@ def bench(folder: Path) -> Iterator[Bench]:
         compare(made)
 
 
-def compare(made: Bench) -> None:
+def compare(made: FakeContext) -> None:
     """Each request that nginx read is one of ours, and each of ours that went well was read."""
     ours = made.ours()
     until(
-        lambda: sum(line["end"] == "ok" for line in ours.values()) <= len(made.theirs()),
+        lambda: sum(line["outcome"] == "ok" for line in ours.values()) <= len(made.theirs()),
         "nginx's last line",
     )
     read = [line for line in made.theirs() if KNOWN.match(line["line"]) and line["line"] != UNREAD]
@@ -130,12 +130,12 @@ def compare(made: Bench) -> None:
         path, _, query = line["target"].partition("?")
         assert (line["method"], path, query) == (own["method"], own["path"], own["query"])
         assert times[line["id"]] <= len(own["tries"])
-        if own["end"] == "ok" and line["status"] not in POLICY:
+        if own["outcome"] == "ok" and line["status"] not in POLICY:
             assert line["status"] == "200", line
             assert len(line["body"].encode("utf-8", "surrogateescape")) == own["bytes_in"], line
     for number, own in ours.items():
         reads = own["path"] != "*" and KNOWN.match(own["method"])
-        assert own["end"] != "ok" or times[number] == 1 or not reads, own
+        assert own["outcome"] != "ok" or times[number] == 1 or not reads, own
 
 
 @pytest.fixture(autouse=True)

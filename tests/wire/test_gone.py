@@ -296,14 +296,14 @@ def talk_in_tunnel_by_tls(proxy: Proxy) -> None:
 HASTY = replace(LISTENER, timeouts=QUICK)
 PROXIED = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.1",), timeouts=QUICK)
 PATIENT = replace(PROXIED, timeouts=LISTENER.timeouts)  # with handshakes on a busy machine
-COUNTED = replace(LISTENER, limits=ListenerLimits(per_client=100))
-FULL = replace(LISTENER, limits=ListenerLimits(per_client=0, connections=0))
+COUNTED = replace(LISTENER, limits=ListenerLimits(connections_per_client=100))
+FULL = replace(LISTENER, limits=ListenerLimits(connections_per_client=0, connections=0))
 MEMORY = Upstream("app", buffer=Buffer(8_000_000, 8_000_000))
 DISK = Upstream("app", buffer=Buffer(16_000, 16_000, 8_000_000))
 FEW = Upstream("app", keepalive=Keepalive(idle_max=2))
 H2 = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
 BY_TLS = by_tls()
-SOON = Upstream("app", timeouts=UpstreamTimeouts(response=0.1))
+SOON = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
 HOOKS = """
     async def on_request(self, request):
         await asyncio.sleep(0)

@@ -32,13 +32,13 @@ from wire.test_fuzz import REQUESTS, RESPONSES
 LISTEN: Final = replace(
     LISTENER,
     timeouts=ListenerTimeouts(header=0.2, stall=0.2, idle=0.2),
-    limits=ListenerLimits(per_client=1000),
+    limits=ListenerLimits(connections_per_client=1000),
 )
 UPSTREAM: Final = Upstream(
     "app",
-    timeouts=UpstreamTimeouts(response=0.3, stall=0.3),
+    timeouts=UpstreamTimeouts(response_header=0.3, stall=0.3),
     keepalive=Keepalive(idle=0.3),
-    limits=UpstreamLimits(per_backend=50),
+    limits=UpstreamLimits(requests_per_backend=50),
 )
 TOKEN: Final = re.compile(rb"X-Whose: ([0-9]+)")
 

@@ -47,12 +47,12 @@ def test_a_request_over_a_limit(
         answer = proxy.talk(octets)
         assert answer.startswith(b"HTTP/1.1 %d " % status), answer
         assert limit.encode() in answer, "it names the key"
-        assert proxy.reading.refresh().by("lb_limits_total", "listener", "limit") == {
+        assert proxy.reading.refresh().by("lb_limit_rejections_total", "listener", "limit") == {
             ("web", limit): 1
         }
         assert not origin.requests
     [line] = map(json.loads, log.read_text().splitlines())
-    assert (line["status"], line["end"]) == (status, end)
+    assert (line["status"], line["outcome"]) == (status, end)
 
 
 def test_connections_over_their_limit(tmp_path: Path) -> None:
@@ -66,11 +66,13 @@ def test_connections_over_their_limit(tmp_path: Path) -> None:
             answer = proxy.talk(b"")
         assert answer.startswith(b"HTTP/1.1 503 ")
         assert b"listener.web.limits.connections" in answer
-        assert proxy.reading.refresh().by("lb_limits_total", "limit") == {("connections",): 1}
+        assert proxy.reading.refresh().by("lb_limit_rejections_total", "limit") == {
+            ("connections",): 1
+        }
         refused = proxy.reading.by("lb_connections_refused_total", "reason")
         assert refused == {("limit",): 1}
     [*_, line] = map(json.loads, log.read_text().splitlines())
-    assert (line["status"], line["end"]) == (503, "limited")
+    assert (line["status"], line["outcome"]) == (503, "resource_limited")
 
 
 def test_what_is_wrong_by_itself_is_no_limit() -> None:
@@ -79,7 +81,7 @@ def test_what_is_wrong_by_itself_is_no_limit() -> None:
         answer = proxy.talk(request(b"GET /% HTTP/1.1"))
         assert answer.startswith(b"HTTP/1.1 400 ")
         assert b"(write % as %25)" in answer
-        assert not proxy.reading.refresh().by("lb_limits_total", "limit")
+        assert not proxy.reading.refresh().by("lb_limit_rejections_total", "limit")
 
 
 def test_of_very_many_upstreams_each_has_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:

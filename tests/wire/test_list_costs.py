@@ -103,7 +103,7 @@ def jwt(lines: bytes = b"A: b", target: bytes = b"/") -> Work:
 
 
 def compress(lines: bytes) -> Work:
-    return plugin("compress", {"codings": ["gzip"]}, lines)
+    return plugin("compress", {"encodings": ["gzip"]}, lines)
 
 
 def responding(name: str, config: dict[str, Any], header: bytes) -> Work:
@@ -160,9 +160,9 @@ INPUTS: Final[dict[str, Callable[[], Work]]] = {
     "jwt: escapes in a cookie": lambda: jwt(b"Cookie: " + many(b"%41")),
     "jwt: a query": lambda: jwt(target=b"/?access_token=&" + many(b"a=b&", LINE_BYTES)),
     "cors: Vary": lambda: responding("cors", {"origins": ["https://a.example"]}, b"Vary"),
-    "compress: Vary": lambda: responding("compress", {"codings": ["gzip"]}, b"Vary"),
+    "compress: Vary": lambda: responding("compress", {"encodings": ["gzip"]}, b"Vary"),
     "compress: Cache-Control": lambda: responding(
-        "compress", {"codings": ["gzip"]}, b"Cache-Control"
+        "compress", {"encodings": ["gzip"]}, b"Cache-Control"
     ),
     "compress: codings": lambda: compress(b"Accept-Encoding: " + many(b",")),
     "compress: parameters": lambda: compress(b"Accept-Encoding: " + many(b";")),

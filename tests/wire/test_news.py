@@ -103,7 +103,7 @@ def test_long_polls_may_be_long_in_coming(request_: bytes) -> None:
         happens.wait(DEADLINE_S)
         connection.send(response(b"news"))
 
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.1))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
     with (
         Origin(script) as origin,
         Proxy([origin], upstream=upstream) as proxy,
@@ -156,7 +156,7 @@ def test_a_long_poll_of_a_client_that_has_left_has_no_more_time_than_others() ->
         asked.set()
         over.wait(DEADLINE_S)
 
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.1))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
     with (
         Origin(script) as origin,
         Proxy([origin], upstream=upstream) as proxy,

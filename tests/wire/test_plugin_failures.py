@@ -11,7 +11,7 @@ import pytest
 from lb.model import Route
 from lb.proxy.plugins.plugin_host import _Broken
 from lb.proxy.sockets.deadlines import NEVER
-from lb.testing import Bench
+from lb.testing import FakeContext
 from wire.kit import (
     DEADLINE_S,
     LISTENER,
@@ -110,7 +110,7 @@ def test_a_name_alone_is_kept_from_clients_too() -> None:
     """A comma that was forgotten would let anybody say who he is."""
     hooks = """
     def start(self):
-        self.tells = ("x-user")
+        self.identity_headers = ("x-user")
     def on_request(self, req):
         return None
     """
@@ -285,7 +285,7 @@ def test_who_cannot_start_is_tried_again_and_said_once(
         self.beats = 0
         if len(SEEN) < 4:
             raise OSError("the database is away")
-        self.tells = ("x-user",)
+        self.identity_headers = ("x-user",)
     def beat(self):
         self.beats += 1
     def on_request(self, req):
@@ -344,7 +344,7 @@ def test_a_reload_tries_again_at_once_who_could_not_start() -> None:
 
 
 def test_a_start_that_takes_long_is_tried_more_rarely() -> None:
-    broken = _Broken(None, Bench())
+    broken = _Broken(None, FakeContext())
     waits = []
     for _ in range(9):
         broken.put_off(10.0, 10.0)

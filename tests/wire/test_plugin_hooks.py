@@ -43,7 +43,7 @@ def start(self):
 def on_request(self, req):
     return None
 def on_finish(self, req, end):
-    self.ends.append((end.status, end.cause, end.backend))
+    self.ends.append((end.status, end.outcome, end.backend))
 """
 
 
@@ -459,7 +459,7 @@ def test_what_is_being_answered_goes_to_no_backend() -> None:
     """It left the queue while a plugin looked at its 504, and its backend was busy for ever."""
     go = threading.Event()
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1, queue_timeout=60.0))
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     route = Route("timed", path="/timed", upstream="app", timeout=0.3)
     asks = "    if res.status == 200:\n        return\n"
     looks = WAITS_BACK.replace("    self.waiting += 1", asks + "    self.waiting += 1")

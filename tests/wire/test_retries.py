@@ -171,7 +171,9 @@ def test_requests_wait_for_a_place_and_are_served_in_order() -> None:
             running.pop()
             connection.send(response(request.split()[1]))
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=2, queue=10, queue_timeout=60))
+    upstream = Upstream(
+        "app", limits=UpstreamLimits(requests_per_backend=2, queue=10, queue_timeout=60)
+    )
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         socks = [proxy.connect() for _ in range(8)]
         for number, sock in enumerate(socks):
@@ -194,7 +196,9 @@ def test_who_waits_too_long_or_finds_the_queue_full_is_told() -> None:
         go.wait(DEADLINE_S)
         connection.send(response(b"late"))
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1, queue=1, queue_timeout=0.3))
+    upstream = Upstream(
+        "app", limits=UpstreamLimits(requests_per_backend=1, queue=1, queue_timeout=0.3)
+    )
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         first, second = proxy.connect(), proxy.connect()
         first.sendall(GET_CLOSE)
@@ -217,7 +221,9 @@ def test_who_waits_too_long_or_finds_the_queue_full_is_told() -> None:
 def test_who_leaves_the_middle_of_the_queue_makes_room() -> None:
     go = threading.Event()
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1, queue=2, queue_timeout=60.0))
+    upstream = Upstream(
+        "app", limits=UpstreamLimits(requests_per_backend=1, queue=2, queue_timeout=60.0)
+    )
     with Origin(answering(response(), go)) as origin, Proxy([origin], upstream=upstream) as proxy:
         queue = proxy.server.config.upstreams["app"]._queue
         socks = [proxy.connect() for _ in range(4)]
@@ -239,7 +245,9 @@ def test_who_leaves_the_middle_of_the_queue_makes_room() -> None:
 def test_who_leaves_the_queue_takes_no_place() -> None:
     go = threading.Event()
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1, queue=5, queue_timeout=9))
+    upstream = Upstream(
+        "app", limits=UpstreamLimits(requests_per_backend=1, queue=5, queue_timeout=9)
+    )
     with Origin(answering(response(), go)) as origin, Proxy([origin], upstream=upstream) as proxy:
         first, leaving, last = proxy.connect(), proxy.connect(), proxy.connect()
         first.sendall(b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -263,7 +271,7 @@ def test_who_waits_gets_a_backend_that_comes_meanwhile() -> None:
     """More backends were added for a long queue, and the queue went on waiting."""
     go = threading.Event()
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1, queue_timeout=60.0))
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
     with (
         Origin(answering(response(b"held"), go)) as busy,
         Origin(answering(response(b"new"))) as new,
@@ -285,7 +293,7 @@ def test_who_waits_gets_a_backend_that_comes_meanwhile() -> None:
 def test_who_waits_is_still_balanced_by_its_key(monkeypatch: pytest.MonkeyPatch) -> None:
     go = threading.Event()
 
-    limits = UpstreamLimits(per_backend=1, queue_timeout=60.0)
+    limits = UpstreamLimits(requests_per_backend=1, queue_timeout=60.0)
     upstream = Upstream("app", balance="hash", hash_key="path", limits=limits)
     keys: list[bytes] = []
     pick = LiveUpstream.pick
@@ -321,7 +329,7 @@ def test_a_limit_sends_requests_to_who_has_room() -> None:
         go.wait(DEADLINE_S)
         connection.send(response(b"held"))
 
-    upstream = Upstream("app", limits=UpstreamLimits(per_backend=1))
+    upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1))
     with (
         Origin(holding) as full,
         Origin(answering(response(b"free"))) as free,
@@ -361,7 +369,7 @@ def test_the_end_tells_of_each_try() -> None:
             [end] = plugin(proxy).ends
 
     first, second = end.tries
-    assert (first.backend, first.cause) == ("a", "backend_reset")
-    assert (second.backend, second.cause) == ("b", "ok")
+    assert (first.backend, first.outcome) == ("a", "backend_reset")
+    assert (second.backend, second.outcome) == ("b", "ok")
     assert 0 <= first.began <= first.began + first.seconds <= second.began
     assert second.began + second.seconds <= end.seconds

@@ -72,7 +72,7 @@ def readable(sock: socket.socket, seconds: float) -> bool:
 
 def test_connection_paused_for_a_slow_client_serves_the_next() -> None:
     """A client got a 504 from a healthy backend, since another client had read slowly before."""
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.5))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.5))
     big = response(b"x" * 200_000)  # Mostly one read: head, end, and more than the client takes.
     with Origin(answering(big)) as origin, Proxy([origin], upstream=upstream, narrow=True) as proxy:
         for _ in range(3):
@@ -103,7 +103,7 @@ def test_plugin_that_waited_lets_no_response_pile_up() -> None:
 
 def test_connection_of_a_response_that_waited_serves_the_next() -> None:
     """All of it had come by then, and the connection was paused for the client as it was lent."""
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.5))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.5))
     with (
         Origin(answering(response(b"x" * 20_000))) as origin,
         Proxy([origin], upstream=upstream, narrow=True) as proxy,
@@ -119,7 +119,7 @@ def test_connection_of_a_response_that_waited_serves_the_next() -> None:
 @pytest.mark.parametrize("size", [60_000, 1_000_000])  # It clogs between responses, or within.
 def test_client_that_sends_ahead_and_never_reads_is_given_up(size: int) -> None:
     """Clients that read nothing held a connection and a backend's slot for ever."""
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.2, stall=0.2))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.2, stall=0.2))
     impatient = listener(header=0.2, stall=0.2, idle=0.2)
     with (
         Origin(answering(response(b"x" * size))) as origin,
@@ -210,7 +210,7 @@ def test_a_backend_that_takes_an_upload_steadily_is_not_given_up() -> None:
             assert connection.sock.recv(4096)
             proxy.await_ticks(1)
 
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.3))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.3))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         origin._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         with proxy.connect() as sock:
@@ -235,7 +235,7 @@ def test_a_backend_has_its_time_once_it_has_all_of_an_upload() -> None:
         connection.send(response())
 
     upload = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 150000\r\n\r\n" + bytes(150_000)
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.3))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.3))
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         origin._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         proxy._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024 * 1024)
@@ -288,7 +288,7 @@ def test_waiting_for_an_expectations_answer_is_no_stall(monkeypatch: pytest.Monk
 
 
 def test_slow_upload_is_not_the_backends_fault() -> None:
-    """An upload that took longer than timeouts.response ended in a 504 that blamed the backend."""
+    """An upload longer than timeouts.response_header ended in a 504 that blamed the backend."""
 
     def script(connection: Connection, number: int) -> None:
         request = connection.request() or b""
@@ -297,7 +297,7 @@ def test_slow_upload_is_not_the_backends_fault() -> None:
         else:
             connection.request()
 
-    upstream = Upstream("app", timeouts=UpstreamTimeouts(response=0.2))
+    upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.2))
     with (
         Origin(script) as origin,
         Proxy([origin], upstream=upstream) as proxy,
@@ -332,10 +332,10 @@ def test_body_slower_than_its_rate_is_given_up(
         assert answer.startswith(b"HTTP/1.1 408 ")
         assert b"slower than listener.web.limits.body_rate" in answer
         assert sent > 3, "as long as the grace lasted"
-        met = proxy.reading.refresh().by("lb_limits_total", "limit")
+        met = proxy.reading.refresh().by("lb_limit_rejections_total", "limit")
         assert met == {("body_rate",): 1}
     [line] = map(json.loads, log.read_text().splitlines())
-    assert (line["status"], line["end"]) == (408, "client_slow")
+    assert (line["status"], line["outcome"]) == (408, "client_slow")
 
 
 @pytest.mark.parametrize("chunked", [False, True])

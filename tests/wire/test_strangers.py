@@ -131,7 +131,7 @@ def test_a_trusted_proxy_is_believed(client: int, backend: int) -> None:
 
 
 KNOWS = """
-def start(self): self.cookies = ("door",)
+def start(self): self.private_cookies = ("door",)
 def on_request(self, req):
     req.headers.set("X-Door", req.cookie("door") or "")
 """
@@ -155,7 +155,7 @@ def test_the_cookie_of_a_plugin_is_not_for_other_routes() -> None:
 
 
 TELLS = """
-def start(self): self.tells = ("x-who",)
+def start(self): self.identity_headers = ("x-who",)
 def on_request(self, req):
     if req.path != "/open":
         req.headers.set("X-Who", "eve")

@@ -65,7 +65,7 @@ class Actions:
         reply = await self._instance.sync(by, dry_run=flag(request, "dry_run"))
         return respond(dict(reply))
 
-    @Operation("POST", "/v1/explain", Need.READ, body="Question")
+    @Operation("POST", "/v1/explain", Need.READ, body="ExplainRequest")
     async def explain(self, request: web.Request) -> web.Response:
         """Why a request would go where it goes."""
         question = question_in(await read_object(request))
@@ -116,8 +116,8 @@ class Actions:
         plain = {
             "stopping": True,
             "pid": standing.pid,
-            "grace_s": node.grace,
-            "drain_s": node.drain if drain is None else drain,
+            "grace_s": node.shutdown_delay,
+            "drain_s": node.drain_timeout if drain is None else drain,
         }
         return respond(plain, 202)
 

@@ -137,12 +137,12 @@ def _of_group(group: GroupStanding) -> Iterator[Alarm]:
     if (least := min(group.sync_times)) >= SLOW_S:
         text = (
             f"each write of the group's log takes over {least:.1f} s here, and changes wait for"
-            " it: is the disk well? lb group transfer has another instance lead"
+            " it: is the disk well? lb cluster transfer-leader has another instance lead"
         )
-        yield Alarm("disk-slow", text, "group")
+        yield Alarm("disk-slow", text, "cluster")
     if len({each.config_hash for each in group.members if each.config_hash}) > 1:
-        text = "the members' configs differ; lb group status shows which (CONFIG)"
-        yield Alarm("configs-differ", text, "group")
+        text = "the members' configs differ; lb cluster status shows which (CONFIG)"
+        yield Alarm("configs-differ", text, "cluster")
 
 
 def _why_closed(path: str) -> str:

@@ -39,7 +39,12 @@ class CacheHandlers:
         self._writes = writes
 
     @Operation(
-        "POST", "/v1/cache/purges", Need.WRITE, "Written", body="Purge", takes="here note wait key"
+        "POST",
+        "/v1/cache/purges",
+        Need.WRITE,
+        "WriteResult",
+        body="Purge",
+        takes="local note wait key",
     )
     async def purge(self, request: web.Request) -> web.Response:
         """Void kept answers that fit all that is said: what was asked for before now."""
@@ -51,11 +56,11 @@ class CacheHandlers:
             route=self._route(said["route"]) if "route" in said else "",
             **self._writes.common(request),
         )
-        if flag(request, "here"):
+        if flag(request, "local"):
             return await self._purge_here(command)
         return await self._writes.write(request, command)
 
-    @Operation(PURGE, "/{page}", Need.WRITE, "Written")
+    @Operation(PURGE, "/{page}", Need.WRITE, "WriteResult")
     async def purge_page(self, request: web.Request) -> web.Response:
         """Void the page of this URL, as sites tell caches; with `.*` at the end, all below it."""
         path = request.rel_url.raw_path

@@ -42,11 +42,11 @@ class Clients:
         for answer in (await self.told(None, {}), *said.values()):
             for each in answer.get("clients", ()):
                 row = rows.setdefault(each["client"], _row(each["client"]))
-                row["per_s"] += each["per_s"]
-                row["failing_per_s"] += each["failing_per_s"]
+                row["requests_per_s"] += each["requests_per_s"]
+                row["failures_per_s"] += each["failures_per_s"]
                 row["connections"] += each["connections"]
         shown: dict[str, Plain] = {}
-        for what in ("per_s", "connections"):
+        for what in ("requests_per_s", "connections"):
             most = nlargest(SHOWN_MAX, rows.values(), key=itemgetter(what))
             shown |= {row["client"]: row for row in most}
         now = wall_time()
@@ -76,7 +76,7 @@ class Blocks:
         self._writes = writes
 
     @Operation(
-        "PUT", "/v1/clients/{client}/block", Need.WRITE, "Written", takes="for note wait key"
+        "PUT", "/v1/clients/{client}/block", Need.WRITE, "WriteResult", takes="for note wait key"
     )
     async def put(self, request: web.Request) -> web.Response:
         """Answer a client's requests with 403, on all instances, for a while."""
@@ -85,7 +85,9 @@ class Blocks:
             raise ApiProblem("bad-request", "a block of no time is none", "DELETE ends one")
         return await self._write(request, lasts or BLOCK_SECONDS)
 
-    @Operation("DELETE", "/v1/clients/{client}/block", Need.WRITE, "Written", takes="note wait key")
+    @Operation(
+        "DELETE", "/v1/clients/{client}/block", Need.WRITE, "WriteResult", takes="note wait key"
+    )
     async def delete(self, request: web.Request) -> web.Response:
         """Take its requests again."""
         return await self._write(request, 0.0)
@@ -125,4 +127,10 @@ def _spelled(network: IPv4Network | IPv6Network) -> str:
 
 
 def _row(client: str) -> Plain:
-    return {"client": client, "per_s": 0.0, "failing_per_s": 0.0, "connections": 0, "blocked": None}
+    return {
+        "client": client,
+        "requests_per_s": 0.0,
+        "failures_per_s": 0.0,
+        "connections": 0,
+        "blocked": None,
+    }

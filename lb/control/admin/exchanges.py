@@ -1,4 +1,4 @@
-"""`GET /v1/exchanges/{id}`: what became of a recent request, and why it went where it did.
+"""`GET /v1/requests/{id}`: what became of a recent request, and why it went where it did.
 
 Workers remember what they wrote to the access log; the edition that they went by at that moment
 says who could have been chosen. Asked for an id that is not ours, we ask the other members.
@@ -34,14 +34,14 @@ class Exchanges:
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
 
-    @Operation("GET", "/v1/exchanges", Need.READ, "Exchanges")
+    @Operation("GET", "/v1/requests", Need.READ, "Requests")
     async def list(self, request: web.Request) -> web.Response:
         """The last requests of this instance that failed, the newest first."""
         found = await self._instance.ask_workers("exchanges", id="")
         found.sort(key=lambda each: str(each["ts"]), reverse=True)
-        return respond({"exchanges": found[:SHOWN_MAX]})
+        return respond({"requests": found[:SHOWN_MAX]})
 
-    @Operation("GET", "/v1/exchanges/{id}", Need.READ, "Exchange")
+    @Operation("GET", "/v1/requests/{id}", Need.READ, "Request")
     async def get(self, request: web.Request) -> web.Response:
         """What became of a recent request, who could have been chosen, and why not the others."""
         id_ = request.match_info["id"]
@@ -69,7 +69,7 @@ class Exchanges:
         if not found:
             return {}
         exchange = max(found, key=lambda each: str(each["ts"]))
-        began = datetime.fromisoformat(exchange["ts"]).timestamp() - exchange["ms"] / 1000
+        began = datetime.fromisoformat(exchange["ts"]).timestamp() - exchange["duration_ms"] / 1000
         # With thousands of upstreams an edition takes a while to read.
         return await asyncio.to_thread(_explained, exchange, self._instance.edition_at(began))
 
@@ -86,19 +86,19 @@ def _explained(exchange: Plain, edition: Edition) -> Plain:
         listener=exchange["listener"],
         client=exchange["client"],
     )
-    shown: Plain = {"because": "", "routes": [], "candidates": []}
+    shown: Plain = {"reason": "", "routes": [], "candidates": []}
     try:
         told = explain(question, serving)
     except AccordError:
         told = shown  # It was no request, or its listener has gone since.
     if (told.get("route") or "") == exchange["route"]:
-        shown |= {"because": told["because"], "routes": told["routes"]}
+        shown |= {"reason": told["reason"], "routes": told["routes"]}
     else:
-        shown["because"] = "its header fields decided, which are not kept"
+        shown["reason"] = "its header fields decided, which are not kept"
     name = exchange["upstream"]
     if any(plan.name == name for plan in serving.plans.upstreams):
         shown |= of_upstream(name, serving)
-        ends = {each["backend"]: each["end"] for each in exchange["tries"]}
+        ends = {each["backend"]: each["outcome"] for each in exchange["tries"]}
         for each in shown["candidates"]:
             each["tried"] = ends.get(each["backend"])
     return {**exchange, **shown}

@@ -113,16 +113,16 @@ def explain(question: Question, serving: Serving, *, stopping: bool = False) -> 
     try:
         path = plain["path"] = normalise(path)
     except ClientError as error:
-        return plain | {"answer": "refuse", "status": error.status, "because": error.message}
+        return plain | {"answer": "refuse", "status": error.status, "reason": error.message}
     if asks_if_ready:
         return plain | _readiness(stopping=stopping, isolated=plans.isolated)
     if host in plans.acme_hosts and ACME_QUESTION.fullmatch(path.encode()):
         because = "an ACME authority asks so whether the host is ours"
-        return plain | {"answer": "respond", "status": 200, "because": because}
+        return plain | {"answer": "respond", "status": 200, "reason": because}
 
     if question.client in serving.blocked:
         because = "its client is blocked for a while: see lb client list"
-        return plain | {"answer": "refuse", "status": 403, "because": because}
+        return plain | {"answer": "refuse", "status": 403, "reason": because}
 
     def values(name: str) -> list[str]:
         return [value for given, value in question.headers if given.lower() == name]
@@ -132,15 +132,15 @@ def explain(question: Question, serving: Serving, *, stopping: bool = False) -> 
         path = plain["path"] = router.reading(listener.name, host, path, question.method, values)
         asked = (listener.name, host, path, question.method, values)
         plain["routes"] = [
-            {"name": reason.route, "matches": reason.matches, "why": reason.why}
+            {"name": reason.route, "matches": reason.matches, "reason": reason.why}
             for reason in router.explain(*asked)
         ]
         match = router.route(*asked)
     except ClientError as error:
-        return plain | {"answer": "refuse", "status": error.status, "because": error.message}
+        return plain | {"answer": "refuse", "status": error.status, "reason": error.message}
     plain |= _outcome(match, listener)
     if match.kind is Kind.FORWARD:
-        plain["because"] += _taken_off(match.route, values("upgrade"))
+        plain["reason"] += _taken_off(match.route, values("upgrade"))
     uses = (*plans.plugins, *listener.plugins, *(match.route.plugins if match.route else ()))
     plain["plugins"] = [{"name": use.plugin, "at": use.place} for use in uses]
     upstream = match.upstream
@@ -149,7 +149,7 @@ def explain(question: Question, serving: Serving, *, stopping: bool = False) -> 
         plain["split"] = dict(match.route.split)
         if upstream is None:
             parts = " and ".join(f"{share * 100:g}% to {name}" for name, share in match.route.split)
-            plain["because"] += f", split by {match.route.split_by}: {parts}"
+            plain["reason"] += f", split by {match.route.split_by}: {parts}"
     return plain | (of_upstream(upstream, serving) if upstream is not None else {})
 
 
@@ -158,7 +158,7 @@ def _readiness(*, stopping: bool, isolated: bool) -> dict[str, Any]:
     if stopping or isolated:
         why = "stopping" if stopping else "no backend can be reached from here"
         status, because = 503, f"{because}, and we are not: {why}"
-    return {"answer": "respond", "status": status, "because": because}
+    return {"answer": "respond", "status": status, "reason": because}
 
 
 def _outcome(match: Match, listener: Listener) -> dict[str, Any]:
@@ -172,14 +172,14 @@ def _outcome(match: Match, listener: Listener) -> dict[str, Any]:
             return named | {
                 "answer": "respond",
                 "status": route.respond.status,
-                "because": because,
+                "reason": because,
             }
         case Kind.METHOD_NOT_ALLOWED:
             because = f"a route matches but for its method; allowed: {', '.join(match.allow)}"
-            return named | {"answer": "refuse", "status": 405, "because": because}
+            return named | {"answer": "refuse", "status": 405, "reason": because}
         case Kind.NOT_FOUND:
             because = f"no route matches, and listener {listener.name} has no upstream"
-            return named | {"answer": "refuse", "status": 404, "because": because}
+            return named | {"answer": "refuse", "status": 404, "reason": because}
         case Kind.FORWARD:
             if route is not None:
                 because = f"route {route.name} is the most specific that matches"
@@ -187,7 +187,7 @@ def _outcome(match: Match, listener: Listener) -> dict[str, Any]:
                 because = f"no route matches, and upstream is the default of {listener.name}"
             else:
                 because = "there is one upstream and no route"
-            return named | {"answer": "forward", "status": None, "because": because}
+            return named | {"answer": "forward", "status": None, "reason": because}
 
 
 def _taken_off(route: Route | None, asked: Sequence[str]) -> str:
@@ -207,7 +207,7 @@ def of_upstream(name: str, serving: Serving) -> dict[str, Any]:
     judged = [(endpoint, verdicts.get(endpoint.id, default)) for endpoint in endpoints]
     ejections = serving.ejections.get(name, {})
     out = [endpoint for endpoint in endpoints if endpoint.id in ejections]
-    chosen, panic = eligible(judged, plan.panic, out)
+    chosen, panic = eligible(judged, plan.panic_threshold, out)
     judged = [
         (endpoint, Health.UNHEALTHY if health is Health.STARTING else health)
         for endpoint, health in judged
@@ -246,7 +246,7 @@ def _why(
     if endpoint.backup and primaries:
         return "only if all others fail: backup"
     if health is Health.UNHEALTHY:
-        return f"yes: fewer than {plan.panic:.0%} are well, so health is ignored"
+        return f"yes: fewer than {plan.panic_threshold:.0%} are well, so health is ignored"
     return "yes: ejected, but nobody else is left" if ejected else "yes"
 
 
@@ -259,7 +259,7 @@ def _candidate(endpoint: Endpoint, health: Health, why: str) -> dict[str, Any]:
         "backup": endpoint.backup,
         "health": health.value,
         "eligible": why.startswith("yes"),
-        "why": why,
+        "reason": why,
     }
 
 
@@ -307,7 +307,7 @@ def with_plugins(plain: dict[str, Any], said: list[dict[str, Any]]) -> dict[str,
         return plain
     because = f"plugin {first['name']} ({first['at']}) answers before any backend is asked"
     nobody: dict[str, Any] = {"upstream": None, "split": None, "candidates": []}
-    return plain | nobody | {"answer": "respond", "status": first["status"], "because": because}
+    return plain | nobody | {"answer": "respond", "status": first["status"], "reason": because}
 
 
 # Reading the question

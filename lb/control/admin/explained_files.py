@@ -43,8 +43,8 @@ async def with_files(
         guards = table.for_route(plain["listener"], route)
         guard = guards and guards.guard_of(request, file, real, file.removeprefix(name or ""))
         if guard:
-            because = f"{plain['because']}, but route {guard.name} guards {file}"
-            return plain | _NOBODY | {"answer": "refuse", "status": 404, "because": because}
+            because = f"{plain['reason']}, but route {guard.name} guards {file}"
+            return plain | _NOBODY | {"answer": "refuse", "status": 404, "reason": because}
     return plain | _told(plain, route, name or "", missing)
 
 
@@ -76,13 +76,13 @@ def _told(plain: Mapping[str, Any], route: Route, name: str, missing: str) -> di
     if plain["method"] not in ("GET", "HEAD"):
         if route.upstream or route.split:
             return {}
-        return {"answer": "refuse", "status": 405, "because": f"{files.folder} is only read"}
-    because = f"{plain['because']}, and {files.folder} has {name or INDEX}"
+        return {"answer": "refuse", "status": 405, "reason": f"{files.folder} is only read"}
+    because = f"{plain['reason']}, and {files.folder} has {name or INDEX}"
     if not missing:
-        return _NOBODY | {"answer": "respond", "status": 200, "because": because}
-    because = f"{plain['because']}; in {files.folder}, {name or INDEX}: {missing}"
+        return _NOBODY | {"answer": "respond", "status": 200, "reason": because}
+    because = f"{plain['reason']}; in {files.folder}, {name or INDEX}: {missing}"
     if route.upstream or route.split:
-        return {"because": because}
+        return {"reason": because}
     if files.missing:
         because += f"; who asks for a page gets {files.missing}"
-    return _NOBODY | {"answer": "refuse", "status": 404, "because": because}
+    return _NOBODY | {"answer": "refuse", "status": 404, "reason": because}

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 FAILURES: Final = "lb_failures_total"
-LABELS: Final = ("upstream", "backend", "method", "code", "end")
+LABELS: Final = ("upstream", "backend", "method", "code", "outcome")
 KINDS_MAX: Final = 3  # Ways to fail that one line tells apart.
 PLACES_MAX: Final = 3  # Backends that it names for each.
 STALE: Final = "backend_stale"

@@ -41,26 +41,26 @@ RESTORE_BYTES_MAX: Final = 64 << 20
 RESTORE_BODY_SECONDS_MAX: Final = 60.0
 ACT_SECONDS_MAX: Final = 20.0
 LOST_MAX: Final = 16
-HALTED: Final = ("removed", "damaged", "stopped-apply")
+HALTED: Final = ("removed", "damaged", "halted")
 
 Plain = dict[str, Any]
 
 
 class GroupActions:
-    """Handlers of `/v1/group` and what is below it."""
+    """Handlers of `/v1/cluster` and what is below it."""
 
     def __init__(self, instance: Instance, writes: Writes) -> None:
         self._instance = instance
         self._writes = writes
 
-    @Operation("GET", "/v1/group", Need.READ, "Group")
+    @Operation("GET", "/v1/cluster", Need.READ, "Cluster")
     async def get(self, request: web.Request) -> web.Response:
         """How the group stands, seen from here."""
         return respond(
             {"name": self._instance.name, **group_as_plain(self._instance.group.standing())}
         )
 
-    @Operation("PUT", "/v1/group/members/{name}", Need.ADMIN, body="Address", takes="note")
+    @Operation("PUT", "/v1/cluster/members/{name}", Need.ADMIN, body="Address", takes="note")
     async def put_member(self, request: web.Request) -> web.Response:
         """Expect an instance of that name; it comes in as a learner."""
         name = _name_in(request.match_info["name"])
@@ -68,7 +68,7 @@ class GroupActions:
         address = value_of(MemberAddress(), body.get("address"), "address")
         return await self._act(self._instance.group.add_member(name, address, self._by(request)))
 
-    @Operation("DELETE", "/v1/group/members/{name}", Need.ADMIN, takes="force_member note")
+    @Operation("DELETE", "/v1/cluster/members/{name}", Need.ADMIN, takes="force_member note")
     async def delete_member(self, request: web.Request) -> web.Response:
         """Take a member out for good."""
         name = _name_in(request.match_info["name"])
@@ -79,10 +79,10 @@ class GroupActions:
 
     @Operation(
         "POST",
-        "/v1/group/transfer",
+        "/v1/cluster/transfer-leader",
         Need.ADMIN,
         "Leader",
-        body="To",
+        body="TransferRequest",
         body_required=False,
         takes="note",
     )
@@ -96,13 +96,13 @@ class GroupActions:
             self._instance.group.transfer(None if to is None else _name_in(to), by)
         )
 
-    @Operation("POST", "/v1/group/found", Need.ADMIN, takes="note")
+    @Operation("POST", "/v1/cluster/bootstrap", Need.ADMIN, takes="note")
     async def found(self, request: web.Request) -> web.Response:
         """Found the group now, though not every listed member has answered."""
         only(await read_object(request))
         return await self._act(self._instance.group.found(self._by(request)))
 
-    @Operation("POST", "/v1/group/recover", Need.ADMIN, body="Lost", takes="note")
+    @Operation("POST", "/v1/cluster/recover", Need.ADMIN, body="RecoverRequest", takes="note")
     async def recover(self, request: web.Request) -> web.Response:
         """Make what this instance knows a new group of one; only from its own machine."""
         if not is_local(request):
@@ -121,13 +121,13 @@ class GroupActions:
         names = tuple(_name_in(each) for each in lost)
         return await self._act(self._instance.group.recover(names, self._by(request)))
 
-    @Operation("POST", "/v1/group/renumber", Need.ADMIN, takes="note")
+    @Operation("POST", "/v1/cluster/bump-revision", Need.ADMIN, takes="note")
     async def renumber(self, request: web.Request) -> web.Response:
         """Have revisions go on far above: machines were put back, and nobody could notice."""
         only(await read_object(request))
         return await self._act(self._instance.group.renumber(self._by(request)))
 
-    @Operation("POST", "/v1/store/copy", Need.ADMIN, body="Place", takes="note")
+    @Operation("POST", "/v1/store/migrate", Need.ADMIN, body="MigrateRequest", takes="note")
     async def move(self, request: web.Request) -> web.Response:
         """
         Copy the registry into a store, to be written to there from now on; see docs/stores.md.
@@ -142,12 +142,12 @@ class GroupActions:
             raise token_required("a copy sends the secrets in rolled-out configs to that store")
         return await self._act(self._instance.group.move(to, self._by(request), password))
 
-    @Operation("GET", "/v1/group/ok-to-stop", Need.READ, "OkToStop")
+    @Operation("GET", "/v1/cluster/ok-to-stop", Need.READ, "OkToStop")
     async def ok_to_stop(self, request: web.Request) -> web.Response:
         """Whether the group has a quorum without this instance."""
         return respond(without_us(self._instance.group.standing(), self._instance.name))
 
-    @Operation("GET", "/v1/group/backup", Need.ADMIN)
+    @Operation("GET", "/v1/cluster/backup", Need.ADMIN)
     async def backup(self, request: web.Request) -> web.Response:
         """All that the registry holds."""
         anonymous = is_anonymous(request)
@@ -164,7 +164,12 @@ class GroupActions:
         return respond(content, Content_Disposition=named)
 
     @Operation(
-        "POST", "/v1/group/restore", Need.ADMIN, "Written", body="Object", takes="note wait key"
+        "POST",
+        "/v1/cluster/restore",
+        Need.ADMIN,
+        "WriteResult",
+        body="Object",
+        takes="note wait key",
     )
     async def restore(self, request: web.Request) -> web.Response:
         """Bring back what a backup has, in one revision far above all before."""
@@ -175,7 +180,9 @@ class GroupActions:
             registry = await aside(lambda: registry_from_plain(content))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise ApiProblem(
-                "bad-request", f"this is no backup of a registry ({error!r})", "see lb group backup"
+                "bad-request",
+                f"this is no backup of a registry ({error!r})",
+                "see lb cluster backup",
             ) from None
         if is_anonymous(request):  # Restored rollouts take effect without a vote.
             for rollout in registry.rollouts:
@@ -190,7 +197,7 @@ class GroupActions:
             raise ApiProblem(
                 "unknown-outcome",
                 f"the group has not answered within {ACT_SECONDS_MAX:.0f} s",
-                "GET /v1/group shows what came of it",
+                "GET /v1/cluster shows what came of it",
             ) from None
 
     def _by(self, request: web.Request) -> Any:
@@ -218,15 +225,15 @@ def group_as_plain(standing: GroupStanding) -> Plain:
         "commit": standing.commit,
         "applied": standing.applied,
         "quorum": standing.quorum,
-        "spare": standing.spare,
+        "failure_tolerance": standing.spare,
         "state": standing.state,
         "detail": standing.detail,
         "age_s": round(standing.age_s, 3),
         "waiting_for": list(standing.waiting_for),
         "store": standing.store,
-        "step_back_s": round(standing.step_back_s),
+        "downgrade_window_s": round(standing.step_back_s),
         "members": [asdict(each) for each in standing.members],
-        "outsiders": dict(standing.outsiders),
+        "non_members": dict(standing.outsiders),
     }
 
 

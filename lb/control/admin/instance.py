@@ -172,7 +172,7 @@ class Instance(Protocol):
         ...
 
     def note_asked(self) -> None:
-        """Somebody asked for readiness: a stop has reason to wait for `node.grace`."""
+        """Somebody asked for readiness: a stop has reason to wait for `node.shutdown_delay`."""
         ...
 
     def routed_revision(self) -> int:
@@ -199,7 +199,7 @@ class Instance(Protocol):
         ...
 
     async def stop(self, drain: float | None) -> None:
-        """Pass a graceful stop to the supervisor; `drain` in place of `node.drain`."""
+        """Pass a graceful stop to the supervisor; `drain` in place of `node.drain_timeout`."""
         ...
 
     async def upgrade(self) -> int:

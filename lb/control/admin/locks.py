@@ -99,7 +99,7 @@ class Locks:
         "/v1/locks/{name}",
         Need.WRITE,
         "Lock",
-        body="Taking",
+        body="LockRequest",
         takes="wait_lock note key",
         statuses="200 201",
     )
@@ -286,7 +286,7 @@ class Locks:
 def _not_own(name: str) -> str:
     if is_own(name):
         raise ApiProblem(
-            "not-allowed",
+            "insufficient-role",
             f"by {name} the members agree who orders a certificate",
             "choose another name",
         )

@@ -97,27 +97,27 @@ def _of_certificates(standing: InstanceFacts) -> Iterator[Shown]:
             [({"listener": key[0], "names": key[1]}, end[number]) for key, end in ends.items()],
         )
     yield family(
-        "lb_tls_cert_refused",
+        "lb_tls_cert_error",
         [({"listener": key[0], "names": key[1]}, value) for key, value in refused.items()],
     )
 
 
 def _of_group(standing: GroupStanding) -> Iterator[Shown]:
     yield family(
-        "lb_group_role", [({"role": role}, role == standing.role) for role in get_args(Role)]
+        "lb_cluster_role", [({"role": role}, role == standing.role) for role in get_args(Role)]
     )
-    yield family("lb_group_quorum", [({}, standing.quorum)])
-    yield family("lb_group_term", [({}, standing.term)])
-    yield family("lb_group_commit_index", [({}, standing.commit)])
-    yield family("lb_group_applied_index", [({}, standing.applied)])
-    yield family("lb_group_leader_changes_total", [({}, standing.leader_changes)])
-    yield family("lb_group_append_seconds", [({}, standing.sync_times[-1])])
+    yield family("lb_cluster_quorum", [({}, standing.quorum)])
+    yield family("lb_cluster_term", [({}, standing.term)])
+    yield family("lb_cluster_commit_index", [({}, standing.commit)])
+    yield family("lb_cluster_applied_index", [({}, standing.applied)])
+    yield family("lb_cluster_leader_changes_total", [({}, standing.leader_changes)])
+    yield family("lb_cluster_append_seconds", [({}, standing.sync_times[-1])])
     yield family(
-        "lb_group_member_lag_entries",
+        "lb_cluster_member_lag_entries",
         [({"member": each.name}, each.lag) for each in standing.members if each.lag is not None],
     )
     yield family(
-        "lb_group_member_last_contact_seconds",
+        "lb_cluster_member_last_contact_seconds",
         [
             ({"member": each.name}, each.last_contact_ms / 1000)
             for each in standing.members
@@ -171,7 +171,7 @@ def _of_backends(instance: Instance) -> Iterator[Shown]:
 
 
 class Probes:
-    """Served on the admin address, and alone on `admin.probe`."""
+    """Served on the admin address, and alone on `admin.probe_address`."""
 
     def __init__(self, instance: Instance, alarms: Alarms) -> None:
         self._instance = instance
@@ -201,7 +201,9 @@ class Probes:
         """Prometheus text."""
         wanted = wants_openmetrics(request.headers.get("Accept", ""))
         making = self._under_way.get(wanted)
-        if making is None:  # Else who comes meanwhile shares it: anybody may ask `admin.probe`.
+        if (
+            making is None
+        ):  # Else who comes meanwhile shares it: anybody may ask `admin.probe_address`.
             making = asyncio.get_running_loop().create_task(self._made(OPENMETRICS * wanted))
             self._under_way[wanted] = making
             making.add_done_callback(lambda _: self._under_way.pop(wanted))

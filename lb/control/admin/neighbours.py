@@ -20,7 +20,7 @@ FAILED_SHARE: Final = 0.01
 SHARE_TIMES: Final = 2  # More than its share so many times, or less,
 CHANCE: Final = 4  # and further from it than chance goes: so many deviations.
 
-PER_S, FAILING, HALF = "per_s", "failing_per_s", "p50_ms"  # As `/v1/overview` names them.
+PER_S, FAILING, HALF = "requests_per_s", "failures_per_s", "p50_ms"  # As `/v1/overview` names them.
 
 
 class Lately(NamedTuple):

@@ -100,7 +100,7 @@ PARAMETERS: dict[str, Json] = {
     "force": _query("force", "Even if no active backend is left."),
     "force_member": _query("force", "Even if too few voters would be up without it."),
     "for": _query("for", "Until it is as before again: `30m`.", DURATION),
-    "here": _query("here", "On this instance alone; that needs no quorum."),
+    "local": _query("local", "On this instance alone; that needs no quorum."),
     "now": _query("now", "Cut what runs there."),
     "note": _query("note", "Why, for those who look later.", {"type": "string"}),
     "wait": _query(
@@ -114,12 +114,12 @@ PARAMETERS: dict[str, Json] = {
     "view": _query(
         "view",
         "`members`: each member's health, in-flight and revision; who is silent is named.",
-        {"enum": ["group"]},
+        {"enum": ["cluster"]},
     ),
     "upstream": _query("upstream", "Only this one.", {"type": "string", "minLength": 1}),
     "find": _query("find", "Only backends whose name or address holds this.", {"type": "string"}),
-    "rows": _query(
-        "rows",
+    "limit": _query(
+        "limit",
         "How many backends at most; of more, those in trouble.",
         {"type": "integer", "minimum": 0, "maximum": 100_000},
     ),

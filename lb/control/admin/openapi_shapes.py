@@ -68,14 +68,14 @@ SCHEMAS: dict[str, Json] = {
             },
             uptime_s={"type": "number"},
             ready=FLAG,
-            unready={"type": ["string", "null"]},
+            not_ready_reason={"type": ["string", "null"]},
             stopping=FLAG,
             config={"type": "object"},
             workers=_list("Object"),
-            group={"type": "object"},
+            cluster={"type": "object"},
             traffic={"type": "object"},
         ),
-        "required": ["name", "version", "uptime_s", "config", "workers", "group"],
+        "required": ["name", "version", "uptime_s", "config", "workers", "cluster"],
     },
     "Overview": _object(
         revision=COUNT,
@@ -85,7 +85,7 @@ SCHEMAS: dict[str, Json] = {
         upstreams=_list("Object"),
         members={"type": "object"},
     ),
-    "History": {
+    "Traffic": {
         **_object(
             interval_s={"type": "number"},
             columns=TEXTS,
@@ -136,7 +136,7 @@ SCHEMAS: dict[str, Json] = {
             suspect=FLAG,
             revision=COUNT,
             usable={**FLAG, "description": "Whether this instance sends it new requests."},
-            why={**TEXT, "description": "Why not; of a usable one, what is wrong all the same."},
+            reason={**TEXT, "description": "Why not; of a usable one, what is wrong all the same."},
             health=HEALTH,
             ejected=FLAG,
             forced={"enum": ["up", "down", None]},
@@ -150,7 +150,7 @@ SCHEMAS: dict[str, Json] = {
         ),
         "required": ["address", "weight", "state", "backup", "source", "health"],
     },
-    "Said": {
+    "BackendSpec": {
         **_object(
             address=TEXT,
             name=TEXT,
@@ -162,11 +162,11 @@ SCHEMAS: dict[str, Json] = {
         ),
         "additionalProperties": False,
     },
-    "Edits": {
+    "UpstreamPatch": {
         **_object(
             backends={
                 "type": "object",
-                "additionalProperties": {"anyOf": [ref("Said"), {"type": "null"}]},
+                "additionalProperties": {"anyOf": [ref("BackendSpec"), {"type": "null"}]},
             }
         ),
         "required": ["backends"],
@@ -183,7 +183,7 @@ SCHEMAS: dict[str, Json] = {
         "additionalProperties": False,
         "description": "Answers that fit all that is said.",
     },
-    "Written": {
+    "WriteResult": {
         **_object(
             revision=COUNT,
             routed=FLAG,
@@ -203,7 +203,7 @@ SCHEMAS: dict[str, Json] = {
             labels=LABELS,
             ttl={"type": "number"},
             expires={"type": "number"},
-            why={"type": ["string", "null"]},
+            reason={"type": ["string", "null"]},
         ),
         "required": ["address", "ttl", "expires"],
         "additionalProperties": False,
@@ -222,7 +222,7 @@ SCHEMAS: dict[str, Json] = {
         ),
         "required": ["revision", "at", "by", "kind", "upstream", "changes"],
     },
-    "Group": {
+    "Cluster": {
         **_object(
             name=TEXT,
             id=TEXT,
@@ -233,15 +233,15 @@ SCHEMAS: dict[str, Json] = {
             commit=COUNT,
             applied=COUNT,
             quorum=FLAG,
-            spare=COUNT,
+            failure_tolerance=COUNT,
             state={"enum": list(get_args(GroupState))},
             detail=TEXT,
             age_s={"type": "number"},
             waiting_for=TEXTS,
             store=TEXT,
-            step_back_s=COUNT,
+            downgrade_window_s=COUNT,
             members=_list("Member"),
-            outsiders={"type": "object"},
+            non_members={"type": "object"},
         ),
         "required": ["id", "role", "leader", "term", "revision", "quorum", "state", "members"],
     },
@@ -276,20 +276,23 @@ SCHEMAS: dict[str, Json] = {
         "required": ["name", "token"],
     },
     "Shares": _object(shares={"type": "object", "additionalProperties": TEXT}),
-    "Taking": {**_object(owner=TEXT, ttl=DURATION, token=COUNT), "additionalProperties": False},
+    "LockRequest": {
+        **_object(owner=TEXT, ttl=DURATION, token=COUNT),
+        "additionalProperties": False,
+    },
     "Address": {
         **_object(address=TEXT),
         "required": ["address"],
         "additionalProperties": False,
     },
-    "To": {**_object(to=TEXT), "additionalProperties": False},
+    "TransferRequest": {**_object(to=TEXT), "additionalProperties": False},
     "Leader": _object(leader=TEXT),
-    "Place": {
+    "MigrateRequest": {
         **_object(to=TEXT, password=TEXT),
         "required": ["to"],
         "additionalProperties": False,
     },
-    "Lost": {
+    "RecoverRequest": {
         **_object(lost={**TEXTS, "minItems": 1}),
         "required": ["lost"],
         "additionalProperties": False,
@@ -319,7 +322,7 @@ SCHEMAS: dict[str, Json] = {
             id=COUNT,
             name=TEXT,
             state={"enum": [stage.value for stage in Stage]},
-            why=TEXT,
+            reason=TEXT,
             by={"type": "object"},
             at={"type": "number"},
             revision=WHOLE_OR_NONE,
@@ -327,18 +330,18 @@ SCHEMAS: dict[str, Json] = {
             confirm_by={"type": "number"},
             votes={"type": "object"},
             changed=TEXT,
-            in_force=WHOLE_OR_NONE,
+            active=WHOLE_OR_NONE,
             members={"type": "object"},
         ),
         "required": ["id", "name", "state", "votes"],
     },
     "Rollouts": _object(
-        in_force=WHOLE_OR_NONE,
+        active=WHOLE_OR_NONE,
         voting=WHOLE_OR_NONE,
         members={"type": "object"},
         rollouts=_list("Rollout"),
     ),
-    "Question": {
+    "ExplainRequest": {
         **_object(
             method=TEXT,
             url=TEXT,
@@ -352,14 +355,14 @@ SCHEMAS: dict[str, Json] = {
     "Clients": _object(clients=_list("Client"), unreachable=TEXTS),
     "Client": _object(
         client=TEXT,
-        per_s={"type": "number"},
-        failing_per_s={"type": "number"},
+        requests_per_s={"type": "number"},
+        failures_per_s={"type": "number"},
         connections=WHOLE,
         blocked=_object(until={"type": "number"}, changed={"type": "object"})
         | {"type": ["object", "null"]},
     ),
-    "Exchanges": _object(exchanges=_list("Exchange")),
-    "Exchange": {
+    "Requests": _object(requests=_list("Request")),
+    "Request": {
         **_object(
             id=TEXT,
             ts=TEXT,
@@ -367,12 +370,12 @@ SCHEMAS: dict[str, Json] = {
             route=TEXT,
             upstream=TEXT,
             backend=TEXT,
-            end=TEXT,
+            outcome=TEXT,
             tries=_list("Object"),
-            because=TEXT,
+            reason=TEXT,
             candidates=_list("Object"),
         ),
-        "required": ["id", "ts", "status", "end", "tries"],
+        "required": ["id", "ts", "status", "outcome", "tries"],
     },
     "Force": {**_object(to={"enum": ["up", "down", "auto"]}), "required": ["to"]},
     "Stop": {**_object(drain=DURATION), "additionalProperties": False},

@@ -1,6 +1,6 @@
 """What members tell each other of themselves, so that one can answer for the whole group.
 
-Each is asked by another member's admin, for `?view=group`, `?wait=all`, or to learn whose config
+Each is asked by another member's admin, for `?view=cluster`, `?wait=all`, or to learn whose config
 still names an upstream. What one says of itself is the same that it shows its own operators.
 """
 
@@ -25,7 +25,7 @@ WAIT_ALL_SECONDS_MAX: Final = 5.0
 CUT_SECONDS_MAX: Final = 1.0  # That a removal may take to reach workers before what runs is cut.
 # What each member has of its own: these may differ.
 OWN: Final[Mapping[str, Any]] = {
-    **dict.fromkeys(("node", "group", "admin", "kubernetes", "log", "access_log"), True),
+    **dict.fromkeys(("node", "cluster", "admin", "kubernetes", "log", "access_log"), True),
     "listener": {"__all__": {"address"}},
 }
 HASH_LENGTH: Final = 12
@@ -129,7 +129,7 @@ def _view(instance: Instance, upstream: str, active: Mapping[tuple[str, ...], fl
 
 
 def _judged(seen: Seen) -> Plain:
-    return {"health": seen.health, "usable": seen.usable, "why": seen.why}
+    return {"health": seen.health, "usable": seen.usable, "reason": seen.why}
 
 
 # Asking the others

@@ -89,7 +89,7 @@ class CachedAnswer:
 
 
 class Overview:
-    """Handlers of `/v1/overview` and `/v1/history`."""
+    """Handlers of `/v1/overview` and `/v1/traffic`."""
 
     def __init__(
         self, instance: Instance, recent: Recent, history: History, alarms: Alarms
@@ -103,10 +103,10 @@ class Overview:
         self._turns = asyncio.Lock(), asyncio.Lock()
         self._last: list[Moment] = []  # The newest two that pictures were made from.
 
-    @Operation("GET", "/v1/overview", Need.READ, "Overview", takes="upstream find rows view")
+    @Operation("GET", "/v1/overview", Need.READ, "Overview", takes="upstream find limit view")
     async def get(self, request: web.Request) -> web.Response:
         """All that a dashboard shows, made once a second; rates are a second's."""
-        if request.query.get("view") == "group":
+        if request.query.get("view") == "cluster":
             return respond({"members": await self._members()})
         if "view" in request.query:
             raise ApiProblem("bad-request", f'"{request.query["view"]}" is not a value of ?view')
@@ -116,7 +116,7 @@ class Overview:
         text = await self._shared(wanted, partial(self._written, wanted))
         return respond_text(text, 200, {})
 
-    @Operation("GET", "/v1/history", Need.READ, "History")
+    @Operation("GET", "/v1/traffic", Need.READ, "Traffic")
     async def history(self, request: web.Request) -> web.Response:
         """What went through this instance in the last hour."""
         return respond(
@@ -167,7 +167,7 @@ class Overview:
         upstreams = [table.upstream(name, entry_of(instance, name)) for name in names]
         plain = {
             **standing_as_plain(instance, group),
-            "group": group_as_plain(group),
+            "cluster": group_as_plain(group),
             "revision": instance.store.registry.revision,
             "traffic": traffic_in(span) | self._latency(reading) | self._recent.troubles(reading),
             "alarms": self._alarms.to_plain(group, reading),
@@ -190,7 +190,7 @@ class Overview:
                     troubled[f"{name}/{key}"] = seen.why
         return {
             "ready": not instance.unready(),
-            "unready": instance.unready() or None,
+            "not_ready_reason": instance.unready() or None,
             "started": standing.started,
             "generation": standing.generation,
             "workers": sum(each.up for each in standing.workers),
@@ -217,7 +217,7 @@ class Overview:
 
 
 def _wanted(request: web.Request) -> Wanted:
-    rows = request.query.get("rows", str(ROWS))
+    rows = request.query.get("limit", str(ROWS))
     if not (rows.isascii() and rows.isdigit() and len(rows) < 7 and int(rows) <= ROWS_MAX):
         raise ApiProblem(
             "bad-request", f'"{rows[:80]}" is not a number of rows', f"0 to {ROWS_MAX}"
@@ -305,8 +305,8 @@ class _Backends:
             "forced": self._instance.forced().get(upstream, {}).get(key),
             **seen.to_plain(),
             "unlike": self._recent.unlike.get(upstream, {}).get(key, {}),
-            "per_s": round(self._rates.get(place, 0.0), 2),
-            "failing_per_s": round(self._failing.get(place, 0.0), 2),
+            "requests_per_s": round(self._rates.get(place, 0.0), 2),
+            "failures_per_s": round(self._failing.get(place, 0.0), 2),
             "requests": int(self._counts.get(place, 0)),
             "errors": int(self._errors.get(place, 0)),
             "retries": int(self._retries.get(place, 0)),
@@ -342,7 +342,7 @@ def _listeners(instance: Instance, span: Span) -> Iterator[Plain]:
             "connections": int(reading.total("lb_connections", listener=name)),
             "connections_max": listener.limits.connections,
             "refused": int(reading.total("lb_connections_refused_total", listener=name)),
-            "limited": int(reading.total("lb_limits_total", listener=name)),
+            "limited": int(reading.total("lb_limit_rejections_total", listener=name)),
             **classes_of({key: rate for key, rate in codes.items() if key[0] == name}),
             "http2": round(http2.get((name,), 0.0), 2),
             "bytes_in": round(bytes_in.get((name,), 0.0)),
@@ -376,6 +376,6 @@ def kept_in(span: Span) -> dict[str, float]:
     """Return by route how many requests a second were answered by what was kept."""
     found: dict[str, float] = {}
     for (route, result), rate in span.rates("lb_cache_requests_total", "route", "result").items():
-        if result in ("hit", "waited", "stale"):
+        if result in ("hit", "collapsed", "stale"):
             found[route] = round(found.get(route, 0.0) + rate, 2)
     return found

@@ -22,7 +22,7 @@ from lb.http1.replies import Reply
 from lb.model import PluginUse
 from lb.plugin.api import Request, waits
 from lb.plugin.code import FAILURES, class_of, configure, described
-from lb.testing import Bench, Origin, request_head
+from lb.testing import FakeContext, Origin, request_head
 
 SECONDS_MAX: Final = 10.0
 PASSES: Final = "lets it pass"
@@ -70,7 +70,7 @@ def trial(question: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     for name, place, settings in question["uses"]:
         try:
             cls: Any = class_of(question["code"][name], name)
-            plugin = cls(configure(cls, json.loads(settings)), Bench(place=place))
+            plugin = cls(configure(cls, json.loads(settings)), FakeContext(config_path=place))
             plugin.start()
             if not hasattr(cls, "on_request"):
                 yield _said(name, place, "looks at the response alone")

@@ -131,13 +131,13 @@ class Reads:
         }
         return respond(plain, ETag=f'"{standing.generation}"')
 
-    @Operation("GET", "/v1/changes", Need.READ, "Changes", takes="since rows")
+    @Operation("GET", "/v1/changes", Need.READ, "Changes", takes="since limit")
     async def changes(self, request: web.Request) -> web.Response:
         """What changed here and in the group in a month, the newest last, and what undoes it."""
-        rows, since = (request.query.get(name, "") for name in ("rows", "since"))
+        rows, since = (request.query.get(name, "") for name in ("limit", "since"))
         if not all(map(_is_number, (rows or "1", since or "1"))):
             raise ApiProblem(
-                "bad-request", "rows and since are numbers", "since: seconds since 1970"
+                "bad-request", "limit and since are numbers", "since: seconds since 1970"
             )
         found = self._instance.changes(float(since or 0), min(int(float(rows or 200)), CHANGES_MAX))
         return respond({"changes": found})
@@ -149,11 +149,11 @@ class Reads:
         match request.query.get("view"):
             case None:
                 return None
-            case "group":
+            case "cluster":
                 return await self._ask_view(upstream)
             case other:
                 raise ApiProblem(
-                    "bad-request", f'"{other}" is not a value of ?view', "it takes group"
+                    "bad-request", f'"{other}" is not a value of ?view', "it takes cluster"
                 )
 
     def _versioned(self, plain: Any, revision: int) -> web.Response:
@@ -286,7 +286,7 @@ def standing_as_plain(instance: Instance, group: GroupStanding) -> dict[str, Any
         "compiled": is_compiled(),
         "uptime_s": round(max(0.0, wall_time() - standing.started), 1),
         "ready": not unready,
-        "unready": unready or None,
+        "not_ready_reason": unready or None,
         "stopping": standing.stopping,
         "build": BUILD,
         "upgrade": standing.upgrade,
@@ -309,7 +309,7 @@ def standing_as_plain(instance: Instance, group: GroupStanding) -> dict[str, Any
             }
             for worker in standing.workers
         ],
-        "group": {
+        "cluster": {
             "id": group.id,
             "role": group.role,
             "leader": group.leader,
@@ -375,7 +375,7 @@ def backend_as_plain(
         "labels": dict(backend.labels),
         "revision": backend.revision,
         "usable": seen.usable,
-        "why": seen.why,
+        "reason": seen.why,
         "health": seen.health,
         "ejected": seen.ejected,
         "forced": instance.forced().get(upstream, {}).get(backend.key),

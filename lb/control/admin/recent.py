@@ -19,7 +19,7 @@ from lb.telemetry.metrics import NO_OBSERVATIONS, Histogram, Labels, Reading
 
 TURN_SECONDS: Final = 10.0
 TURNS: Final = 3  # What is shown covers so many, and what has begun.
-BACKEND, REQUEST = "lb_backend_seconds", "lb_request_seconds"
+BACKEND, REQUEST = "lb_backend_first_byte_seconds", "lb_request_duration_seconds"
 
 FAILED_MIN: Final = 5  # Fewer failures are nobody's trouble,
 FAILED_SHARE: Final = 0.1  # nor is a smaller part of what a backend was asked,
@@ -29,7 +29,7 @@ SLOW_SECONDS: Final = 1.0  # Faster than that nobody is called slow,
 SLOW_TIMES: Final = 5  # nor is one that takes less than so many times what the fastest takes.
 ANSWERS_MIN: Final = 5  # To say anything of its speed.
 TROUBLED_MAX: Final = 50  # Backends that one answer names.
-UNKNOWN_PROXIES: Final = "lb_unknown_proxies_total", "listener", "says"
+UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
 UNKNOWN_SHARE: Final = 0.5  # Of who asks: a stranger alone, who makes it up, is nobody's trouble.
 FAILURES: Final = CAUSES | {
     "5xx": "it answers 5xx",
@@ -168,7 +168,7 @@ class Recent:
             "errors_lately": int(sum(failed.values())),
             "failures": failures.in_words(failed, requests, tries),
             "backends_in_trouble": [
-                {"upstream": upstream, "backend": key, "why": why}
+                {"upstream": upstream, "backend": key, "reason": why}
                 for (upstream, key), why in islice(found.items(), TROUBLED_MAX)
                 if self._is_there(upstream, key)
             ],
@@ -186,7 +186,7 @@ class Recent:
 
 def _turned_away(reading: Reading) -> float:
     """Return how many clients found all connections taken, and were told so."""
-    return reading.total("lb_limits_total", limit="connections")
+    return reading.total("lb_limit_rejections_total", limit="connections")
 
 
 def _ends(reading: Reading) -> dict[tuple[str, ...], float]:

@@ -24,7 +24,7 @@ from lb.registry import BackendEntry, Fields, Registry
 
 def not_allowed(detail: str, hint: str) -> ApiProblem:
     """Return what a caller hears who has a token, and not for this."""
-    return ApiProblem("not-allowed", detail, hint)
+    return ApiProblem("insufficient-role", detail, hint)
 
 
 def judge_place(request: web.Request, caller: Caller, registry: Registry) -> None:
@@ -92,5 +92,5 @@ def own_as_plain(backend: BackendEntry) -> dict[str, Any]:
         "labels": dict(backend.labels),
         "ttl": backend.ttl,
         "expires": wall_time() + backend.ttl,
-        "why": f"{address} is outside of this token's networks" if barred else None,
+        "reason": f"{address} is outside of this token's networks" if barred else None,
     }

@@ -122,7 +122,7 @@ async def answer_errors(request: web.Request, handler: Handler) -> web.StreamRes
         log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
         response = as_response(
             ApiProblem(
-                "our-error",
+                "internal-error",
                 f"{request.method} {request.path} failed because of a bug in Accord",
                 "the traceback is in the daemon's log; please report it",
             )
@@ -235,7 +235,9 @@ async def read_object(
         text = f"{what} may have at most {bytes_max or BODY_BYTES_MAX} bytes"
         raise ApiProblem("too-large", text) from None
     except TimeoutError:
-        raise ApiProblem("too-slow", f"the body did not come within {seconds:.0f} s") from None
+        raise ApiProblem(
+            "request-timeout", f"the body did not come within {seconds:.0f} s"
+        ) from None
     except ConnectionError:
         raise ApiProblem("bad-request", "the connection ended before the body did") from None
     if not body:

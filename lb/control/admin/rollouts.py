@@ -47,7 +47,7 @@ class RolloutActs:
         changed = self._changed(registry.rollouts)
         return respond(
             {
-                "in_force": registry.in_force and registry.in_force.id,
+                "active": registry.in_force and registry.in_force.id,
                 "voting": registry.voting and registry.voting.id,
                 "members": await self._instance.rollouts.members(),
                 "rollouts": [
@@ -124,7 +124,7 @@ class RolloutActs:
         """Go back to what was in force before; or call off the vote."""
         return await self._end(request, "rollback")
 
-    @Operation("POST", "/v1/rollouts/{id}/release", Need.ADMIN, "Rollout", takes="note key")
+    @Operation("POST", "/v1/rollouts/{id}/detach", Need.ADMIN, "Rollout", takes="note key")
     async def release(self, request: web.Request) -> web.Response:
         """Have each instance's own file count again, from its next reload on."""
         return await self._end(request, "release")
@@ -140,7 +140,7 @@ class RolloutActs:
         registry = self._instance.store.registry  # Another may have come by now.
         shown = as_plain(registry.rollout(rollout.id) or rollout)
         in_force = registry.in_force and registry.in_force.id
-        return {**shown, "in_force": in_force, "members": members}
+        return {**shown, "active": in_force, "members": members}
 
     def _rollout(self, request: web.Request) -> Rollout:
         text = request.match_info["id"]
@@ -159,7 +159,7 @@ def as_plain(rollout: Rollout) -> Plain:
         "id": rollout.id,
         "name": rollout.name,
         "state": rollout.stage.value,
-        "why": rollout.why,
+        "reason": rollout.why,
         "by": whole_plain(offered.by),
         "at": offered.at,
         "revision": since and since.revision,

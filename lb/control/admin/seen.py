@@ -47,7 +47,7 @@ class Seen(NamedTuple):
         last = self.last
         return {
             "usable": self.usable,
-            "why": self.why,
+            "reason": self.why,
             "health": self.health,
             "ejected": self.ejected,
             "check": None if last is None else {"ok": last["ok"], "reason": last["reason"]},
@@ -166,7 +166,7 @@ def _plain_ejection(ejection: Ejection | None) -> dict[str, Any] | None:
     why = CAUSES.get(ejection.cause, ejection.cause)
     return {
         "cause": ejection.cause,
-        "why": why,
+        "reason": why,
         "times": ejection.times,
         "seconds_left": round(left, 1),
     }

@@ -132,7 +132,7 @@ class AdminServer(Server):
 
 
 class ProbeServer(Server):
-    """`admin.probe`: plain HTTP without tokens, and only what orchestrators and Prometheus ask."""
+    """`admin.probe_address`: plain HTTP without tokens, only for probes and metrics."""
 
     def __init__(self, instance: Instance, alarms: Alarms) -> None:
         app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[answer_errors])

@@ -35,7 +35,7 @@ class Splits:
         "PUT",
         "/v1/splits/{name}",
         Need.WRITE,
-        "Written",
+        "WriteResult",
         body="Shares",
         body_required=False,
         takes="note wait if_match key",
@@ -59,7 +59,9 @@ class Splits:
             request, route, tuple((name, value_of(Share(), shares[name])) for name in order)
         )
 
-    @Operation("DELETE", "/v1/splits/{name}", Need.WRITE, "Written", takes="note wait if_match key")
+    @Operation(
+        "DELETE", "/v1/splits/{name}", Need.WRITE, "WriteResult", takes="note wait if_match key"
+    )
     async def delete(self, request: web.Request) -> web.Response:
         """Share them out as the file says again."""
         name = request.match_info["name"]

@@ -87,8 +87,8 @@ class Writes:
         "PUT",
         BACKEND,
         Need.REGISTER,
-        "Written",
-        body="Said",
+        "WriteResult",
+        body="BackendSpec",
         body_required=False,
         takes=f"{WRITE} if_none_match",
         statuses="200 201",
@@ -128,7 +128,9 @@ class Writes:
             ),
         )
 
-    @Operation("PATCH", BACKEND, Need.WRITE, "Written", body="Said", takes=f"for {WRITE}")
+    @Operation(
+        "PATCH", BACKEND, Need.WRITE, "WriteResult", body="BackendSpec", takes=f"for {WRITE}"
+    )
     async def patch_backend(self, request: web.Request) -> web.Response:
         """Change what is said of a backend, and nothing else."""
         key = self._present_key(request)
@@ -138,7 +140,7 @@ class Writes:
             request, PatchBackend(key=key, fields=fields, lasts=lasts, **self.common(request))
         )
 
-    @Operation("DELETE", BACKEND, Need.REGISTER, "Written", takes=f"{WRITE} now")
+    @Operation("DELETE", BACKEND, Need.REGISTER, "WriteResult", takes=f"{WRITE} now")
     async def delete_backend(self, request: web.Request) -> web.Response:
         """Take a backend out; what runs there is finished, or cut."""
         key = self._present_key(request)
@@ -148,14 +150,14 @@ class Writes:
             await cut_all(self._instance, request.match_info["upstream"], key)
         return response
 
-    @Operation("PATCH", UPSTREAM, Need.WRITE, "Written", body="Edits", takes=WRITE)
+    @Operation("PATCH", UPSTREAM, Need.WRITE, "WriteResult", body="UpstreamPatch", takes=WRITE)
     async def patch_upstream(self, request: web.Request) -> web.Response:
         """Change several backends in one revision."""
         body = await read_object(request)
         edits = edits_in(body)
         return await self.write(request, PatchUpstream(edits=edits, **self.common(request)))
 
-    @Operation("DELETE", UPSTREAM, Need.ADMIN, "Written", takes=WRITE)
+    @Operation("DELETE", UPSTREAM, Need.ADMIN, "WriteResult", takes=WRITE)
     async def delete_upstream(self, request: web.Request) -> web.Response:
         """Forget an upstream that no config names."""
         common = self.common(request)
@@ -192,7 +194,7 @@ class Writes:
             plain |= {"routed": not any(said.values())} if registers else said
         if reply.backend is not None and registers:
             plain["backend"] = own = own_as_plain(reply.backend)
-            plain["routed"] &= not own["why"]
+            plain["routed"] &= not own["reason"]
         elif reply.backend is not None:
             plain["backend"] = backend_as_plain(
                 instance, self._recent, await self._counters(), command.upstream, reply.backend

@@ -90,7 +90,7 @@ class KnownAdmins:
     def own(self) -> list[str]:
         """Return what the other members are told."""
         admin = self._look()[0].admin
-        return [admin.address, *([admin.probe] if admin.probe else [])]
+        return [admin.address, *([admin.probe_address] if admin.probe_address else [])]
 
     @property
     def current(self) -> Admins:

@@ -51,10 +51,10 @@ OF_THE_HOST = frozenset({400, 403, 404, 421})  # What servers say to a Host that
 # By OpenSSL's numbers of what was wrong, and by its words for why there is no TLS.
 _CERTIFICATE_CURES = {
     **dict.fromkeys((18, 19, 20, 21), "; name who signed it in the upstream's tls.ca"),
-    **dict.fromkeys((62, 64), "; say whom it is for in the upstream's tls.name"),
+    **dict.fromkeys((62, 64), "; say whom it is for in the upstream's tls.server_name"),
 }
 _NO_TLS_THERE = "; if that port speaks plain HTTP, leave out https://, or set health.tls = false"
-_NAME_IT = "; if it knows no such name, set the upstream's tls.name"
+_NAME_IT = "; if it knows no such name, set the upstream's tls.server_name"
 _TLS_CURES = {
     "WRONG_VERSION_NUMBER": _NO_TLS_THERE,
     "RECORD_LAYER_FAILURE": _NO_TLS_THERE,
@@ -285,7 +285,7 @@ def _host_hint(subject: Subject, status: int) -> str:
     host = subject.check.host or subject.host
     if status == 421 and subject.tls is not None and site_in(host.encode()) != subject.name:
         names = f"TLS asked for {subject.name}, and Host for {host}"
-        return f'; {names}: the upstream\'s tls.name = "host" makes them one'
+        return f'; {names}: the upstream\'s tls.server_name = "host" makes them one'
     if status not in OF_THE_HOST or subject.check.host:
         return ""
     return f"; Host was {subject.host}: if it goes by another, set health.host"

@@ -150,12 +150,12 @@ def _subjects_in(
         if context is not None and check.tls and row.address.startswith(HTTPS):
             tls = context(config, name)
         for address in dialled(row, sources.resolved, sources.admins):
-            asked = upstream.host  # As requests have it.
-            if asked in ("keep", "backend"):
+            asked = upstream.host_header  # As requests have it.
+            if asked in ("preserve", "backend"):
                 asked = authority_of(address, host)
             expected = ""
             if tls is not None:
-                expected = upstream.tls.name
+                expected = upstream.tls.server_name
                 if expected == BY_HOST:
                     expected = site_in((check.host or asked).encode())
                 expected = expected or server_name_of(address, host)

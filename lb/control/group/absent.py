@@ -16,7 +16,7 @@ from lb.registry import Member
 ASK_SECONDS_MAX = 2.0
 MEND_TLS = (
     "see that the clocks are right, and renew what has ended: "
-    "`lb group cert NAME --ca-dir DIR --renew`"
+    "`lb cluster cert NAME --ca-dir DIR --renew`"
 )
 MEND_NAMES = "mend the name service, or write its address into /etc/hosts"
 
@@ -66,16 +66,16 @@ def sign_in(said: Mapping[str, Any], ours: OwnPlace) -> Sign:
     """Read what a member says of itself."""
     if said.get("store") and said["store"] != ours.store:
         return Sign(
-            f"the registry has moved to {said['store']}: name that in group.store here, too, and "
+            f"the registry has moved to {said['store']}: name that in cluster.store here, too, and "
             "`lb reload`"
         )
     if trouble := said.get("trouble"):
-        why = f"it takes no part ({trouble}), and `lb group status` there says why"
+        why = f"it takes no part ({trouble}), and `lb cluster status` there says why"
         return Sign(why, votes=False, stuck=True)
     if said.get("group", ours.group) != ours.group:
         if said["group"]:
             return Sign(f"it is in group {said['group']}", votes=False)
-        return Sign("it has no place in the group, and `lb group status` there says why", False)
+        return Sign("it has no place in the group, and `lb cluster status` there says why", False)
     return Sign("")
 
 
@@ -92,5 +92,5 @@ def without_quorum(signs: Mapping[str, Sign], voters: Iterable[str]) -> str:
     """Say why nobody leads, as far as members that run tell; `voters` are all others."""
     told = in_words(signs)
     if signs and all(sign.stuck for sign in signs.values()):
-        told += f"; if it can't be mended: `lb group recover --lost {','.join(sorted(voters))}`"
+        told += f"; if it can't be mended: `lb cluster recover --lost {','.join(sorted(voters))}`"
     return told

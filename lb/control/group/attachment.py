@@ -30,7 +30,7 @@ SILENT_SECONDS = 10.0  # An instance of our name that does not answer for so lon
 
 
 class Attachment(Formation):
-    """A `Formation` by way of `group.store`."""
+    """A `Formation` by way of `cluster.store`."""
 
     def __init__(self, group: Group) -> None:
         super().__init__(group)
@@ -38,7 +38,7 @@ class Attachment(Formation):
 
     async def _look_around(self) -> None:
         group, config = self._group, self._group.config()
-        assert config is not None, "whoever has a store has a [group]"
+        assert config is not None, "whoever has a store has a [cluster]"
         journal = await asyncio.to_thread(journal_of, config)
         replica: JournalReplica | None = None
         try:
@@ -84,7 +84,7 @@ class Attachment(Formation):
             names = ", ".join(sorted(others))
             raise StoreError(
                 f"the store is empty, and this instance has a group with {names}",
-                "`lb store copy --to URL` on a running instance of that group comes first",
+                "`lb store migrate --to URL` on a running instance of that group comes first",
             )
         if read is not None and (kept is None or kept.revision < read.revision):
             return read
@@ -98,7 +98,7 @@ class Attachment(Formation):
             if identity.group != registry.id:
                 raise StoreError(
                     f"the store holds group {registry.id}, and this is one of {identity.group}",
-                    "see group.store; if it is right, stop this instance, remove member.json and "
+                    "see cluster.store; if it is right, stop this instance, remove member.json and "
                     "raft/ in its data_dir, and start it again",
                 )
             if identity.member in registry.removed:
@@ -168,9 +168,10 @@ def _gone_back(registry: Registry, known: str) -> StoreError:
     return StoreError(
         f"the store has gone back to revision {registry.revision}, and {known}: it was restored "
         "from a backup, or has lost writes",
-        "to go on with what an instance has, name another path of the store in group.store, there "
-        "first, and `lb reload`; to go by the store, restart one without the last-good.json in its "
-        "data_dir, and `lb group renumber` there: the others follow",
+        "to go on with what an instance has, name another path of the store in cluster.store, "
+        "there first, and `lb reload`; to go by the store, restart one without the "
+        "last-good.json in its "
+        "data_dir, and `lb cluster bump-revision` there: the others follow",
     )
 
 

@@ -45,7 +45,7 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
             "recover that, and have the others join anew, without the raft/ in their data_dir",
         )
     if group.replica is not replica:
-        hint = "`lb group status` shows what it came to"
+        hint = "`lb cluster status` shows what it came to"
         raise RefusedError("conflict", "somebody else has just had it recovered", hint)
     identity = group.identity
     await group.end_replica()
@@ -62,7 +62,7 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
             raise RefusedError("conflict", why, "see to the disk of node.data_dir") from error
         raise
     alive = {name: sign.why for name, sign in here.items()}
-    told = {"group": group.registry.id, "revision": group.registry.revision}
+    told = {"cluster": group.registry.id, "revision": group.registry.revision}
     return told | ({"alive": alive} if alive else {})
 
 

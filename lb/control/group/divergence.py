@@ -44,7 +44,7 @@ class Comparison:
             return ""
         return (
             f"the registries of {own} and {', '.join(self.others)} differ as of revision "
-            f"{self.open}, and no majority of voters says which is right: compare `lb group "
+            f"{self.open}, and no majority of voters says which is right: compare `lb cluster "
             "backup` of each; stop the wrong one, remove raft/ in its data_dir, and start it again"
         )
 

@@ -5,7 +5,7 @@ One rule for every case (three boxes started at once, one after another, one mis
 replaced, a box wiped): whoever has no log asks everybody that its file names. If anyone holds a
 group, it joins that. Only when every listed member has answered that it holds nothing does the
 one whose name sorts first found the group. So no group is founded beside one that a member that
-is silent just now may hold; an operator who knows better says `lb group found`.
+is silent just now may hold; an operator who knows better says `lb cluster bootstrap`.
 
 `decide` is that rule, and pure. The rest is the asking, and what comes of it on the disk. It ends
 as soon as there is a place, and traffic never waits for it.
@@ -106,7 +106,7 @@ def decide(
         leaders = sorted({a.leader for a in answers.values() if a.group == group and a.leader})
         if leaders:
             return Join(group, leaders[0])
-        why = "it has none just now, and `lb group status` on one of its members says what to do"
+        why = "it has none just now, and `lb cluster status` on one of its members says what to do"
         return Wait(("the group's leader",), why)
     return _decide_first(own, listed, others, answers, known)
 
@@ -121,7 +121,7 @@ def _decide_first(
     """Nobody who answered holds a group."""
     if own not in listed:
         if listed:
-            return Wait(tuple(listed), f'"{own}" is not among group.members, so it can only join')
+            return Wait(tuple(listed), f'"{own}" is not among cluster.members, so it can only join')
         return Wait(others, "none of these holds a group yet")
     missing = []
     for name, address in sorted(listed.items()):
@@ -187,7 +187,7 @@ class Formation:
         wanted = config.election if config else None
         if wanted not in (None, registry.election) and registry.members:
             log.warning(
-                'group.election is "%s" in the config file, and the group elects by "%s": that '
+                'cluster.election is "%s" in the config file, and the group elects by "%s": that '
                 "changes once the files of all members say so",
                 wanted,
                 registry.election,
@@ -249,7 +249,7 @@ class Formation:
         elif set(decision.for_) <= set(config.members):
             why += (
                 "; start them, or mend what keeps them away; if one will never come, "
-                "`lb group found` goes on without (first start only)"
+                "`lb cluster bootstrap` goes on without (first start only)"
             )
         return replace(decision, why=why)
 

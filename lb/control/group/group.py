@@ -389,7 +389,7 @@ class Group:
     async def _give_up_log(self, why: str) -> None:
         """Go on without the log, by all that can be known from it, which outlives its removal."""
         if not await self.routed.salvage(await asyncio.to_thread(self.files.salvage)):
-            why += "; before that, save what it serves: `lb group backup FILE` to another disk"
+            why += "; before that, save what it serves: `lb cluster backup FILE` to another disk"
         self._give_up("damaged", why)
 
     def _give_up(self, state: str, detail: str) -> None:
@@ -495,7 +495,7 @@ class Group:
             waiting = ", ".join(self.formation.waiting.for_)
             raise NoQuorum(
                 f"the group is still forming{f'; waiting for {waiting}' if waiting else ''}",
-                "start the others, or `lb group found`",
+                "start the others, or `lb cluster bootstrap`",
             )
         return self.replica
 

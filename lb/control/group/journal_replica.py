@@ -310,11 +310,11 @@ class JournalReplica:
 
     def _no_answer(self) -> NoQuorum:
         if not self.running:
-            return NoQuorum("this member of the group has stopped", "look at `lb group status`")
+            return NoQuorum("this member of the group has stopped", "look at `lb cluster status`")
         why = self.complaint or "it does not answer in time"
         return NoQuorum(
             f"the group's store can't decide: {why}",
-            "look at `lb group status`; traffic goes on meanwhile",
+            "look at `lb cluster status`; traffic goes on meanwhile",
         )
 
     def _forget_sent(self) -> None:

@@ -137,13 +137,13 @@ class LeaderCalls:
             raise RefusedError(
                 "conflict",
                 f"{wanted.name} is not heard, so it can't lead",
-                "`lb group status` shows who is",
+                "`lb cluster status` shows who is",
             )
         replica.transfer(wanted.id)
         patience = TRANSFER_SECONDS_MAX + ELECTION_SECONDS
         if await self._group.until(lambda: self._group.leader == wanted.id, patience):
             return {"leader": wanted.name}
-        raise NoQuorum(f"{wanted.name} has not taken over in time", "look at `lb group status`")
+        raise NoQuorum(f"{wanted.name} has not taken over in time", "look at `lb cluster status`")
 
     def leading(self) -> tuple[AnyReplica, LeaderTasks]:
         """Return what a leader works with; NoQuorum if we are none."""

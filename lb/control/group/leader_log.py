@@ -52,6 +52,6 @@ class LeaderLog:
             return
         log.warning(
             "the group has had no leader for %d s, so nothing can be changed; traffic goes on; "
-            "`lb group status` says whom it misses",
+            "`lb cluster status` says whom it misses",
             LEADERLESS_S,
         )

@@ -37,7 +37,7 @@ async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str
     if to == (OWN_LOGS if config is None or config.store is None else config.store):
         raise RefusedError("conflict", f"the registry is in {to} already")
     if moved and to not in ("", moved):  # Some may have gone over to there.
-        hint = "`lb store copy --undo` comes first"
+        hint = "`lb store migrate --undo` comes first"
         raise RefusedError("conflict", f"the registry has moved to {moved}", hint)
     if to == OWN_LOGS or (not to and moved in ("", OWN_LOGS)):
         return await _stop_writing(group, to, by)
@@ -94,7 +94,8 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
         if undo:
             raise StoreError(
                 f"an instance has gone over to {registry.moved} already",
-                "have the others go over too; from there `lb store copy --to members` leads back",
+                "have the others go over too; from there `lb store migrate --to members`"
+                " leads back",
             )
         raise StoreError(
             f"there is a group's registry already, at revision {replay.registry.revision}",

@@ -268,7 +268,8 @@ class GroupOperations(LeaderCalls):
             raise RefusedError(
                 "not-found",
                 f"no instance that could join answers at {address}: {error.message}",
-                f'start one there with node.name = "{name}" and group.join = ["{leader.address}"]',
+                f'start one there with node.name = "{name}"'
+                f' and cluster.join = ["{leader.address}"]',
             ) from None
         except PeerRefused as error:
             raise RefusedError(error.code, error.message, error.hint) from None
@@ -295,14 +296,14 @@ class GroupOperations(LeaderCalls):
     async def found(self, by: By) -> Plain:
         """Found the group though not every listed member has answered."""
         group = self._group
-        self._require_own_log("found")
+        self._require_own_log("bootstrap")
         if group.replica is not None or group.trouble is not None:
             raise RefusedError("conflict", "this instance belongs to a group already")
         if not await group.formation.found_now(FOUND_SECONDS_MAX):
             waiting = group.formation.waiting
             why = waiting.why or f"waiting for {', '.join(waiting.for_)}"
             raise RefusedError("conflict", f"it could not be founded: {why}")
-        return {"group": group.registry.id, "revision": group.registry.revision}
+        return {"cluster": group.registry.id, "revision": group.registry.revision}
 
     async def recover(self, lost: tuple[str, ...], by: By) -> Plain:
         """Make what we have a new group of one; see `disaster`."""
@@ -326,7 +327,7 @@ class GroupOperations(LeaderCalls):
         if config is not None and config.store is not None:
             raise RefusedError(
                 "in-a-store",
-                f"`lb group {what}` is for a log of our own, and this group's is in a store",
+                f"`lb cluster {what}` is for a log of our own, and this group's is in a store",
                 "see docs/stores.md for what to do instead",
             )
 
@@ -422,7 +423,7 @@ def _shown(member: Member) -> MemberStanding:
 def _ails(said: Plain) -> str:
     """Return why a member that lives can't be counted on, by what it says of itself; or nothing."""
     if said.get("trouble"):
-        return f"takes no part ({said['trouble']}), and `lb group status` there says why"
+        return f"takes no part ({said['trouble']}), and `lb cluster status` there says why"
     if said.get("full") == DISK_SILENT:
         return "learns of no change until the disk of its node.data_dir answers again"
     if said.get("full") == DISK_FULL:
@@ -434,14 +435,14 @@ def _lost_voters(standing: GroupStanding, apart: Mapping[str, Sign]) -> str:
     """Say which voters can't be counted on, how many more may be lost, and what to do."""
     silent = [each.name for each in standing.members if each.role == "voter" and each.silent]
     if not standing.quorum:
-        silent = []  # Then there is more to say of them than this: see `lb group status`.
+        silent = []  # Then there is more to say of them than this: see `lb cluster status`.
     more = f"only {standing.spare} more" if standing.spare else "no other"
     found = [in_words({name: sign for name, sign in apart.items() if standing.quorum})]
     silent = [name for name in silent if name not in apart]
     if silent:
         found.append(
             f"{', '.join(silent)}: not heard, and {more} of the voters may be lost; start it "
-            f"again, or, if it is gone for good, `lb group remove {silent[0]}`"
+            f"again, or, if it is gone for good, `lb cluster remove {silent[0]}`"
         )
     stuck = (f"{name} {why}" for name, why in standing.stuck.items() if name not in apart)
     return "; ".join(filter(None, [*found, *stuck]))

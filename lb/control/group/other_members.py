@@ -37,7 +37,7 @@ RUNS_ON = (
     " again: stop it, remove raft/ in its data_dir, start it"
 )
 ABSENT = (
-    "group.members names it, and the group does not have it; if it was removed and still runs, it"
+    "cluster.members names it, and the group does not have it; if it was removed and still runs, it"
     " serves an old registry: stop it, or have it join again; if it is gone, take it out there"
 )
 
@@ -123,8 +123,8 @@ class OtherMembers:
         if not why:
             return
         hint = (
-            "`lb group backup FILE` here keeps what only it knows; to go on, stop it, remove raft/ "
-            "in its data_dir, and start it again"
+            "`lb cluster backup FILE` here keeps what only it knows; to go on, stop it, remove "
+            "raft/ in its data_dir, and start it again"
         )
         assert group.identity is not None, "who takes part is a member"
         replica.halt(why, hint)

@@ -122,7 +122,7 @@ def decode_batch(data: bytes) -> Batch:
     except (struct.error, ValueError) as error:
         raise CannotApplyError(
             f"the store holds an entry that this version does not know: {error}",
-            "upgrade this instance, or see whether group.store is the right one",
+            "upgrade this instance, or see whether cluster.store is the right one",
         ) from None
     return Batch(writer, number, tuple(items))
 

@@ -376,10 +376,10 @@ class Replica:
 
     def _no_quorum(self) -> NoQuorum:
         if not self._running:
-            return NoQuorum("this member of the group has stopped", "look at `lb group status`")
+            return NoQuorum("this member of the group has stopped", "look at `lb cluster status`")
         return NoQuorum(
             "the group has no leader that could decide: a quorum of voters is not reachable",
-            "look at `lb group status`; traffic goes on meanwhile",
+            "look at `lb cluster status`; traffic goes on meanwhile",
         )
 
     # --- What comes in ------------------------------------------------------------------------

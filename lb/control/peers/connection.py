@@ -373,7 +373,7 @@ class PeerConnection(asyncio.Protocol):
             raise Refusal(
                 "wrong-name",
                 f"the certificate is for {', '.join(self.names) or 'nobody'}, not {self.peer.name}",
-                "`lb group cert` makes one for each member's name",
+                "`lb cluster cert` makes one for each member's name",
             )
 
     def _get_ready(self) -> None:

@@ -201,7 +201,7 @@ class _Side:
             raise Refusal(
                 "security",
                 f"{_spoken(greeting.mode)} on one side, {_spoken(ours.mode)} on the other",
-                "give all members the same `group.tls` or `group.secret`",
+                "give all members the same `cluster.tls` or `cluster.secret`",
             )
         if greeting.boot == ours.boot:
             raise Refusal("ourselves", "that address is this instance's own")
@@ -289,7 +289,7 @@ def _unproved() -> Refusal:
     return Refusal(
         "wrong-secret",
         "the proof does not fit: another secret, or somebody in between",
-        "give all members the same `group.secret`; while it changes, both",
+        "give all members the same `cluster.secret`; while it changes, both",
     )
 
 

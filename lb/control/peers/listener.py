@@ -67,7 +67,7 @@ class PeerListener:
             sock.close()
             raise OperatorError(
                 "the group listens beyond this machine with neither certificates nor a secret",
-                "set `group.tls` or `group.secret`, or listen on 127.0.0.1",
+                "set `cluster.tls` or `cluster.secret`, or listen on 127.0.0.1",
             )
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)  # Binds both ends.

@@ -390,7 +390,9 @@ class Peers:
             if reason is not None:
                 raise PeerRefused(reason.code, reason.message, reason.hint)
             believed = self._security.mode is Mode.CERTIFICATES
-            odd = "" if believed or connection.greeted else ", without a word: has it `group.tls`?"
+            odd = (
+                "" if believed or connection.greeted else ", without a word: has it `cluster.tls`?"
+            )
             why = PeerUnreachable(f"{address} closed the connection{odd}", there=believed)
             refused = False
         if refused and expected is not None:  # By each address that the name has.
@@ -424,7 +426,7 @@ class Peers:
         if self._security.mode is Mode.NONE and not all(is_loopback(host) for host, _ in found):
             raise OperatorError(
                 f"{address} is beyond this machine, with neither certificates nor a secret",
-                "set `group.tls` or `group.secret`",
+                "set `cluster.tls` or `cluster.secret`",
             )
         return found
 

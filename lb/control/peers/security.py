@@ -27,9 +27,11 @@ SECRETS_MAX: Final = 2
 _UNVOUCHED: Final = (18, 19)  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT and .._IN_CHAIN.
 _NO_MEMBER: Final = "it does not speak TLS 1.3: it is no member"
 _WORDS: Final = {  # By OpenSSL's reasons.
-    "UNVOUCHED": "nobody vouches for its certificate: has it the same `group.tls`?",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate: has it `group.tls`?",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it wants a certificate of its group: it has `group.tls`",
+    "UNVOUCHED": "nobody vouches for its certificate: has it the same `cluster.tls`?",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate: has it `cluster.tls`?",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": (
+        "it wants a certificate of its group: it has `cluster.tls`"
+    ),
     "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "what it sent was changed on the way",
     "WRONG_VERSION_NUMBER": _NO_MEMBER,
     "UNSUPPORTED_PROTOCOL": _NO_MEMBER,

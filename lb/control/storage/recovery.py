@@ -1,6 +1,6 @@
 """What a member's directory says: read, judged, and told apart from damage. Changes nothing.
 
-`read_log` is what a start, `lb storage verify` and `lb storage dump` have in common; `storage`
+`read_log` is what a start, `lb wal verify` and `lb wal dump` have in common; `storage`
 then makes good what a power cut may leave undone.
 """
 

@@ -267,7 +267,7 @@ class EtcdJournal:
         if code in (INVALID, DENIED, UNAUTHENTICATED):
             return StoreError(
                 f"{at} refuses us: {said}",
-                f"see group.store, group.store_password, and that it may write {self._prefix}*",
+                f"see cluster.store, cluster.store_password, and that it may write {self._prefix}*",
             )
         return StoreError(f"{at}: {said}", "see docs/stores.md")
 

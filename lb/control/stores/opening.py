@@ -14,7 +14,7 @@ from lb.pem import client_context
 
 
 def journal_of(config: Group) -> Journal:
-    """Return the journal that `group.store` names, not yet open. Blocks. StoreError."""
+    """Return the journal that `cluster.store` names, not yet open. Blocks. StoreError."""
     assert config.store is not None, "there is a store"
     place = store_place(config.store)
     password, tls = revealed(config.store_password), config.store_tls
@@ -44,5 +44,5 @@ def _context(tls: StoreTls) -> ssl.SSLContext:
         authorities = read_bundle(tls.ca).pem if tls.ca else None
         pair = read_pair(tls.cert, tls.key).pem if tls.cert else b""
     except BadCertificateError as error:
-        raise StoreError(f"group.store_tls: {error.message}", error.hint) from error
+        raise StoreError(f"cluster.store_tls: {error.message}", error.hint) from error
     return client_context(authorities=authorities, pair=pair)

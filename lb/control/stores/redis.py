@@ -149,7 +149,7 @@ class RedisJournal:
             case OutOfMemoryError():
                 return StoreFull(f"Redis is full: {error}", "raise its maxmemory")
             case AuthenticationError() | NoPermissionError():
-                return StoreError(said, "see group.store, and group.store_password")
+                return StoreError(said, "see cluster.store, and cluster.store_password")
             case BusyLoadingError():
                 return StoreAway(said, perhaps=False)
             case ConnectionError() | TimeoutError() | OSError():

@@ -288,14 +288,14 @@ class ZooKeeperJournal:
 
     def _unreachable(self) -> StoreAway:
         hint = "see that ZooKeeper runs, and has a quorum"
-        hint += ", and who is known to whom by group.store_tls" * self._client.use_ssl
+        hint += ", and who is known to whom by cluster.store_tls" * self._client.use_ssl
         return StoreAway(f"{self._servers} can't be reached", hint, perhaps=False)
 
     def _error(self, error: Exception) -> StoreError:
         said = f"{self._servers}: {str(error) or type(error).__name__}"
         if isinstance(error, AWAY):
             return StoreAway(said, "see that ZooKeeper runs, and has a quorum")
-        return StoreError(said, "see group.store, group.store_password and docs/stores.md")
+        return StoreError(said, "see cluster.store, cluster.store_password and docs/stores.md")
 
 
 def _cause(results: Sequence[Any]) -> Exception:

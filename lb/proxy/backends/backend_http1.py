@@ -266,7 +266,7 @@ class BackendConnection(Backend):
         self.deadline = NEVER
         self.close()
         if exchange is not None:
-            what = "response" if phase is _HEAD else "stall"
+            what = "response_header" if phase is _HEAD else "stall"
             exchange.backend_failed(Failure.TIMEOUT, f"timeouts.{what} of the upstream passed")
 
     def _be_patient(self, head: ResponseHead | None) -> float:

@@ -653,7 +653,7 @@ class Http2BackendStream(Backend):
 
     def on_deadline(self, now: float) -> None:
         """Give up waiting for the response, or for more of it."""
-        what = "response" if self._body is None else "stall"
+        what = "response_header" if self._body is None else "stall"
         exchange = self._exchange
         more = 0.0 if exchange is None else more_patience(exchange, self._head, self._stall_s)
         if more:

@@ -87,7 +87,9 @@ class LiveEndpoint:
         labels = {"upstream": upstream, "backend": self.key}
         total = "lb_backend_requests_total"
         classes = Slots(lambda n: meters.counter(total, **labels, code=f"{n}xx"), (2, 5))
-        self.answers = Tally(meters, classes, meters.histogram("lb_backend_seconds", **labels))
+        self.answers = Tally(
+            meters, classes, meters.histogram("lb_backend_first_byte_seconds", **labels)
+        )
 
         def counters(name: str, label: str, *at_once: str) -> Slots[str]:
             return Slots(lambda key: meters.counter(name, **labels, **{label: key}), at_once)

@@ -75,7 +75,7 @@ class Pool(ABC):
     def configure(self, policy: Upstream) -> None:
         """Take on an upstream's timeouts and bounds; also puts a closed pool back to use."""
         self.connect_timeout = policy.timeouts.connect
-        self.response_timeout = policy.timeouts.response
+        self.response_timeout = policy.timeouts.response_header
         self.stall_timeout = policy.timeouts.stall
         self._idle_max = policy.keepalive.idle_max
         self._idle_s = policy.keepalive.idle

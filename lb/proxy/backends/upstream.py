@@ -134,10 +134,10 @@ class LiveUpstream:
         `material` has the certificates that `policy.tls` names. `ejections` None: as before.
         """
         self.policy = policy
-        self.host, self.passed_over = policy.host, policy.retries.statuses
-        self.plain = policy.via and not policy.underscores
+        self.host_header, self.passed_over = policy.host_header, policy.retries.statuses
+        self.plain = policy.via and not policy.underscores_in_headers
         self.budget.share = policy.retries.budget
-        self._limit = -(-policy.limits.per_backend // self._workers)
+        self._limit = -(-policy.limits.requests_per_backend // self._workers)
         now = monotonic()
         before, self._endpoints = self._endpoints, {}
         unknown = Health.CHECKING if policy.checked else Health.UNCHECKED
@@ -287,7 +287,7 @@ class LiveUpstream:
         if self._limit and endpoint.running >= self._limit:
             self._full.add(endpoint)
         if self.balancer.counts:
-            self.balancer.taken(endpoint)
+            self.balancer.on_request_start(endpoint)
 
     def give_back(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
         """
@@ -298,7 +298,7 @@ class LiveUpstream:
         endpoint.in_flight -= 1
         balancer = self.balancer
         if balancer.counts:
-            balancer.returned(endpoint)
+            balancer.on_request_end(endpoint)
         if seconds and balancer.observes:
             balancer.observe(endpoint, seconds, now)
             usual = self._usual_s or seconds
@@ -319,7 +319,7 @@ class LiveUpstream:
         for live in tuple(self._failed_at):
             live.in_flight -= live.failed_places.free(live.in_a_row, now)
             if self.balancer.counts:
-                self.balancer.returned(live)
+                self.balancer.on_request_end(live)
             if not live.failed_places.count:
                 self._failed_at.discard(live)
 
@@ -431,7 +431,9 @@ class LiveUpstream:
             live.weight = live.full_weight
         judged = [(live, live.health) for live in self._endpoints.values()]
         before = set(self._usable)
-        usable, self.panicking = eligible(judged, self.policy.panic, self._ejected, before)
+        usable, self.panicking = eligible(
+            judged, self.policy.panic_threshold, self._ejected, before
+        )
         self._meters.view[self._panic] = self.panicking
         self._warm_at = NEVER
         if self.policy.slow_start and self.policy.balance != "hash":

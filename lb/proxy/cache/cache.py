@@ -101,7 +101,7 @@ class WorkerCache:
             return None
         found = CacheView(self, self._meters, route.name, upstream, route.cache)
         lives = chain.lives if chain is not None else ()
-        found.sessions = [name.encode() for live in lives for name in live.plugin.sessions]
+        found.sessions = [name.encode() for live in lives for name in live.plugin.session_headers]
         return found.answers
 
     def question(self, received: bytes, forwarded: bytes) -> Question | None:
@@ -148,7 +148,7 @@ class WorkerCache:
             for place in found for each in tuple(place.answers) if self.holds(each)
         ]  # fmt: skip
         reasons = sorted({place.reason for place in found} - {""})
-        return orjson.dumps([{"worker": worker, "kept": kept, "because": reasons}])
+        return orjson.dumps([{"worker": worker, "kept": kept, "reason": reasons}])
 
 
 class CacheView:
@@ -162,7 +162,7 @@ class CacheView:
         self._counters: Slots[str] = Slots(
             lambda result: meters.counter("lb_cache_requests_total", route=route, result=result)
         )
-        self.limits = Limits(settings.lifetime, settings.stale)
+        self.limits = Limits(settings.default_ttl, settings.stale)
         self.body_max = settings.body_max
         self.sessions: list[bytes] = []  # fields of answers that are for one client
         self.too_long = f"its body is over route.{route}.cache.body_max"
@@ -193,7 +193,7 @@ class CacheView:
         if kept is not None and self.all.holds(kept):
             # A slow response can be stale on arrival. It still serves the requests that waited.
             if kept.left(now) > 0 or (exchange.cache and kept.stored >= exchange.waited_since):
-                self._give(exchange, kept, "waited" if exchange.cache else "hit")
+                self._give(exchange, kept, "collapsed" if exchange.cache else "hit")
                 return True
         else:
             kept = None
@@ -243,7 +243,7 @@ class CacheView:
             exchange.waited_since, exchange.waits = now, 0
         may_wait = exchange.waits < WAITS_MAX and now < exchange.waited_since + WAIT_S_MAX
         if flight is not None and not alone and may_wait:
-            exchange.cache = "waited"
+            exchange.cache = "collapsed"
             exchange.waits += 1
             exchange.serve(Waiter(exchange, flight, teller, lines))
             return True

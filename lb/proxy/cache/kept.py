@@ -30,7 +30,7 @@ TAG_BYTES: Final = 128  # and each of its tags
 # unpinned. The end of a body is therefore copied: as much as such a buffer can hold.
 COPIED_TAIL: Final = 3 * PIECE
 
-_ABORTED: Final = Reply(503, "limited", "the client stalled, and cache.memory was needed")
+_ABORTED: Final = Reply(503, "resource_limited", "the client stalled, and cache.memory was needed")
 _ALL_THERE: Final = LengthBody(0)
 # What a backend is told of who asks: None for somebody whom nobody else is, else the fields that
 # plugins write.

@@ -114,7 +114,7 @@ class Recorder(ResponseStage):
     ) -> None:
         old, exchange, self._answer = self._old, self._exchange, _PASSES
         if old is not None and head.status == 304 and old.conditions:
-            self._give(self._renew(old, head, now), "renewed", now)
+            self._give(self._renew(old, head, now), "revalidated", now)
         elif head.status >= 500 and self._stands_in(now):
             assert old is not None, "see _stands_in"
             self._fail(now)

@@ -150,7 +150,7 @@ class ClientConnection(Client):
         self.draining = False
         self.refusal: Reply | None = None  # over a limit: gets this, and is closed
         self.ends: Ends | None = None  # as a PROXY header had them
-        self.network = ""  # what it counts under for `limits.per_client`, if it does
+        self.network = ""  # what it counts under for `limits.connections_per_client`, if it does
         self.exchange = None
         self.logins = None
         self.deadline = NEVER

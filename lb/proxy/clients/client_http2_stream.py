@@ -336,7 +336,7 @@ class Http2Stream(Client):
         head, _, body = data.partition(b"\r\n\r\n")
         line, _, lines = head.partition(b"\r\n")
         fields = [(b":status", line[9:12]), *fields_of(b"\r\n" + lines)]
-        if reply.end != "ok" and grpc.is_call(self._request):
+        if reply.outcome != "ok" and grpc.is_call(self._request):
             own = (b"date", b"proxy-status")
             fields = [
                 (b":status", b"200"),

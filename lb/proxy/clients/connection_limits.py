@@ -62,7 +62,9 @@ class ConnectionLimits:
             lambda reason: meters.counter(name, listener=listener, reason=reason)
         )
         self.limits: Slots[str] = Slots(
-            lambda limit: meters.counter("lb_limits_total", listener=listener, limit=limit)
+            lambda limit: meters.counter(
+                "lb_limit_rejections_total", listener=listener, limit=limit
+            )
         )
         self.streams = meters.counter("lb_http2_streams_total", listener=listener)
         self._resets: Slots[str] = Slots(

@@ -46,7 +46,9 @@ class ProxiesInFront:
             return
         unknown = _BY_HTTPS.search(head) is not None
         says = "https" if unknown else "nothing"
-        meters.view[meters.counter("lb_unknown_proxies_total", listener=listener, says=says)] += 1
+        meters.view[
+            meters.counter("lb_untrusted_forwarded_total", listener=listener, proto=says)
+        ] += 1
         if unknown and self._now - self._said.get(listener, -SAY_AGAIN_S) >= SAY_AGAIN_S:
             self._said[listener] = self._now
             log.warning(

@@ -125,9 +125,10 @@ class ProxyHeaderReader:
             client.network = network
             return
         client.connection_limits.open -= 1
-        client.connection_limits.turn_away("per_client")
-        setting = f"listener.{client.listener.name}.limits.per_client"
-        detail = f"{setting} ({client.listener.limits.per_client}) are open from your address"
+        client.connection_limits.turn_away("connections_per_client")
+        setting = f"listener.{client.listener.name}.limits.connections_per_client"
+        limit = client.listener.limits.connections_per_client
+        detail = f"{setting} ({limit}) are open from your address"
         client.refusal = Reply(429, "client_limited", detail)
 
     def _settle(self) -> None:

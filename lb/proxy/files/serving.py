@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
-_NOT_THERE: Final = Reply(404, "ok", fields=(("Cache-Control", "no-store"),))
-_BUSY: Final = Reply(503, "limited", "too many requests wait for this folder's disk")
+_NOT_THERE: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
+_BUSY: Final = Reply(503, "resource_limited", "too many requests wait for this folder's disk")
 TARGET_KEPT_MAX: Final = 256  # octets of one whose name is remembered
 _GIVEN: Final = LengthBody(0)  # all of it comes with its head
 

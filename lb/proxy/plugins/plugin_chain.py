@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from lb.http1.ip import network_of
 from lb.http1.replies import Reply
-from lb.plugin.api import End, Plugin, Request, RequestHook, Response, ResponseHook
+from lb.plugin.api import Plugin, Request, RequestHook, Response, ResponseHook, Result
 from lb.plugin.code import FAILURES, described, line_in
 from lb.plugin.state import RequestState
 from lb.telemetry.metrics import BOUNDS, SUM, Meters
@@ -185,7 +185,7 @@ class Chain:
         self.sampling = False  # The next one is measured, for the metrics.
         self._asking: tuple[tuple[RequestHook, LivePlugin, int], ...] = ()
         self._responding: tuple[tuple[ResponseHook, LivePlugin, int], ...] = ()
-        self._finishing: tuple[tuple[Callable[[Request, End], None], LivePlugin, int], ...] = ()
+        self._finishing: tuple[tuple[Callable[[Request, Result], None], LivePlugin, int], ...] = ()
         self.arrange(monotonic())
 
     def arrange(self, now: float) -> None:
@@ -272,7 +272,7 @@ class Chain:
             before = now
         return None
 
-    def finish(self, req: Request, end: End) -> None:
+    def finish(self, req: Request, end: Result) -> None:
         """Tell those that were asked how it went."""
         before = monotonic()
         for hook, live, at in self._finishing:
@@ -295,12 +295,12 @@ def _refuse(live: LivePlugin) -> RequestHook:
     return refuse
 
 
-def _tell_late(live: LivePlugin) -> Callable[[Request, End], None]:
+def _tell_late(live: LivePlugin) -> Callable[[Request, Result], None]:
     """Return what tells one that is off of those alone that it was asked about before."""
     plugin: Any = live.plugin
     since = live.off_until - OFF_S
 
-    def tell(req: Request, end: End) -> None:
+    def tell(req: Request, end: Result) -> None:
         if monotonic() - end.seconds < since:
             plugin.on_finish(req, end)
 

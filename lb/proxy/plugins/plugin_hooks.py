@@ -24,7 +24,7 @@ from lb.http1.head import RequestHead, ResponseHead, altered, field_values, made
 from lb.http1.lists import without_cookies
 from lb.http1.replies import REASONS, Reply, body_of, has_body
 from lb.http2.grpc import converses
-from lb.plugin import End, Request, Response, Transform, Try
+from lb.plugin import Request, Response, Result, Transform, Try
 from lb.plugin.code import FAILURES, contained
 from lb.plugin.state import RequestState, ResponseState
 from lb.proxy.bodies.stages import ResponseStage
@@ -83,7 +83,7 @@ def _as_it_came(req: RequestState, exchange: Exchange) -> bool:
     # Names that plugins looked after are asked for where others may pass for them, or come again:
     # `metadata_of`, `request_trailers`.
     upstream = exchange.upstream
-    passes = upstream is not None and upstream.policy.underscores
+    passes = upstream is not None and upstream.policy.underscores_in_headers
     passes = passes or bool(exchange.head.fields.trailer)
     return not (headers.claimed and (passes or converses(headers.kept)))
 
@@ -223,7 +223,7 @@ class PluginHooks(ResponseStage):
             self.after.send_reply(reply)
             return
         self._shown = True
-        head = made_head(reply.status, reply.fields, len(body_of(reply)))
+        head = made_head(reply.status, reply.headers, len(body_of(reply)))
         res = Response(head, "", has_body(reply, self._exchange.method))
 
         def then(other: Reply | None) -> None:
@@ -270,7 +270,7 @@ class PluginHooks(ResponseStage):
             for name in _KEPT_OF_ERRORS
             for value in field_values(head.fields.kept, name.encode())
         )
-        reply = Reply(head.status, "ok", fields=fields)
+        reply = Reply(head.status, "ok", headers=fields)
         return on_page(reply, page, exchange.request_id.decode("latin-1"), upstream)
 
     def _replace(
@@ -358,7 +358,7 @@ class PluginHooks(ResponseStage):
         if chain.finishes and self._state.asked >= 0:
             chain.finish(
                 self._req,
-                End(
+                Result(
                     exchange.status,
                     end,
                     now - exchange.started,
@@ -374,7 +374,7 @@ class PluginHooks(ResponseStage):
 
     def _reworked(self, reply: Reply, res: Response) -> Reply:
         """Return a reply of ours as the plugins changed it."""
-        fields = tuple(res.headers) if res._headers is not None else reply.fields
+        fields = tuple(res.headers) if res._headers is not None else reply.headers
         body: str | bytes | None = reply.body
         if res.transforms and res.has_body:
             try:
@@ -383,7 +383,7 @@ class PluginHooks(ResponseStage):
                 return self._blame("on_response", error) or reply
         elif res.status != reply.status:
             body = body_of(reply)
-        return replace(reply, status=res.status, fields=fields, body=body)
+        return replace(reply, status=res.status, headers=fields, body=body)
 
     def _pass_on(
         self,

@@ -60,7 +60,7 @@ class LiveContext:
         rng: random.Random,
     ) -> None:
         self.log = logging.getLogger(f"lb.plugin.{name}")
-        self.place = place
+        self.config_path = place
         self.rng = rng
         self._name = name
         self._host = host
@@ -258,7 +258,7 @@ class PluginHost:
 
     def _told_by(self, plans: WorkerConfig) -> dict[str, frozenset[str]]:
         """Return upstream: in which headers plugins say who somebody is, on any way there."""
-        if not any(live.plugin.tells for live in self._lives.values()):
+        if not any(live.plugin.identity_headers for live in self._lives.values()):
             return {}
         told: dict[str, frozenset[str]] = {}
         names = [each.name for each in plans.upstreams]
@@ -271,7 +271,9 @@ class PluginHost:
                 else:
                     upstreams = [route.upstream] if route.upstream else [s for s, _ in route.split]
                 lives = self._lives_on(listener, route)
-                tells = frozenset(name.lower() for live in lives for name in live.plugin.tells)
+                tells = frozenset(
+                    name.lower() for live in lives for name in live.plugin.identity_headers
+                )
                 for upstream in upstreams if tells else ():
                     told[upstream] = told.get(upstream, frozenset()) | tells
         return told
@@ -369,8 +371,11 @@ class PluginHost:
             broken.reason = error.message if isinstance(error, PluginError) else described(error)
             broken.put_off(began, monotonic())
             if plugin is not None:  # What only it may say, nobody else says meanwhile.
-                broken.tells, broken.cookies = plugin.tells, plugin.cookies
-                broken.sessions = plugin.sessions
+                broken.identity_headers, broken.private_cookies = (
+                    plugin.identity_headers,
+                    plugin.private_cookies,
+                )
+                broken.session_headers = plugin.session_headers
                 with suppress(PluginError):  # It may have nothing to let go of yet.
                     guarded(plugin.stop, f"plugin {use.plugin}", code.file)
             return broken
@@ -380,7 +385,7 @@ class PluginHost:
 
     def _live(self, use: PluginUse, plugin: Plugin[Any]) -> LivePlugin:
         code = self._code[use.plugin]
-        for each in ("tells", "cookies", "sessions"):
+        for each in ("identity_headers", "private_cookies", "session_headers"):
             if isinstance(getattr(plugin, each), str):  # ("x-user") is one name, not seven letters.
                 setattr(plugin, each, (getattr(plugin, each),))
         live = LivePlugin(
@@ -453,4 +458,4 @@ class _Broken(Plugin[None]):
 
 
 def _cookies_of(lives: Iterable[LivePlugin]) -> frozenset[str]:
-    return frozenset(name for live in lives for name in live.plugin.cookies)
+    return frozenset(name for live in lives for name in live.plugin.private_cookies)

@@ -98,7 +98,7 @@ class Stage(FakeAdmin):
 
     def answer(self, asked: Asked) -> tuple[int, Any]:
         """Answer; what each instance says has a path of its own only for tests."""
-        if asked.query.get("view") == "group" and asked.path == "/v1/overview":
+        if asked.query.get("view") == "cluster" and asked.path == "/v1/overview":
             return super().answer(Asked(asked.method, "/members", {}, asked.headers, None))
         if asked.method == "GET" and "/backends/" in asked.path:
             self.asked.append(asked)

@@ -59,7 +59,7 @@ def history() -> Plain:
     return {"interval_s": POINT_SECONDS, "columns": COLUMNS, "points": points}
 
 
-def backend(key: str, address: str, per_s: float, **more: Any) -> Plain:
+def backend(key: str, address: str, requests_per_s: float, **more: Any) -> Plain:
     """One backend, well unless `more` says otherwise."""
     return {
         "key": key,
@@ -74,20 +74,20 @@ def backend(key: str, address: str, per_s: float, **more: Any) -> Plain:
         "revision": 31,
         "forced": None,
         "usable": True,
-        "why": "",
+        "reason": "",
         "health": "healthy",
         "ejected": False,
         "check": {"ok": True, "reason": "status 200"},
         "since": NOW - 86_000,
         "down_s": 0.0,
         "unlike": {},
-        "per_s": per_s,
-        "failing_per_s": 0.0,
-        "requests": round(per_s * 86_000),
+        "requests_per_s": requests_per_s,
+        "failures_per_s": 0.0,
+        "requests": round(requests_per_s * 86_000),
         "errors": 3,
         "retries": 2,
         "ejections": 0,
-        "in_flight": round(per_s / 40),
+        "in_flight": round(requests_per_s / 40),
         "p50_ms": 5.8,
         "p99_ms": 41.0,
         **more,
@@ -106,7 +106,7 @@ def upstream(name: str, backends: list[Plain], **more: Any) -> Plain:
         "usable": sum(each["usable"] for each in backends),
         "all": len(backends),
         "found": len(backends),
-        **rates(sum(each["per_s"] for each in backends)),
+        **rates(sum(each["requests_per_s"] for each in backends)),
         "queue": 0,
         "active": sum(each["in_flight"] for each in backends),
         "errors": sum(each["errors"] for each in backends),
@@ -121,17 +121,17 @@ def upstream(name: str, backends: list[Plain], **more: Any) -> Plain:
 def upstreams() -> list[Plain]:
     """Three, of which two have a backend that is out, each for another reason."""
     leaving = {"state": "draining", "until": NOW + 1500, "usable": False}
-    leaving |= {"why": "draining: new kernel", "in_flight": 3}
+    leaving |= {"reason": "draining: new kernel", "in_flight": 3}
     refused = {
         "usable": False,
-        "why": "connection refused",
+        "reason": "connection refused",
         "health": "unhealthy",
         "ejected": True,
         "check": {"ok": False, "reason": "connection refused"},
         "since": NOW - 190,
         "down_s": 41.0,
         "errors": 812,
-        "failing_per_s": 0.4,
+        "failures_per_s": 0.4,
         "ejections": 2,
     }
     slower = {"source": "api", "unlike": {"p50_ms": "takes 46 ms, 11 ms are usual"}}
@@ -193,7 +193,7 @@ def standing() -> Plain:
         "pid": 812,
         "uptime_s": 1_086_000,
         "ready": True,
-        "unready": None,
+        "not_ready_reason": None,
         "stopping": False,
         "build": "0",
         "upgrade": None,
@@ -221,7 +221,7 @@ def overview() -> Plain:
     """A shop, on an afternoon."""
     return {
         **standing(),
-        "group": group(),
+        "cluster": group(),
         "revision": 31,
         "traffic": TRAFFIC,
         "alarms": [],
@@ -270,7 +270,7 @@ def group() -> Plain:
         "commit": 4410,
         "applied": 4410,
         "quorum": True,
-        "spare": 1,
+        "failure_tolerance": 1,
         "state": "ok",
         "detail": "",
         "age_s": 0.0,
@@ -283,7 +283,7 @@ def instances() -> Plain:
     """What each instance says of itself."""
     said = {
         "ready": True,
-        "unready": None,
+        "not_ready_reason": None,
         "started": NOW - 1_086_000,
         "generation": 14,
         "workers": 4,
@@ -319,7 +319,7 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
         "query": "",
         "proto": "HTTP/1.1",
         "status": status,
-        "ms": 31.4,
+        "duration_ms": 31.4,
         "connect_ms": None,
         "first_byte_ms": None,
         "bytes_in": 0,
@@ -327,18 +327,22 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
         "route": "api",
         "upstream": "api",
         "backend": "10.0.1.22:9000",
-        "tries": [{"backend": "10.0.1.22:9000", "ms": 30.2, "end": end}],
+        "tries": [{"backend": "10.0.1.22:9000", "duration_ms": 30.2, "outcome": end}],
         "reused": False,
-        "end": end,
+        "outcome": end,
         **more,
     }
 
 
 def exchanges() -> Plain:
     """Some that failed."""
-    slow = {"tries": [{"backend": "10.0.1.23:9000", "ms": 30_001.0, "end": "backend_timeout"}]}
+    slow = {
+        "tries": [
+            {"backend": "10.0.1.23:9000", "duration_ms": 30_001.0, "outcome": "backend_timeout"}
+        ]
+    }
     return {
-        "exchanges": [
+        "requests": [
             exchange(4, "/v1/carts/8812", 502, "backend_reset", method="POST", proto="HTTP/2"),
             exchange(71, "/v1/report", 504, "backend_timeout", ms=30_001.2, **slow),
             exchange(190, "/v1/carts/77", 502, "backend_refused"),
@@ -364,17 +368,17 @@ def changes() -> list[Plain]:
 
 
 ANSWERS: dict[str, Any] = {
-    "/v1/exchanges": exchanges(),
+    "/v1/requests": exchanges(),
     "/v1/session": {"name": "ops", "role": "admin", "ttl": None},
     "/v1/overview": overview(),
-    "/v1/history": history(),
+    "/v1/traffic": history(),
     "/v1/changes": {"changes": changes()},
     "/v1/clients": {
         "clients": [
             {
                 "client": name,
-                "per_s": 40.0,
-                "failing_per_s": 0.2,
+                "requests_per_s": 40.0,
+                "failures_per_s": 0.2,
                 "connections": held,
                 "blocked": None,
             }
@@ -397,7 +401,7 @@ ANSWERS: dict[str, Any] = {
         ],
     },
     "/v1/rollouts": {
-        "in_force": None,
+        "active": None,
         "voting": None,
         "members": {},
         "rollouts": [],

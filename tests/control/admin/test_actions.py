@@ -102,7 +102,7 @@ def test_explain_names_the_route_and_who_may_be_chosen(office: Office) -> None:
         ("127.0.0.1:9001", False),
         ("127.0.0.1:9002", True),
     ]
-    assert plain["candidates"][0]["why"] == "no: draining"
+    assert plain["candidates"][0]["reason"] == "no: draining"
     assert explained(office, url="http://x.example/ö")["path"] == "/%C3%B6"
 
 
@@ -113,8 +113,8 @@ def test_explain_does_not_deny_who_goes_on_until_its_first_check(office: Office)
 
     first, second = explained(office)["candidates"]
 
-    assert first["why"] == "only if it took traffic before: checking"
-    assert second["why"] == "yes"
+    assert first["reason"] == "only if it took traffic before: checking"
+    assert second["reason"] == "yes"
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_explain_tells_each_way_a_request_may_end(
     plain = explained(office, **question)
 
     assert (plain["answer"], plain.get("status"), plain["route"]) == (answer, status, route)
-    assert plain["because"]
+    assert plain["reason"]
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ def test_explain_takes_the_listener_that_speaks_as_the_url_says() -> None:
 
 def test_explain_says_what_a_request_will_not_become(office: Office) -> None:
     def because(upgrade: str) -> str:
-        return str(explained(office, headers=[["Upgrade", upgrade]])["because"])
+        return str(explained(office, headers=[["Upgrade", upgrade]])["reason"])
 
     assert "Upgrade: tcp is taken off" in because("tcp")
     assert "Upgrade" not in because("WebSocket")
@@ -189,7 +189,7 @@ def test_explain_says_when_health_is_ignored(office: Office) -> None:
     plain = explained(office)
 
     assert plain["panic"] is True
-    assert all("health is ignored" in each["why"] for each in plain["candidates"])
+    assert all("health is ignored" in each["reason"] for each in plain["candidates"])
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def test_status_has_the_design_s_shape(office: Office) -> None:
     assert plain["ready"] is True
     assert set(plain["config"]) >= {"generation", "error", "on_disk", "source"}
     assert plain["workers"] == [{"slot": 0, "pid": 2, "up": True, "edition": 1, "restarts": 0}]
-    group = plain["group"]
+    group = plain["cluster"]
     assert (group["role"], group["leader"], group["quorum"]) == ("leader", "a", True)
     assert group["revision"] == 2
     assert {"term", "state"} <= set(group)
@@ -127,7 +127,7 @@ def test_counters_of_a_backend_are_shown(office: Office) -> None:
     view[office.instance.meters.counter("lb_backend_requests_total", **labels, code="5xx")] += 2
     view[office.instance.meters.counter("lb_backend_errors_total", **labels, kind="connect")] += 3
     view[office.instance.meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
-    base = office.instance.meters.histogram("lb_backend_seconds", **labels)
+    base = office.instance.meters.histogram("lb_backend_first_byte_seconds", **labels)
     for _ in range(10):
         office.instance.meters.observe(base, 0.004)
 
@@ -140,7 +140,7 @@ def test_counters_of_a_backend_are_shown(office: Office) -> None:
 
 def test_latencies_are_those_of_the_last_minute(office: Office) -> None:
     instance = office.instance
-    base = instance.meters.histogram("lb_backend_seconds", upstream="app", backend="b")
+    base = instance.meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend="b")
     recent = Recent(instance)
     instance.meters.observe(base, 2.5)  # Long ago: before the first picture.
     recent.turn(instance.reading())
@@ -169,7 +169,7 @@ def test_a_backend_in_trouble_is_named(office: Office) -> None:
 
     def said() -> dict[str, str]:
         found = recent.troubles(instance.reading())["backends_in_trouble"]
-        return {each["backend"]: each["why"] for each in found}
+        return {each["backend"]: each["reason"] for each in found}
 
     meters.view[counter("a", "5xx")] += 900  # Of another night.
     recent.turn(instance.reading())
@@ -180,7 +180,7 @@ def test_a_backend_in_trouble_is_named(office: Office) -> None:
         meters.view[counter(backend, end)] += count
     meters.view[counter("gone", "5xx", "app")] += 9  # Of which the registry knows others.
     for backend, seconds in (("f", 4.0), ("g", 0.01)):
-        base = meters.histogram("lb_backend_seconds", upstream="shop", backend=backend)
+        base = meters.histogram("lb_backend_first_byte_seconds", upstream="shop", backend=backend)
         for _ in range(10):
             meters.observe(base, seconds)
 
@@ -241,7 +241,7 @@ def test_the_config_in_force_is_shown_with_units(office: Office) -> None:
         (f"{APP}/backends/127.0.0.1:1", "not-found"),
         ("/v1/nothing", "not-found"),
         ("/nothing", "not-found"),
-        ("/v1/exchanges/1", "not-found"),
+        ("/v1/requests/1", "not-found"),
         ("/v1/locks/one", "not-found"),
     ],
 )
@@ -255,11 +255,13 @@ def test_who_could_not_be_asked_for_a_request_is_named(office: Office) -> None:
         office.instance.group.joined(name)
     office.instance.group.said["exchange"] = {"b": {}, "c": {"error": "no answer in time"}}
 
-    detail = office.get("/v1/exchanges/1-1").plain["detail"]
+    detail = office.get("/v1/requests/1-1").plain["detail"]
     assert detail == "nobody remembers a request 1-1, but not all were asked: c could not be"
 
 
-@pytest.mark.parametrize("query", ["rows=x", "since=x", f"rows={'9' * 400}", f"since={'9' * 400}"])
+@pytest.mark.parametrize(
+    "query", ["limit=x", "since=x", f"limit={'9' * 400}", f"since={'9' * 400}"]
+)
 def test_what_is_no_number_is_our_callers_mistake(office: Office, query: str) -> None:
     assert office.get(f"/v1/changes?{query}").code == "bad-request"
 
@@ -371,7 +373,7 @@ def test_a_body_has_a_time(office: Office, monkeypatch: pytest.MonkeyPatch) -> N
         with closing(connection.getresponse()) as response:
             assert isinstance(response, HTTPResponse)
             assert response.status == 408
-            assert json.loads(response.read())["code"] == "too-slow"
+            assert json.loads(response.read())["code"] == "request-timeout"
 
 
 def test_a_bug_is_logged_and_answered_without_its_traceback(
@@ -382,7 +384,7 @@ def test_a_bug_is_logged_and_answered_without_its_traceback(
     with caplog.at_level(logging.ERROR, "lb.admin"):
         answer = office.get("/v1/status")
 
-    assert (answer.status, answer.code) == (500, "our-error")
+    assert (answer.status, answer.code) == (500, "internal-error")
     assert b"Traceback" not in answer.body
     assert b"secret" not in answer.body
     assert "a secret of ours" in caplog.text
@@ -621,6 +623,6 @@ def test_editions_are_read_beside_the_loop(office: Office, monkeypatch: pytest.M
         monkeypatch.setattr(module, "serving_of", read)
     office.instance.remembered.append(exchange(4, "/x", 502, "backend_reset", id="1-1"))
 
-    assert office.get("/v1/exchanges/1-1").status == 200
+    assert office.get("/v1/requests/1-1").status == 200
     assert office.ask("POST", "/v1/explain", {"method": "GET", "url": "/"}).status == 200
     assert where == ["beside", "beside"]

@@ -21,7 +21,9 @@ def clients_wait(office: Office) -> None:
 
 def clients_are_turned_away(office: Office) -> None:
     meters = office.instance.meters
-    meters.view[meters.counter("lb_limits_total", listener="web", limit="connections")] += 12
+    meters.view[
+        meters.counter("lb_limit_rejections_total", listener="web", limit="connections")
+    ] += 12
 
 
 def the_disk_is_slow(office: Office) -> None:
@@ -45,8 +47,10 @@ def a_log_was_rotated_badly(office: Office) -> None:
 
 def a_proxy_is_unknown(office: Office) -> None:
     meters = office.instance.meters
-    meters.view[meters.counter("lb_unknown_proxies_total", listener="web", says="https")] += 9
-    meters.view[meters.counter("lb_unknown_proxies_total", listener="web", says="nothing")] += 1
+    meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="https")] += 9
+    meters.view[
+        meters.counter("lb_untrusted_forwarded_total", listener="web", proto="nothing")
+    ] += 1
 
 
 def requests(office: Office, **codes: int) -> None:

@@ -35,14 +35,14 @@ PRIVILEGED = [
     'acme.eab_key_file = "a"',
     'acme.directory = "https://a.example/"',
     'include = "a.toml"',
-    'plugins.folders = ["a"]',
+    'plugins.dirs = ["a"]',
     'plugins.enable = "a"',
     'plugins."*code".a.source = "a"',
     'plugins.use = { use = "basic_auth", file = "/a" }',
     'route.a.plugins = [{ use = "jwt", key_file = "/a" }]',
     'listener.a.plugins = { use = "jwt", jwks_file = "/a" }',
     'plugins.use = ["request_id", { use = "maintenance", page = "/a" }]',
-    'route.plugins.plugins = { use = "maintenance", switch = "/a" }',
+    'route.plugins.plugins = { use = "maintenance", flag_file = "/a" }',
     'listener.a.address = "${WHERE}:80"',
     'upstream.a.keepalive.idle = "${IDLE}"',
     'version = "${PIN:-1}"',
@@ -81,7 +81,7 @@ def test_the_unix_socket_and_a_token_are_trusted(trusted: Office, tmp_path: Path
     with guarded(tmp_path) as office:
         for each, headers in ((trusted, {}), (office, bearer("admin"))):
             assert each.ask("POST", "/v1/rollouts", body, **headers).status == 201
-            assert b"${SITE}" in each.get("/v1/group/backup", **headers).body
+            assert b"${SITE}" in each.get("/v1/cluster/backup", **headers).body
 
 
 def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
@@ -98,22 +98,22 @@ def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
 
 def test_the_registry_is_not_handed_out(office: Office) -> None:
     office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
-    refused = office.get("/v1/group/backup", Authorization="Bearer made-up")
+    refused = office.get("/v1/cluster/backup", Authorization="Bearer made-up")
     assert refused.status == 403
     assert "tokens = " in refused.plain["hint"]
-    assert office.ask("POST", "/v1/store/copy", {"to": "redis://127.0.0.1:9"}).status == 403
+    assert office.ask("POST", "/v1/store/migrate", {"to": "redis://127.0.0.1:9"}).status == 403
     assert not office.instance.group.called
 
 
 @pytest.mark.parametrize("text", [PRIVILEGED[0], 'kubernetes.server = "http://127.0.0.1:9"'])
 def test_a_restore_smuggles_in_no_rollout(office: Office, trusted: Office, text: str) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
-    backup = trusted.get("/v1/group/backup").plain
+    backup = trusted.get("/v1/cluster/backup").plain
     backup["rollouts"][0]["config"] = text
-    assert office.ask("POST", "/v1/group/restore", backup).status == 403
+    assert office.ask("POST", "/v1/cluster/restore", backup).status == 403
     assert office.instance.store.registry.rollouts == ()
     backup["rollouts"][0]["config"] = WITH_SECRET
-    assert office.ask("POST", "/v1/group/restore", backup).status == 200
+    assert office.ask("POST", "/v1/cluster/restore", backup).status == 200
 
 
 def test_a_halted_member_is_backed_up_without_secrets(
@@ -122,11 +122,11 @@ def test_a_halted_member_is_backed_up_without_secrets(
     office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     standing = office.instance.group.standing
     monkeypatch.setattr(
-        office.instance.group, "standing", lambda: replace(standing(), state="stopped-apply")
+        office.instance.group, "standing", lambda: replace(standing(), state="halted")
     )
-    result = CliRunner().invoke(lb, ["group", "backup", "-"], env={"LB_ADMIN": office.address})
+    result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": office.address})
     assert "rollouts were left out" in result.stderr
     assert MARKER not in result.stdout
     backup = json.loads(result.stdout)
     assert backup["upstreams"]["app"]["backends"]
-    assert office.ask("POST", "/v1/group/restore", backup).status == 200
+    assert office.ask("POST", "/v1/cluster/restore", backup).status == 200

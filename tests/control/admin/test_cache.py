@@ -107,9 +107,9 @@ def test_a_script_hears_who_has_not_confirmed(office: Office) -> None:
 def test_one_instance_alone_is_purged_without_a_write(office: Office) -> None:
     revision = office.instance.store.registry.revision
 
-    result = purge(office, "--tag", "a", "--path", "/x", "--here")
+    result = purge(office, "--tag", "a", "--path", "/x", "--local")
 
     assert result.exit_code == 0, result.stderr
     assert office.instance.purged_here == [("a", "", "/x", "")]
     assert office.instance.store.registry.revision == revision
-    assert purge(office, "--tag", "\n", "--here").exit_code != 0
+    assert purge(office, "--tag", "\n", "--local").exit_code != 0

@@ -82,7 +82,12 @@ def test_what_cannot_be_is_refused(office: Office, words: list[str], says: str) 
 
 def test_the_busiest_of_all_instances_come_first(office: Office) -> None:
     def asks(client: str, often: float, errors: float = 0.0) -> dict[str, object]:
-        return {"client": client, "per_s": often, "failing_per_s": errors, "connections": 0}
+        return {
+            "client": client,
+            "requests_per_s": often,
+            "failures_per_s": errors,
+            "connections": 0,
+        }
 
     own = asks("192.0.2.1", 5.0), asks("192.0.2.2", 4.0, 4.0), asks("198.51.100.9", 1.0)
     office.instance.clients = [*own, asks("unix:", 0.5)]
@@ -109,7 +114,8 @@ def test_a_client_of_a_blocked_network_shows_as_blocked(office: Office) -> None:
     """An IPv6 network of 32 bits is none of one IPv4 address."""
     clients = {"2001:db8:7::/64": True, "2001:dead:7::/64": False, "192.0.2.9": True}
     office.instance.clients = [
-        {"client": each, "per_s": 1.0, "failing_per_s": 0.0, "connections": 1} for each in clients
+        {"client": each, "requests_per_s": 1.0, "failures_per_s": 0.0, "connections": 1}
+        for each in clients
     ]
     for network in ("2001:db8::/32", "192.0.2.0/24"):
         run(office, "block", network)
@@ -124,4 +130,4 @@ def test_explaining_says_that_a_client_is_blocked(office: Office) -> None:
 
     told = office.ask("POST", "/v1/explain", question).plain
     assert (told["answer"], told["status"]) == ("refuse", 403)
-    assert "lb client list" in told["because"]
+    assert "lb client list" in told["reason"]

@@ -52,7 +52,7 @@ def view(browser: Browser, fake: Stage) -> Iterator[View]:
 
 
 def with_group(**more: Any) -> Plain:
-    return {**scene.overview(), "group": group() | more}
+    return {**scene.overview(), "cluster": group() | more}
 
 
 def event(number: int, *changes: Plain, **more: Any) -> str:
@@ -72,7 +72,7 @@ def test_every_view_fits_and_is_drawn(
             "upstreams": "connection refused",
             "traffic": "api.shop.example",
             "requests": "HTTP/2 from 203.0.113.9",
-            "group": "3 of 3 instances answer",
+            "cluster": "3 of 3 instances answer",
             "changes": "backup on db1",
             "instance": "/etc/lb/lb.toml",
         }.items():
@@ -94,7 +94,7 @@ def test_every_view_fits_and_is_drawn(
 
 
 def test_members_are_shown_and_followed(view: View, fake: Stage) -> None:
-    view.open("group")
+    view.open("cluster")
 
     view.shows("#group-state", "3 voters: any 1 may be lost")
     view.shows("#group-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410")
@@ -118,10 +118,10 @@ def test_what_can_be_done_is_in_sight_beside_long_names(
     names = [f"ip-10-77-0-{i}.eu-central-1.compute.internal:8080" for i in range(60)]
     many = scene.upstream("many", [scene.backend(name, name, 1.0) for name in names])
     now = with_upstream(many)
-    now["group"]["members"][0]["name"] = "lb-1.frankfurt.infrastructure.example"
+    now["cluster"]["members"][0]["name"] = "lb-1.frankfurt.infrastructure.example"
     fake.says("GET /v1/overview", now)
     with view_of(browser, f"http://{fake.address}/", width) as view:
-        for name, last in (("upstreams", names[-1]), ("group", "lb-3")):
+        for name, last in (("upstreams", names[-1]), ("cluster", "lb-3")):
             view.open(name)
             cell = view.row(last).first.locator("td.acts")
             cell.scroll_into_view_if_needed(timeout=PATIENCE_MS)
@@ -141,7 +141,7 @@ def test_a_backend_that_is_unlike_the_others_stands_out(view: View) -> None:
 
 def test_charts_begin_with_their_first_point(view: View, fake: Stage) -> None:
     told = scene.history()
-    fake.says("GET /v1/history", told | {"points": told["points"][-1:]})
+    fake.says("GET /v1/traffic", told | {"points": told["points"][-1:]})
     view.open()
 
     for shape in ("#by-class polygon >> nth=0", "#times polyline >> nth=0"):
@@ -167,7 +167,7 @@ def test_what_is_wrong_stands_first(view: View, fake: Stage) -> None:
     now["config"] = now["config"] | {"error": "lb.toml:1:1: error: no\n    1 | x"}
     now["upstreams"] = [scene.upstream("shop", [], usable=0, all=3)]
     now["workers"][1]["up"] = False
-    failing = {"upstream": "api", "backend": "b", "why": "7 of its last 9 requests failed"}
+    failing = {"upstream": "api", "backend": "b", "reason": "7 of its last 9 requests failed"}
     now["traffic"] = now["traffic"] | {"backends_in_trouble": [failing]}
     off = "plugin tea is off: it failed too often; the log says why"
     now["alarms"] = [{"alarm": "plugin-off", "text": off, "view": "requests"}]
@@ -248,7 +248,7 @@ def test_a_group_that_is_not_well_is_said_loudly(
 ) -> None:
     fake.says("GET /v1/overview", with_group(**more))
 
-    view.open("group")
+    view.open("cluster")
 
     view.shows("#trouble", says)
     view.shows("#group-state", says)
@@ -258,8 +258,10 @@ def test_a_group_that_is_not_well_is_said_loudly(
 
 
 def test_the_leader_is_moved_once_that_is_confirmed(view: View, fake: Stage) -> None:
-    fake.refuses("POST /v1/group/transfer", 503, "no-quorum", "lb-1 did not take over in time")
-    view.open("group")
+    fake.refuses(
+        "POST /v1/cluster/transfer-leader", 503, "no-quorum", "lb-1 did not take over in time"
+    )
+    view.open("cluster")
 
     view.press("Make lb-1 the leader")
     view.shows("dialog", "Hand leadership to lb-1?")
@@ -268,7 +270,7 @@ def test_the_leader_is_moved_once_that_is_confirmed(view: View, fake: Stage) -> 
     view.press("Make lb-1 the leader")
     view.press("Make leader")
     view.shows("dialog .trouble", "Lb-1 did not take over in time")
-    fake.says("POST /v1/group/transfer", {"leader": "lb-1"})
+    fake.says("POST /v1/cluster/transfer-leader", {"leader": "lb-1"})
     fake.says("GET /v1/overview", with_group(leader="lb-1"))
     view.press("Make leader")
 
@@ -351,13 +353,13 @@ def test_thousands_of_backends_are_searched_not_drawn(view: View, fake: Stage) -
     expect(view.tab.get_by_label("Find a backend")).to_have_value("b42")
     view.tab.wait_for_event("request", lambda each: "find=b42" in each.url, timeout=PATIENCE_MS)
     view.press("Show more")
-    view.tab.wait_for_event("request", lambda each: "rows=2400" in each.url, timeout=PATIENCE_MS)
+    view.tab.wait_for_event("request", lambda each: "limit=2400" in each.url, timeout=PATIENCE_MS)
     assert view.errors == []
 
 
 def test_of_thousands_of_upstreams_those_in_trouble_come_first(view: View, fake: Stage) -> None:
     """All of them would be 130,000 elements, at which a browser stands still for seconds."""
-    down = {"usable": False, "why": "refused", "health": "unhealthy"}
+    down = {"usable": False, "reason": "refused", "health": "unhealthy"}
     many = [
         scene.upstream(
             f"u{i}", [scene.backend(f"10.0.0.{i}:80", "", 1.0, **(down if i == 777 else {}))]

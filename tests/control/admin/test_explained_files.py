@@ -43,11 +43,11 @@ def test_it_says_what_the_folder_has(
         "host": "a",
         "path": path,
         "method": method,
-        "because": "the route",
+        "reason": "the route",
         "status": None,
     }
 
     told = asyncio.run(with_files(plain, plans))
 
     assert told["status"] == status
-    assert said in told["because"]
+    assert said in told["reason"]

@@ -38,8 +38,8 @@ TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
             "of late 7 of 116 requests failed: 7 no_backend at upstream shop",
         ),
         (
-            {("", "", "GET", "503", "limited"): 1},
-            "of late 1 of 116 requests failed: 1 limited",
+            {("", "", "GET", "503", "resource_limited"): 1},
+            "of late 1 of 116 requests failed: 1 resource_limited",
         ),
         (
             {("shop", "a", "POST", "502", "backend_stale"): 2},

@@ -26,7 +26,7 @@ from lb.registry import Restore
 def test_the_group_has_the_design_s_shape(office: Office) -> None:
     office.instance.group.joined("b")
 
-    plain = office.get("/v1/group").plain
+    plain = office.get("/v1/cluster").plain
 
     assert {"id", "role", "leader", "term", "revision", "commit", "applied"} <= set(plain)
     assert (plain["name"], plain["role"], plain["leader"]) == ("a", "leader", "a")
@@ -57,7 +57,7 @@ def test_one_member_tells_what_is_wrong_with_the_others(office: Office) -> None:
     group.more = {"outsiders": {"d": "it was removed"}}
 
     shown = run("status", office=office).stdout
-    of_group = run("group", "status", office=office).stdout
+    of_group = run("cluster", "status", office=office).stdout
 
     assert "  b: no room on its disk\n  d: it was removed\n" in shown
     assert "its own" not in shown, "it stands among the alarms of this instance"
@@ -71,8 +71,8 @@ def test_while_forming_it_says_whom_it_waits_for(office: Office) -> None:
     group.members.clear()
     group.more = {"waiting_for": ("b", "c"), "detail": "b and c have not answered", "age_s": 4.5}
 
-    plain = office.get("/v1/group").plain
-    status = office.get("/v1/status").plain["group"]
+    plain = office.get("/v1/cluster").plain
+    status = office.get("/v1/status").plain["cluster"]
 
     assert (plain["members"], plain["waiting_for"]) == ([], ["b", "c"])
     for shown in (plain, status):
@@ -86,12 +86,12 @@ def test_status_says_what_the_group_is_and_where_the_config_comes_from(office: O
     plain = office.get("/v1/status").plain
 
     assert plain["config"]["source"] == str(office.instance.path)
-    group = plain["group"]
+    group = plain["cluster"]
     assert (group["role"], group["leader"], group["quorum"]) == ("follower", "", False)
     assert (group["state"], group["term"], group["revision"]) == ("no-quorum", 3, 2)
 
 
-@pytest.mark.parametrize("path", ["/v1/status", "/v1/group", APP, "/v1/upstreams/nope"])
+@pytest.mark.parametrize("path", ["/v1/status", "/v1/cluster", APP, "/v1/upstreams/nope"])
 def test_every_answer_says_revision_and_term(office: Office, path: str) -> None:
     answer = office.get(path)
 
@@ -113,15 +113,15 @@ def test_metrics_tell_of_the_group(office: Office) -> None:
         for family in text_string_to_metric_families(text)
         for sample in family.samples
     }
-    assert samples["lb_group_role", "leader"] == 1
-    assert samples["lb_group_role", "follower"] == 0
-    assert samples["lb_group_term",] == 3
-    assert samples["lb_group_commit_index",] == 9
-    assert samples["lb_group_applied_index",] == 8
-    assert samples["lb_group_leader_changes_total",] == 4
-    assert samples["lb_group_append_seconds",] == 0.002
-    assert samples["lb_group_member_lag_entries", "b"] == 2
-    assert samples["lb_group_quorum",] == 1
+    assert samples["lb_cluster_role", "leader"] == 1
+    assert samples["lb_cluster_role", "follower"] == 0
+    assert samples["lb_cluster_term",] == 3
+    assert samples["lb_cluster_commit_index",] == 9
+    assert samples["lb_cluster_applied_index",] == 8
+    assert samples["lb_cluster_leader_changes_total",] == 4
+    assert samples["lb_cluster_append_seconds",] == 0.002
+    assert samples["lb_cluster_member_lag_entries", "b"] == 2
+    assert samples["lb_cluster_quorum",] == 1
     assert samples["lb_registry_age_seconds",] == 1.5
 
 
@@ -144,7 +144,7 @@ def test_whether_it_may_be_stopped(
     group.joined("watcher", voter=False)
     group.quorum = quorum
 
-    plain = office.get("/v1/group/ok-to-stop").plain
+    plain = office.get("/v1/cluster/ok-to-stop").plain
 
     assert plain["ok"] is ok
     assert plain["reason"]
@@ -181,14 +181,14 @@ def test_a_learner_may_always_be_stopped_where_there_is_a_quorum(office: Office)
     group.joined("b")
     group.joined("a", voter=False)
 
-    assert office.get("/v1/group/ok-to-stop").plain["ok"] is True
+    assert office.get("/v1/cluster/ok-to-stop").plain["ok"] is True
 
 
 # --- What may be done to it -------------------------------------------------------------------
 
 
 def test_members_are_added_and_removed(office: Office) -> None:
-    member = "/v1/group/members/d"
+    member = "/v1/cluster/members/d"
 
     added = office.ask("PUT", member, {"address": "10.0.0.4:9901"})
     removed = office.ask("DELETE", f"{member}?force=true")
@@ -201,26 +201,26 @@ def test_members_are_added_and_removed(office: Office) -> None:
 
 
 def test_leadership_is_handed_over(office: Office) -> None:
-    assert office.ask("POST", "/v1/group/transfer", {"to": "c"}).plain == {"leader": "c"}
-    assert office.ask("POST", "/v1/group/transfer").plain == {"leader": "b"}
+    assert office.ask("POST", "/v1/cluster/transfer-leader", {"to": "c"}).plain == {"leader": "c"}
+    assert office.ask("POST", "/v1/cluster/transfer-leader").plain == {"leader": "b"}
     assert office.instance.group.called == [("transfer", "c"), ("transfer", None)]
 
 
 def test_founding_and_recovery_are_passed_on(office: Office) -> None:
-    assert office.ask("POST", "/v1/group/found", {}).status == 200
-    assert office.ask("POST", "/v1/group/recover", {"lost": ["b", "c"]}).status == 200
+    assert office.ask("POST", "/v1/cluster/bootstrap", {}).status == 200
+    assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b", "c"]}).status == 200
     assert office.instance.group.called == [("found",), ("recover", ("b", "c"))]
 
 
 def test_who_has_lost_nobody_does_not_recover(office: Office) -> None:
     """It made a new group each time, and left the old one's log behind."""
-    assert office.ask("POST", "/v1/group/recover", {"lost": []}).code == "bad-request"
+    assert office.ask("POST", "/v1/cluster/recover", {"lost": []}).code == "bad-request"
     assert office.instance.group.called == []
 
 
 def test_recovery_by_the_unix_socket(tmp_path: Path) -> None:
     with office_in(tmp_path, unix=True) as office:
-        assert office.ask("POST", "/v1/group/recover", {"lost": ["b"]}).status == 200
+        assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]}).status == 200
 
 
 def test_recovery_only_from_the_machine_itself(
@@ -228,7 +228,7 @@ def test_recovery_only_from_the_machine_itself(
 ) -> None:
     monkeypatch.setattr(admin_group, "is_local", lambda _: False)
 
-    answer = office.ask("POST", "/v1/group/recover", {"lost": ["b"]})
+    answer = office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]})
 
     assert (answer.status, answer.code) == (403, "forbidden")
     assert office.instance.group.called == []
@@ -251,23 +251,23 @@ def test_who_is_on_this_machine(remote: str, local: bool) -> None:
 @pytest.mark.parametrize(
     ("method", "path", "body", "says"),
     [
-        ("PUT", "/v1/group/members/d", {}, "address"),
-        ("PUT", "/v1/group/members/d", {"address": 9901}, "address"),
-        ("PUT", "/v1/group/members/d", {"address": "10.0.0.4"}, "no port"),
-        ("PUT", "/v1/group/members/d", {"address": "unix:/x"}, "address"),
-        ("PUT", "/v1/group/members/d", {"address": "10.0.0.4:1", "x": 1}, "x"),
-        ("PUT", "/v1/group/members/d%20e", {"address": "10.0.0.4:1"}, "no name"),
-        ("PUT", f"/v1/group/members/{'d' * 64}", {"address": "10.0.0.4:1"}, "no name"),
-        ("DELETE", "/v1/group/members/d?force=maybe", None, "force"),
-        ("POST", "/v1/group/transfer", {"to": 3}, "member"),
-        ("POST", "/v1/group/transfer", {"too": "b"}, "too"),
-        ("POST", "/v1/group/found", {"now": True}, "now"),
-        ("POST", "/v1/group/recover", {}, "lost"),
-        ("POST", "/v1/group/recover", {"lost": "b,c"}, "lost"),
-        ("POST", "/v1/group/recover", {"lost": [1]}, "no name"),
-        ("POST", "/v1/group/recover", {"lost": ["b"] * 17}, "lost"),
-        ("POST", "/v1/group/restore", {}, "backup"),
-        ("POST", "/v1/group/restore", {"id": 1, "revision": 1, "upstreams": []}, "backup"),
+        ("PUT", "/v1/cluster/members/d", {}, "address"),
+        ("PUT", "/v1/cluster/members/d", {"address": 9901}, "address"),
+        ("PUT", "/v1/cluster/members/d", {"address": "10.0.0.4"}, "no port"),
+        ("PUT", "/v1/cluster/members/d", {"address": "unix:/x"}, "address"),
+        ("PUT", "/v1/cluster/members/d", {"address": "10.0.0.4:1", "x": 1}, "x"),
+        ("PUT", "/v1/cluster/members/d%20e", {"address": "10.0.0.4:1"}, "no name"),
+        ("PUT", f"/v1/cluster/members/{'d' * 64}", {"address": "10.0.0.4:1"}, "no name"),
+        ("DELETE", "/v1/cluster/members/d?force=maybe", None, "force"),
+        ("POST", "/v1/cluster/transfer-leader", {"to": 3}, "member"),
+        ("POST", "/v1/cluster/transfer-leader", {"too": "b"}, "too"),
+        ("POST", "/v1/cluster/bootstrap", {"now": True}, "now"),
+        ("POST", "/v1/cluster/recover", {}, "lost"),
+        ("POST", "/v1/cluster/recover", {"lost": "b,c"}, "lost"),
+        ("POST", "/v1/cluster/recover", {"lost": [1]}, "no name"),
+        ("POST", "/v1/cluster/recover", {"lost": ["b"] * 17}, "lost"),
+        ("POST", "/v1/cluster/restore", {}, "backup"),
+        ("POST", "/v1/cluster/restore", {"id": 1, "revision": 1, "upstreams": []}, "backup"),
         ("POST", f"{FIRST}/renew", {"ttl": "9s"}, "ttl"),
     ],
 )
@@ -297,7 +297,10 @@ def test_what_the_group_refuses_keeps_its_code(
 ) -> None:
     office.instance.group.error = error
 
-    for method, path in (("DELETE", "/v1/group/members/d"), ("POST", "/v1/group/transfer")):
+    for method, path in (
+        ("DELETE", "/v1/cluster/members/d"),
+        ("POST", "/v1/cluster/transfer-leader"),
+    ):
         answer = office.ask(method, path)
 
         assert (answer.status, answer.code) == (status, code)
@@ -310,19 +313,19 @@ def test_a_group_that_does_not_answer_is_not_waited_for_for_ever(
     monkeypatch.setattr(admin_group, "ACT_SECONDS_MAX", 0.05)
     office.instance.group.hangs = True
 
-    assert office.ask("POST", "/v1/group/transfer").code == "unknown-outcome"
+    assert office.ask("POST", "/v1/cluster/transfer-leader").code == "unknown-outcome"
 
 
 # --- Backup and restore -----------------------------------------------------------------------
 
 
 def test_what_was_backed_up_is_restored_in_one_revision(trusted: Office) -> None:
-    kept = trusted.get("/v1/group/backup")
+    kept = trusted.get("/v1/cluster/backup")
     assert 'filename="registry-2.json"' in kept.headers["Content-Disposition"]
     trusted.ask("PATCH", FIRST, {"weight": 7})
     trusted.ask("PUT", f"{APP}/backends/127.0.0.1:9009")
 
-    answer = trusted.ask("POST", "/v1/group/restore?note=oops", kept.plain)
+    answer = trusted.ask("POST", "/v1/cluster/restore?note=oops", kept.plain)
 
     assert answer.status == 200
     assert answer.plain["revision"] > 1_000_000
@@ -339,14 +342,16 @@ def test_what_was_backed_up_is_restored_in_one_revision(trusted: Office) -> None
 def test_a_backup_may_be_larger_than_other_bodies(
     trusted: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept = trusted.get("/v1/group/backup").body
+    kept = trusted.get("/v1/cluster/backup").body
     padded = kept[:-1] + b" " * BODY_BYTES_MAX + b"}"
     typed: dict[str, Any] = {"Content_Type": "application/json"}
 
-    assert trusted.ask("POST", "/v1/group/restore", data=padded, **typed).status == 200
-    assert trusted.ask("POST", "/v1/group/transfer", data=padded, **typed).code == "too-large"
+    assert trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed).status == 200
+    assert (
+        trusted.ask("POST", "/v1/cluster/transfer-leader", data=padded, **typed).code == "too-large"
+    )
     monkeypatch.setattr(admin_group, "RESTORE_BYTES_MAX", len(kept))
-    answer = trusted.ask("POST", "/v1/group/restore", data=padded, **typed)
+    answer = trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed)
     assert (answer.status, answer.code) == (413, "too-large")
 
 
@@ -354,7 +359,7 @@ def test_a_backup_may_be_larger_than_other_bodies(
 def test_a_restore_that_is_not_json_changes_nothing(office: Office, data: bytes) -> None:
     typed: dict[str, Any] = {"Content_Type": "application/json"}
 
-    assert office.ask("POST", "/v1/group/restore", data=data, **typed).code == "bad-request"
+    assert office.ask("POST", "/v1/cluster/restore", data=data, **typed).code == "bad-request"
     assert office.instance.memory_store.proposed[-1].kind == "apply-file"
 
 
@@ -384,7 +389,7 @@ def test_bad_input_changes_nothing(
 def test_a_body_that_never_ends_is_cut_off(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_group, "RESTORE_BODY_SECONDS_MAX", 0.05)
     head = (
-        b"POST /v1/group/restore HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n"
+        b"POST /v1/cluster/restore HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n"
         b"Content-Type: application/json\r\n\r\n{"
     )
 
@@ -393,4 +398,4 @@ def test_a_body_that_never_ends_is_cut_off(office: Office, monkeypatch: pytest.M
         answer = client.recv(65536)
 
     assert answer.startswith(b"HTTP/1.1 408")
-    assert json.loads(answer.partition(b"\r\n\r\n")[2])["code"] == "too-slow"
+    assert json.loads(answer.partition(b"\r\n\r\n")[2])["code"] == "request-timeout"

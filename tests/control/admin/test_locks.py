@@ -78,7 +78,7 @@ def test_nobody_takes_the_lock_by_which_certificates_are_ordered(office: Office)
         office.ask("PUT", path, {"token": 7}),
         office.ask("DELETE", f"{path}?token=7"),
     ):
-        assert (asked.status, asked.plain["code"]) == (403, "not-allowed")
+        assert (asked.status, asked.plain["code"]) == (403, "insufficient-role")
     assert office.ask("POST", f"{path}/break").status == 404
     assert office.ask("PUT", "/v1/locks/acme-nightly", {"owner": "me"}).status == 201
 

@@ -61,7 +61,7 @@ def test_a_consistent_read_does_not_wait_for_ever(
 
 
 def seen(health: str, in_flight: int = 0) -> dict[str, Any]:
-    return {"health": health, "usable": True, "why": "", "in_flight": in_flight}
+    return {"health": health, "usable": True, "reason": "", "in_flight": in_flight}
 
 
 def test_the_view_of_the_group_shows_each_member_s(office: Office) -> None:
@@ -72,7 +72,7 @@ def test_the_view_of_the_group_shows_each_member_s(office: Office) -> None:
     group.said["view"] = {"b": said, "c": {"error": "it is slow"}}
     office.judge("app", "127.0.0.1:9001", Health.HEALTHY)
 
-    members = office.get(f"{APP}?view=group").plain["members"]
+    members = office.get(f"{APP}?view=cluster").plain["members"]
 
     assert group.called == [("view", {"upstream": "app"})]
     assert members["a"] == {
@@ -90,15 +90,15 @@ def test_the_view_of_one_backend_and_of_all_upstreams(office: Office) -> None:
     one = {"127.0.0.1:9001": seen("unhealthy", 3)}
     group.said["view"] = {"b": {"revision": 1, "backends": one}}
 
-    assert office.get(f"{FIRST}?view=group").plain["members"] == {
+    assert office.get(f"{FIRST}?view=cluster").plain["members"] == {
         "a": {"revision": 2, **seen("checking")},
         "b": {"revision": 1, **seen("unhealthy", 3)},
     }
-    second = office.get(f"{APP}/backends/127.0.0.1:9002?view=group").plain["members"]
+    second = office.get(f"{APP}/backends/127.0.0.1:9002?view=cluster").plain["members"]
     assert second["b"] == {"revision": 1, "health": None, "in_flight": 0}
 
     group.said["view"] = {"b": {"revision": 1, "upstreams": {"app": one}}}
-    app, images = office.get("/v1/upstreams?view=group").plain["upstreams"]
+    app, images = office.get("/v1/upstreams?view=cluster").plain["upstreams"]
     assert app["members"]["b"] == {"revision": 1, "backends": one}
     assert images["members"]["b"] == {"revision": 1, "backends": {}}
     assert images["members"]["a"]["backends"] == {"one": seen("unchecked")}
@@ -174,7 +174,7 @@ def test_a_config_has_one_name_in_whatever_folder_it_is(tmp_path: Path) -> None:
         path = tmp_path / folder / "lb.toml"
         (tmp_path / folder / plugins).mkdir(parents=True, exist_ok=True)
         path.write_text(
-            f'[plugins]\nfolders = ["{plugins}"]\n'
+            f'[plugins]\ndirs = ["{plugins}"]\n'
             '[listener.web]\naddress = "127.0.0.1:1"\nupstream = "a"\n[upstream.a]\nbackends = []\n'
         )
         return config_hash(load(str(path), {}).config, str(path.parent))

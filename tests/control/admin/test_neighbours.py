@@ -24,10 +24,10 @@ def columns(*backends: Lately) -> list[list[str]]:
 @pytest.mark.parametrize(
     ("odd", "column"),
     [
-        (USUAL._replace(asked=0, half=None), "per_s"),
-        (USUAL._replace(asked=900), "per_s"),
-        (USUAL._replace(weight=3), "per_s"),
-        (USUAL._replace(failed=9), "failing_per_s"),
+        (USUAL._replace(asked=0, half=None), "requests_per_s"),
+        (USUAL._replace(asked=900), "requests_per_s"),
+        (USUAL._replace(weight=3), "requests_per_s"),
+        (USUAL._replace(failed=9), "failures_per_s"),
         (USUAL._replace(half=0.03), "p50_ms"),
     ],
 )
@@ -57,7 +57,7 @@ def test_nobody_stands_out_without_a_reason(backends: list[Lately]) -> None:
 def test_of_two_it_is_the_worse() -> None:
     worse = Lately(asked=40, failed=8, half=0.4, weight=1)
 
-    assert columns(USUAL, worse) == [[], ["per_s", "failing_per_s", "p50_ms"]]
+    assert columns(USUAL, worse) == [[], ["requests_per_s", "failures_per_s", "p50_ms"]]
 
 
 def test_it_is_seen_in_what_the_workers_counted(office: Office) -> None:
@@ -83,7 +83,7 @@ def test_it_is_seen_in_what_the_workers_counted(office: Office) -> None:
 
     recent.turn(office.instance.reading())
 
-    assert recent.unlike == {"app": {odd: {"per_s": "gets 15% of its share of requests"}}}
+    assert recent.unlike == {"app": {odd: {"requests_per_s": "gets 15% of its share of requests"}}}
 
 
 def test_lb_top_says_it_too() -> None:

@@ -42,7 +42,7 @@ def test_one_answer_has_all_that_the_dashboard_draws(office: Office) -> None:
     for part in ("traffic", "listeners", "routes"):
         one, other = (each[part] if part == "traffic" else each[part][0] for each in (told, staged))
         assert other.keys() <= one.keys(), part
-    summary = office.get("/v1/overview?view=group").plain["members"]["a"]
+    summary = office.get("/v1/overview?view=cluster").plain["members"]["a"]
     assert scene.instances()["members"]["lb-1"].keys() <= summary.keys()
     assert summary["troubled"] == {"app/127.0.0.1:9002": "refused"}
 
@@ -55,11 +55,11 @@ def test_backends_are_searched_and_those_in_trouble_come_first(office: Office) -
         return [each["key"] for upstream in plain["upstreams"] for each in upstream["backends"]]
 
     assert keys("find=ONE") == ["one"]
-    assert keys("rows=0") == []
-    assert keys("upstream=app&rows=1") == ["127.0.0.1:9002"]
+    assert keys("limit=0") == []
+    assert keys("upstream=app&limit=1") == ["127.0.0.1:9002"]
     assert office.get("/v1/overview?upstream=none").code == "not-found"
     for rows in ("x", "-1", "1000000"):
-        assert office.get(f"/v1/overview?rows={rows}").code == "bad-request"
+        assert office.get(f"/v1/overview?limit={rows}").code == "bad-request"
     assert office.get("/v1/overview?view=all").code == "bad-request"
 
 
@@ -150,8 +150,8 @@ EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
 LONG = {  # What of an answer takes a second with thousands of upstreams.
     "GET /v1/config": "lb.config.schema:Config.model_dump_json",
     "POST /v1/explain": "lb.control.admin.actions:explain",
-    "GET /v1/group/backup": "office:to_plain",
-    "POST /v1/group/restore": "lb.control.admin.group:registry_from_plain",
+    "GET /v1/cluster/backup": "office:to_plain",
+    "POST /v1/cluster/restore": "lb.control.admin.group:registry_from_plain",
     "GET /metrics": "lb.control.admin.metrics:gauges",
 }
 
@@ -161,7 +161,7 @@ def test_what_takes_long_does_so_beside_the_loop(
     trusted: Office, monkeypatch: pytest.MonkeyPatch, asked: str
 ) -> None:
     """It has leases and the group's heartbeats to attend to."""
-    kept = trusted.get("/v1/group/backup").plain
+    kept = trusted.get("/v1/cluster/backup").plain
     made = pkgutil.resolve_name(LONG[asked])
     on_loop: list[bool] = []
 
@@ -171,7 +171,7 @@ def test_what_takes_long_does_so_beside_the_loop(
 
     monkeypatch.setattr(LONG[asked].replace(":", "."), noted)
     method, path = asked.split()
-    body = {"POST /v1/explain": EXPLAINED, "POST /v1/group/restore": kept}.get(asked)
+    body = {"POST /v1/explain": EXPLAINED, "POST /v1/cluster/restore": kept}.get(asked)
 
     assert trusted.ask(method, path, body).status == 200
     assert not on_loop[-1]
@@ -180,7 +180,7 @@ def test_what_takes_long_does_so_beside_the_loop(
 def test_who_scrape_at_once_share_an_answer(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Anybody may ask `admin.probe`, and each answer is the work of a second."""
+    """Anybody may ask `admin.probe_address`, and each answer is the work of a second."""
     come, go_on = threading.Semaphore(0), threading.Event()
     texts: list[tuple[bytes, str]] = []
 
@@ -221,7 +221,7 @@ def test_rates_are_what_two_readings_differ_by() -> None:
     meters = Meters(memory)
     labels = {"listener": "web", "route": "", "upstream": "app", "method": "GET"}
     ok, bad = (meters.counter("lb_requests_total", **labels, code=code) for code in ("200", "502"))
-    took = meters.histogram("lb_request_seconds", route="", upstream="app")
+    took = meters.histogram("lb_request_duration_seconds", route="", upstream="app")
     streams = meters.counter("lb_http2_streams_total", listener="web")
     meters.view[ok] += 1000
     reading = Reading([memory])
@@ -248,7 +248,13 @@ def test_what_was_kept_is_counted_by_route() -> None:
     memory = create_memory()
     meters, reading = Meters(memory), Reading([memory])
     before = Moment(100.0, reading.anew())
-    for result, count in {"hit": 20, "waited": 5, "stale": 5, "renewed": 7, "miss": 9}.items():
+    for result, count in {
+        "hit": 20,
+        "collapsed": 5,
+        "stale": 5,
+        "revalidated": 7,
+        "miss": 9,
+    }.items():
         slot = meters.counter("lb_cache_requests_total", route="shop", result=result)
         meters.view[slot] += count
 
@@ -265,7 +271,7 @@ def test_the_last_hour_is_kept_and_no_more(office: Office) -> None:
 
     assert len(plain["points"]) == 360
     assert len(plain["points"][0]) == len(COLUMNS)
-    assert office.get("/v1/history").plain["columns"] == list(COLUMNS)
+    assert office.get("/v1/traffic").plain["columns"] == list(COLUMNS)
 
 
 def test_one_mistake_does_not_end_the_history(

@@ -25,7 +25,13 @@ def test_an_open_admin_is_closed_to_whoever_a_proxy_brings(tmp_path: Path, unix:
             "X_Forwarded_For",
             "X-Real-IP",
         ):
-            for path in ("/v1/status", "/v1/group/backup", "/metrics", "/v1/events", "/v1/session"):
+            for path in (
+                "/v1/status",
+                "/v1/cluster/backup",
+                "/metrics",
+                "/v1/events",
+                "/v1/session",
+            ):
                 fields: dict[str, Any] = {field: "1.1 somebody"}
                 answer = office.get(path, **fields)
                 assert (answer.status, answer.code) == (401, "unauthorized"), (field, path)

@@ -53,8 +53,8 @@ def test_it_hears_that_an_address_is_out_of_bounds_and_not_what_a_name_leads_to(
     named = office.ask("PUT", "/v1/upstreams/app/backends/localhost:80", {"ttl": "15s"}, **MINE)
 
     assert (near.status, near.plain["routed"]) == (201, False)
-    assert "outside" in near.plain["backend"]["why"]
-    assert (named.plain["routed"], named.plain["backend"]["why"]) == (True, None)
+    assert "outside" in near.plain["backend"]["reason"]
+    assert (named.plain["routed"], named.plain["backend"]["reason"]) == (True, None)
 
 
 def test_it_hears_what_it_said_and_until_when_and_nothing_else(office: Office) -> None:
@@ -73,7 +73,7 @@ def test_it_hears_what_it_said_and_until_when_and_nothing_else(office: Office) -
         "backup": False,
         "labels": {"rack": "7"},
         "ttl": 15.0,
-        "why": None,
+        "reason": None,
     }
     assert renewed.keys() <= {"ttl", "suspect"}
 

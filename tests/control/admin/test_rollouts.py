@@ -13,7 +13,7 @@ from office import Answer, Office
 
 from lb.cli.tree import lb
 
-CONFIG = 'version = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":8080"\n'
+CONFIG = 'serial = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":8080"\n'
 
 
 def offer(office: Office, config: object = CONFIG, **more: Any) -> Answer:
@@ -32,17 +32,17 @@ def test_a_config_is_offered_shown_and_taken_back(office: Office) -> None:
         "rollout": rollout["id"],
         "problem": "",
     }
-    assert office.ask("POST", f"{path}/release").code == "rollout-over"
-    assert office.ask("POST", f"{path}/confirm").plain["state"] == "in-force"
+    assert office.ask("POST", f"{path}/detach").code == "rollout-finished"
+    assert office.ask("POST", f"{path}/confirm").plain["state"] == "active"
     assert office.ask("POST", f"{path}/rollback").plain["state"] == "reverted"
     shown = office.ask("GET", "/v1/rollouts").plain
-    assert (shown["in_force"], shown["rollouts"][0]["why"]) == (None, "it was rolled back")
+    assert (shown["active"], shown["rollouts"][0]["reason"]) == (None, "it was rolled back")
 
 
 def test_what_is_the_instances_own_is_not_passed_on(office: Office) -> None:
     offer(office)
     text = office.instance.store.registry.rollouts[0].config
-    assert text == 'version = 2\n\n\n[listener.web]\naddress = ":8080"\n'
+    assert text == 'serial = 2\n\n\n[listener.web]\naddress = ":8080"\n'
 
 
 def test_one_no_is_enough_and_says_why(office: Office) -> None:
@@ -56,7 +56,7 @@ def test_one_no_is_enough_and_says_why(office: Office) -> None:
 def test_two_at_once(office: Office) -> None:
     first = offer(office, confirm_within="5m").plain
     answer = offer(office)
-    assert answer.code == "rollout-under-way"
+    assert answer.code == "rollout-in-progress"
     assert f"rollout {first['id']} (new.toml, by a)" in answer.plain["detail"]
 
 
@@ -105,11 +105,11 @@ def test_the_commands(office: Office, tmp_path: Path) -> None:
     assert shown.exit_code == 0
     assert "unconfirmed  new.toml, a" in shown.stdout
     assert run(office, "confirm").exit_code == 0
-    assert run(office, "release").exit_code == 0
+    assert run(office, "detach").exit_code == 0
     assert run(office, "rollback").exit_code == 1
-    assert "released" in run(office, "history").stdout
+    assert "detached" in run(office, "history").stdout
     [plain] = json.loads(run(office, "history", "-o", "json").stdout)
-    assert plain["state"] == "released"
+    assert plain["state"] == "detached"
 
 
 def test_the_page_s_commands_do_what_it_says(office: Office, tmp_path: Path) -> None:
@@ -119,10 +119,10 @@ def test_the_page_s_commands_do_what_it_says(office: Office, tmp_path: Path) -> 
     lines = re.findall(r"^lb rollout ([^#\n]*)", page, re.MULTILINE)
     ends = []
     for words in (line.replace("new.toml", f"{tmp_path}/new.toml").split() for line in lines):
-        if words[0] == "release":  # By then another has been rolled out.
+        if words[0] == "detach":  # By then another has been rolled out.
             run(office, "apply", f"{tmp_path}/new.toml")
         ends.append((words[0], run(office, *words).exit_code))
-    names = ("apply", "status", "confirm", "rollback", "history", "release")
+    names = ("apply", "status", "confirm", "rollback", "history", "detach")
     assert ends == [(name, 0) for name in names]
 
 

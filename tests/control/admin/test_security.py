@@ -35,7 +35,7 @@ from lb.control.admin.tokens import (
 from lb.registry import By, Fields, PutBackend
 
 LEASED = f"{APP}/backends/127.0.0.1:9100"
-DENIED = {"unauthorized", "not-allowed"}
+DENIED = {"unauthorized", "insufficient-role"}
 
 # Who may: r, g, w, a for read, register, write and admin; - for a token of any role; * for all.
 MAY = {
@@ -49,7 +49,7 @@ MAY = {
     "GET /metrics": "rwa",
     "GET /v1/status": "rwa",
     "GET /v1/overview": "rwa",
-    "GET /v1/history": "rwa",
+    "GET /v1/traffic": "rwa",
     "GET /v1/changes": "rwa",
     "GET /v1/upstreams": "rwa",
     "GET /v1/upstreams/{upstream}": "rwa",
@@ -62,17 +62,17 @@ MAY = {
     "POST /v1/upstreams/{upstream}/backends/{backend}/renew": "gwa",
     "POST /v1/upstreams/{upstream}/backends/{backend}/force": "wa",
     "GET /v1/events": "rwa",
-    "GET /v1/group": "rwa",
-    "GET /v1/group/ok-to-stop": "rwa",
-    "PUT /v1/group/members/{name}": "a",
-    "DELETE /v1/group/members/{name}": "a",
-    "POST /v1/group/transfer": "a",
-    "POST /v1/group/found": "a",
-    "POST /v1/group/recover": "a",
-    "POST /v1/store/copy": "a",
-    "GET /v1/group/backup": "a",
-    "POST /v1/group/restore": "a",
-    "POST /v1/group/renumber": "a",
+    "GET /v1/cluster": "rwa",
+    "GET /v1/cluster/ok-to-stop": "rwa",
+    "PUT /v1/cluster/members/{name}": "a",
+    "DELETE /v1/cluster/members/{name}": "a",
+    "POST /v1/cluster/transfer-leader": "a",
+    "POST /v1/cluster/bootstrap": "a",
+    "POST /v1/cluster/recover": "a",
+    "POST /v1/store/migrate": "a",
+    "GET /v1/cluster/backup": "a",
+    "POST /v1/cluster/restore": "a",
+    "POST /v1/cluster/bump-revision": "a",
     "GET /v1/locks": "rwa",
     "GET /v1/locks/{name}": "rwa",
     "PUT /v1/locks/{name}": "wa",
@@ -91,13 +91,13 @@ MAY = {
     "GET /v1/rollouts/{id}": "rwa",
     "POST /v1/rollouts/{id}/confirm": "a",
     "POST /v1/rollouts/{id}/rollback": "a",
-    "POST /v1/rollouts/{id}/release": "a",
+    "POST /v1/rollouts/{id}/detach": "a",
     "GET /v1/config": "rwa",
     "POST /v1/config/reload": "a",
     "POST /v1/config/sync": "a",
     "POST /v1/explain": "rwa",
-    "GET /v1/exchanges": "rwa",
-    "GET /v1/exchanges/{id}": "rwa",
+    "GET /v1/requests": "rwa",
+    "GET /v1/requests/{id}": "rwa",
     "GET /v1/plugins": "rwa",
     "POST /v1/stop": "a",
     "POST /v1/upgrade": "a",
@@ -232,7 +232,7 @@ def test_the_page_and_its_files_need_no_token(office: Office) -> None:
 def test_what_a_role_does_not_cover_is_403(office: Office) -> None:
     answer = office.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
 
-    assert (answer.status, answer.code) == (403, "not-allowed")
+    assert (answer.status, answer.code) == (403, "insufficient-role")
     assert "read" in answer.plain["detail"]
     assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
@@ -330,7 +330,7 @@ def test_what_a_register_token_may_not(
 
     answer = office.ask(method, path, body, **bearer("register"))
 
-    assert (answer.status, answer.code) == (403, "not-allowed")
+    assert (answer.status, answer.code) == (403, "insufficient-role")
     assert words in answer.plain["detail"]
     assert office.instance.store.registry is before
 

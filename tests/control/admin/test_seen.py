@@ -75,7 +75,7 @@ def test_everybody_says_the_same_and_why(
     assert (row["usable"], shown["usable"]) == (usable, usable)
     assert f'lb_backend_up{{backend="{KEY}",upstream="app"}} {float(usable)}' in metrics
     assert f"app: {1 + usable} of 2 backends usable" in texts[0]
-    for text in (row["why"], shown["why"], line.text, *texts):
+    for text in (row["reason"], shown["reason"], line.text, *texts):
         assert why in text
 
 

@@ -519,7 +519,11 @@ def test_two_names_of_one_address_are_checked_each() -> None:
                     "health": {"path": "/up"},
                     "backends": ["old.example:80", "new.example:80", "srv://_web._tcp.b.example"],
                 },
-                "set": {"health": {"path": "/"}, "backends": ["10.0.0.1:80"], "host": "c.example"},
+                "set": {
+                    "health": {"path": "/"},
+                    "backends": ["10.0.0.1:80"],
+                    "host_header": "c.example",
+                },
             }
         }
     )
@@ -558,8 +562,8 @@ def test_a_plain_port_beside_one_with_tls_is_checked_without() -> None:
 @pytest.mark.parametrize(
     ("host", "check", "name"),
     [
-        ("keep", {}, "10.0.0.1"),
-        ("keep", {"host": "a.example"}, "a.example"),
+        ("preserve", {}, "10.0.0.1"),
+        ("preserve", {"host": "a.example"}, "a.example"),
         ("b.example:8443", {}, "b.example"),
         ("backend", {"host": "[::1]"}, "10.0.0.1"),
     ],
@@ -568,8 +572,8 @@ def test_tls_asks_for_the_site_that_is_checked(host: str, check: dict[str, str],
     said = {
         "health": {"path": "/up", **check},
         "backends": ["https://10.0.0.1:443"],
-        "host": host,
-        "tls": {"name": "host"},
+        "host_header": host,
+        "tls": {"server_name": "host"},
     }
     config = Config.model_validate({"upstream": {"app": said}})
     subjects = Subjects(lambda *_: ssl.create_default_context())

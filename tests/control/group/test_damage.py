@@ -150,7 +150,7 @@ async def test_what_is_left_of_a_group_becomes_a_new_group_of_one(tmp_path: Path
         told = await GroupOperations(group).recover((), BY)
 
         assert told["revision"] >= before.revision + 1_000_000
-        assert told["group"] == group.registry.id != before.id
+        assert told["cluster"] == group.registry.id != before.id
         assert backends(group) == {"10.0.0.1:80"}
         await group.until(lambda: group.has_leader, 5)
         await group.propose(put("10.0.0.2:80"))
@@ -261,7 +261,7 @@ async def test_a_recovery_under_way_is_over_before_the_end(tmp_path: Path) -> No
         while group.replica is not None:  # noqa: ASYNC110  # Nobody rings at that.
             await asyncio.sleep(0)
     assert group.replica is None
-    assert (await recovery)["group"] == group.registry.id
+    assert (await recovery)["cluster"] == group.registry.id
 
 
 async def test_a_group_is_recovered_once_however_often_that_is_asked(
@@ -290,5 +290,5 @@ async def test_a_group_is_recovered_once_however_often_that_is_asked(
             first, second = await asyncio.gather(*both, return_exceptions=True)
         assert isinstance(first, dict), first
         assert isinstance(second, RefusedError)
-        assert group.registry.id == first["group"]
+        assert group.registry.id == first["cluster"]
         assert sum(name.startswith("raft.lost") for name in os.listdir(tmp_path)) == 1

@@ -108,7 +108,7 @@ async def test_a_recovery_that_fails_leaves_the_member_as_it_was(
         assert group.registry.id == before
         await group.propose(put("10.0.0.2:80"))
         told = await GroupOperations(group).recover((), BY)
-        assert told["group"] != before
+        assert told["cluster"] != before
 
 
 async def test_nobody_recovers_from_a_member_that_has_stopped(tmp_path: Path) -> None:
@@ -189,6 +189,6 @@ async def test_a_group_keeps_the_rule_of_election_that_it_was_founded_with(
     founded = await rule_with(first)
     assert founded == (first or ELECTION)
     assert await rule_with(None) == founded
-    assert "group.election" not in caplog.text
+    assert "cluster.election" not in caplog.text
     assert await rule_with("raft" if founded == "paxos" else "paxos") == founded
     assert f'elects by "{founded}": that changes once' in caplog.text

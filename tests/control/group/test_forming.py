@@ -99,7 +99,7 @@ def test_who_is_not_listed_founds_nothing() -> None:
     decision = decide("z", LISTED, (), EMPTY)
 
     assert isinstance(decision, Wait)
-    assert '"z" is not among group.members' in decision.why
+    assert '"z" is not among cluster.members' in decision.why
 
 
 def test_an_instance_that_lists_itself_alone_founds() -> None:

@@ -25,7 +25,7 @@ class Pair:
 
     @property
     def leader(self) -> Desk:
-        return self.a if self.a.get("/v1/group").plain["leader"] == "a" else self.b
+        return self.a if self.a.get("/v1/cluster").plain["leader"] == "a" else self.b
 
     @property
     def follower(self) -> Desk:
@@ -121,17 +121,17 @@ def test_a_lock_has_one_holder_and_its_tokens_only_grow(pair: Pair) -> None:
 
 
 def test_a_rollout_is_voted_on_and_shown_by_all(pair: Pair) -> None:
-    config = 'version = 2\n[listener.web]\naddress = ":8080"\n'
+    config = 'serial = 2\n[listener.web]\naddress = ":8080"\n'
     offered = pair.a.ask("POST", "/v1/rollouts", {"config": config, "name": "new.toml"})
-    assert (offered.status, offered.plain["state"]) == (201, "in-force")
+    assert (offered.status, offered.plain["state"]) == (201, "active")
     pair.b.get(f"{APP}?consistent=true")
     shown = pair.b.get("/v1/rollouts").plain
-    assert shown["in_force"] == offered.plain["id"]
+    assert shown["active"] == offered.plain["id"]
     assert pair.b.ask("POST", f"/v1/rollouts/{offered.plain['id']}/rollback").status == 200
 
 
 def votes(desk: Desk, name: str) -> bool:
-    members = {each["name"]: each for each in desk.get("/v1/group").plain["members"]}
+    members = {each["name"]: each for each in desk.get("/v1/cluster").plain["members"]}
     return bool(members[name]["role"] == "voter")
 
 
@@ -140,18 +140,18 @@ def test_another_can_be_told_to_lead(pair: Pair) -> None:
     name = after.instance.name
     if pair.kind == "embedded":  # Who has just joined leads once it has a vote.
         until(lambda: votes(before, name), "it is promoted")
-    assert before.ask("POST", "/v1/group/transfer", {"to": name}).plain["leader"] == name
+    assert before.ask("POST", "/v1/cluster/transfer-leader", {"to": name}).plain["leader"] == name
     until(lambda: pair.leader is after, "the other leads")
 
 
 def test_what_a_store_makes_senseless_is_refused_with_a_word(pair: Pair) -> None:
-    asked = {"recover": {"lost": ["b"]}, "found": {}}
+    asked = {"recover": {"lost": ["b"]}, "bootstrap": {}}
     for what, body in asked.items():
-        answer = pair.a.ask("POST", f"/v1/group/{what}", body)
+        answer = pair.a.ask("POST", f"/v1/cluster/{what}", body)
         assert answer.status == 409
-        assert answer.code == ("conflict" if pair.kind == "embedded" else "in-a-store")
+        assert answer.code == ("conflict" if pair.kind == "embedded" else "unsupported-with-store")
 
 
 def test_an_instance_may_stop_where_nobodys_vote_is_needed(pair: Pair) -> None:
-    said = pair.a.get("/v1/group/ok-to-stop").plain
+    said = pair.a.get("/v1/cluster/ok-to-stop").plain
     assert said["ok"] is (pair.kind != "embedded"), said

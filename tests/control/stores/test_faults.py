@@ -23,7 +23,7 @@ def weight(desk: Desk) -> Any:
 
 
 def detail(desk: Desk) -> str:
-    return str(desk.get("/v1/group").plain.get("detail", ""))
+    return str(desk.get("/v1/cluster").plain.get("detail", ""))
 
 
 def write(desk: Desk, weight: int) -> int:
@@ -99,11 +99,11 @@ def test_who_was_away_while_a_store_went_back_hears_of_it_from_others(tmp_path: 
 
 def test_members_come_back_as_who_they_were_or_in_their_own_place(tmp_path: Path) -> None:
     with fleet(tmp_path, "etcd") as group:
-        before = {each["name"]: each for each in group["a"].get("/v1/group").plain["members"]}
+        before = {each["name"]: each for each in group["a"].get("/v1/cluster").plain["members"]}
         until(lambda: write(group["a"], 5) == 200, "it is written to")
         ids = {each.name: each.id for each in members(group)}
         group.stop("b")
-        until(lambda: group["a"].get("/v1/group").plain["leader"] == "a", "who is left leads")
+        until(lambda: group["a"].get("/v1/cluster").plain["leader"] == "a", "who is left leads")
         group.start("b")
         assert {each.name: each.id for each in members(group)} == ids
         assert weight(group["b"]) == 5

@@ -34,9 +34,11 @@ def test_there_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
             last = write(desks[0], weight)
             assert last.status == 200
             assert last.plain["revision"] > revision
-            moved = desks[1].ask("POST", "/v1/store/copy", {"to": place})
+            moved = desks[1].ask("POST", "/v1/store/migrate", {"to": place})
             assert moved.status == 200
-            until(lambda: write(desks[0], 9).code == "moved", "nothing is written any more")
+            until(
+                lambda: write(desks[0], 9).code == "store-migrated", "nothing is written any more"
+            )
             for desk in desks:
                 desk.go_by(None if place == "members" else place)
             for desk in desks:
@@ -51,7 +53,7 @@ def test_there_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
 
 
 def members(desk: Desk) -> Any:
-    return desk.get("/v1/group").plain["members"]
+    return desk.get("/v1/cluster").plain["members"]
 
 
 def compare_states(desk: Desk) -> dict[int, str]:
@@ -77,7 +79,7 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
         for weight in range(2, 2 + divergence.HASHES_MAX):
             assert write(b, weight).status == 200
             before = compare_states(b)
-        assert a.ask("POST", "/v1/store/copy", {"to": "members"}).status == 200
+        assert a.ask("POST", "/v1/store/migrate", {"to": "members"}).status == 200
         until(lambda: b.group.registry.moved, "both members know of the move")
         addresses = {"a": a.config.listen, "b": b.config.listen}
         for desk in (a, b):
@@ -102,11 +104,11 @@ def test_what_cannot_be_moved_to_changes_nothing(tmp_path: Path) -> None:
             ("consul://x", "bad-request"),
             ("etcd://127.0.0.1:9", "conflict"),
         ):
-            assert desk.ask("POST", "/v1/store/copy", {"to": place}).code == code
+            assert desk.ask("POST", "/v1/store/migrate", {"to": place}).code == code
             assert write(desk, 3).status == 200
-        assert desk.ask("POST", "/v1/store/copy", {"to": f"{url}/two"}).status == 200
-        assert write(desk, 4).code == "moved"
-        assert desk.ask("POST", "/v1/store/copy", {"to": ""}).status == 200
+        assert desk.ask("POST", "/v1/store/migrate", {"to": f"{url}/two"}).status == 200
+        assert write(desk, 4).code == "store-migrated"
+        assert desk.ask("POST", "/v1/store/migrate", {"to": ""}).status == 200
         assert write(desk, 4).status == 200
 
 
@@ -117,16 +119,16 @@ def test_a_copy_is_taken_back_until_somebody_has_gone_over(tmp_path: Path) -> No
         undone = {"to": ""}
         until(lambda: all(each["role"] == "voter" for each in members(a)), "all have their votes")
         before = write(a, 3).plain["revision"]
-        assert b.ask("POST", "/v1/store/copy", undone).plain["revision"] == before
+        assert b.ask("POST", "/v1/store/migrate", undone).plain["revision"] == before
         for weight in (4, 5):  # A second time to the same place.
-            assert a.ask("POST", "/v1/store/copy", {"to": server.url}).status == 200
-            assert b.ask("POST", "/v1/store/copy", undone).status == 200
+            assert a.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
+            assert b.ask("POST", "/v1/store/migrate", undone).status == 200
             assert write(a, weight).status == 200
-        assert a.ask("POST", "/v1/store/copy", {"to": server.url}).status == 200
+        assert a.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
         b.go_by(server.url)
         b.patient = True
         until(lambda: write(b, 6).status == 200, "one has gone over")
-        refused = a.ask("POST", "/v1/store/copy", undone)
+        refused = a.ask("POST", "/v1/store/migrate", undone)
         assert refused.code == "conflict"
         assert "has gone over" in refused.plain["detail"]
 
@@ -135,12 +137,12 @@ def test_a_copy_is_taken_back_only_when_its_store_can_be_asked(tmp_path: Path) -
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded", "a") as group:
         desk = group["a"]
-        assert desk.ask("POST", "/v1/store/copy", {"to": server.url}).status == 200
+        assert desk.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
         server.kill()
-        assert desk.ask("POST", "/v1/store/copy", {"to": ""}).code == "conflict"
-        assert write(desk, 3).code == "moved"
+        assert desk.ask("POST", "/v1/store/migrate", {"to": ""}).code == "conflict"
+        assert write(desk, 3).code == "store-migrated"
         server.start()
-        assert desk.ask("POST", "/v1/store/copy", {"to": ""}).status == 200
+        assert desk.ask("POST", "/v1/store/migrate", {"to": ""}).status == 200
         assert write(desk, 3).status == 200
 
 
@@ -149,12 +151,12 @@ def test_another_store_is_told_its_own_password(tmp_path: Path) -> None:
     with server.running(), fleet(tmp_path, "embedded", "a") as group:
         desk = group["a"]
         desk.config = desk.config.model_copy(update={"store_password": "its-own-password"})
-        refused = desk.ask("POST", "/v1/store/copy", {"to": server.url})
+        refused = desk.ask("POST", "/v1/store/migrate", {"to": server.url})
         assert refused.code == "conflict"
         assert "Authentication" in refused.plain["detail"]
         for place in (server.url, ""):
             said = {"to": place, "password": "its-own-password"}
-            assert desk.ask("POST", "/v1/store/copy", said).status == 200
+            assert desk.ask("POST", "/v1/store/migrate", said).status == 200
         assert write(desk, 3).status == 200
 
 

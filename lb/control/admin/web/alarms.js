@@ -8,23 +8,23 @@ const LINES_MAX = 12;
 
 let drawn = "";
 
-function* alarms({ alarms: also, certificates, config, elsewhere, group, traffic, upstreams, workers }) {
+function* alarms({ alarms: also, certificates, config, elsewhere, cluster: group, traffic, upstreams, workers }) {
   for (const each of upstreams) {
     if (!each.configured || (each.usable && !each.panic)) continue;
     yield [`upstreams/${encodeURIComponent(each.name)}`,
       `${each.name}: ${each.usable} of ${each.all} backends usable${each.panic ? ", so health is ignored" : ""}`];
   }
   if (traffic.failures) yield ["requests", traffic.failures];
-  for (const { upstream, backend, why } of traffic.backends_in_trouble ?? []) {
+  for (const { upstream, backend, reason: why } of traffic.backends_in_trouble ?? []) {
     yield [`upstreams/${encodeURIComponent(upstream)}`, `${upstream}: ${backend}: ${why}`];
   }
   for (const { view, text } of also) yield [view, text];
-  for (const text of elsewhere ?? []) yield ["group", text];
+  for (const text of elsewhere ?? []) yield ["cluster", text];
   const down = workers.filter((each) => !each.up).length;
   if (down) yield ["instance", `${down} of ${workers.length} workers are down`];
   const silent = group.members.filter((each) => each.live === false).map((each) => each.name);
   const lost = group.detail || (silent.length ? `not heard: ${silent.join(", ")}` : "");
-  if (isWell(group) && lost) yield ["group", lost]; // Else it stands above every view.
+  if (isWell(group) && lost) yield ["cluster", lost]; // Else it stands above every view.
   if (config.error) yield ["instance", `The last reload failed: ${config.error.split("\n")[0]}`];
   else if (config.on_disk.startsWith("invalid")) yield ["instance", `The config on disk is ${config.on_disk}`];
   for (const each of certificates) if (each.trouble) yield ["traffic", `Certificate ${each.trouble}`];

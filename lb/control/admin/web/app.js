@@ -18,7 +18,7 @@ const FOLLOWED = {
   overview: () => Promise.all([followHistory(), followRequests()]),
   requests: followRequests,
   clients: followClients,
-  group: followInstances,
+  cluster: followInstances,
   changes: followChanges,
 };
 
@@ -41,7 +41,7 @@ async function look() {
   try {
     if (!document.body.dataset.role) await learnRole();
     const query = view === "upstreams" ? upstreamsQuery(only && decodeURIComponent(only))
-      : new URLSearchParams({ rows: "0" });
+      : new URLSearchParams({ limit: "0" });
     const [overview] = await Promise.all([ask(`/v1/overview?${query}`), FOLLOWED[view]?.()]);
     if (mine !== round) return;
     if (!only) latest = overview;
@@ -83,14 +83,14 @@ function mark(className, text) {
 }
 
 function draw(overview, view) {
-  const { group } = overview;
+  const { cluster: group } = overview;
   document.title = `${printable(overview.name)} · Accord`;
   setText(byId("name"), overview.name);
   if (overview.stopping) mark("warn", "stopping");
   else if (overview.ready) mark("good", "ready");
-  else mark("bad", `not ready: ${overview.unready}`);
+  else mark("bad", `not ready: ${overview.not_ready_reason}`);
   facts("facts", {
-    group: group.role === "leader" ? "leads" : `${group.role}, leader ${group.leader || "none"}`,
+    cluster: group.role === "leader" ? "leads" : `${group.role}, leader ${group.leader || "none"}`,
     config: `generation ${overview.config.generation}`,
     up: span(overview.uptime_s),
     version: overview.version,
@@ -103,7 +103,7 @@ function draw(overview, view) {
 function drawTables(overview) {
   drawAlarms(overview);
   drawTraffic(overview);
-  drawGroup(overview.group);
+  drawGroup(overview.cluster);
   workers.update(overview.workers, (each) => (each.up ? "" : "out"));
   drawConfig(overview.config);
 }

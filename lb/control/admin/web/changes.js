@@ -32,7 +32,7 @@ const rollouts = new Table("Rollouts", [
     fill: wordCell((each) => [
       each.state + (each.id === inForce ? ", in force" : ""),
       each.id === inForce ? "good" : TONES[each.state] ?? "faint",
-      each.confirm_by ? `reverts in ${span(each.confirm_by - Date.now() / 1000)} unless confirmed` : each.why,
+      each.confirm_by ? `reverts in ${span(each.confirm_by - Date.now() / 1000)} unless confirmed` : each.reason,
     ]),
   },
   { title: "Offered", show: (each) => `${ago(each.at)} by ${whose(each.by)}` },
@@ -48,7 +48,7 @@ const rollouts = new Table("Rollouts", [
         "It stays in force, and no longer reverts by itself."));
       const back = button("Take back", "", () => end(rollout(), "rollback", "Take it back",
         "Every instance goes back to the config before."));
-      const release = button("Release", "", () => end(rollout(), "release", "Release",
+      const release = button("Detach", "", () => end(rollout(), "detach", "Detach",
         "From its next reload on, each instance goes by its own file again."));
       cell.append(confirm, back, release);
       return (each) => {
@@ -91,9 +91,9 @@ export function placeChanges() {
 
 export async function followChanges() {
   const [held, offered, { changes }] = await Promise.all(
-    [ask("/v1/locks"), ask("/v1/rollouts"), ask(`/v1/changes?rows=${CHANGES}`)]);
+    [ask("/v1/locks"), ask("/v1/rollouts"), ask(`/v1/changes?limit=${CHANGES}`)]);
   history.update(changes.reverse());
-  inForce = offered.in_force;
+  inForce = offered.active;
   locks.update(held.locks);
   rollouts.update(offered.rollouts);
   const late = Object.entries(offered.members).filter(([, each]) => each.problem);

@@ -8,8 +8,8 @@ const FOR = [["10m", "10 minutes"], ["1h", "an hour"], ["24h", "a day"]];
 
 const clients = new Table("Clients", [
   { title: "Client", className: "name", show: (each) => each.client },
-  { title: "Requests/s", number: true, show: (each) => number(each.per_s) },
-  { title: "Errors/s", number: true, show: (each) => number(each.failing_per_s) },
+  { title: "Requests/s", number: true, show: (each) => number(each.requests_per_s) },
+  { title: "Errors/s", number: true, show: (each) => number(each.failures_per_s) },
   { title: "Connections", number: true, show: (each) => count(each.connections) },
   {
     title: "Blocked",

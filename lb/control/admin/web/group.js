@@ -14,7 +14,7 @@ const WORDS = {
   "no-quorum": "No quorum",
   "removed": "This instance was removed from its group",
   "damaged": "The log of this instance is damaged",
-  "stopped-apply": "This instance has stopped following the group",
+  "halted": "This instance has stopped following the group",
 };
 
 let group = null;
@@ -50,7 +50,7 @@ const members = new Table("Members", [
 
 function role(member) {
   const said = summaries[member.name];
-  const why = said && !said.error && !said.ready ? `not ready: ${said.unready}` : said?.error ?? "";
+  const why = said && !said.error && !said.ready ? `not ready: ${said.not_ready_reason}` : said?.error ?? "";
   if (member.live === false) return [member.role, "bad", "silent"];
   if (member.name === group.leader) return ["leader", why ? "warn" : "good", why];
   return [member.role, why ? "warn" : "faint", why];
@@ -81,7 +81,7 @@ export function drawGroup(next) {
 
 // Each instance is asked by this one, so it takes a moment where one is silent.
 export async function followInstances() {
-  ({ members: summaries } = await ask("/v1/overview?view=group"));
+  ({ members: summaries } = await ask("/v1/overview?view=cluster"));
   if (group) drawGroup(group);
   const said = Object.entries(summaries).filter(([, each]) => !each.error);
   const sum = (of) => said.reduce((all, [, each]) => all + of(each), 0);
@@ -120,7 +120,7 @@ function inOrder(state) {
   if (state.store) return `what is agreed on is in ${state.store}`;
   if (voters < 2) return "one voter: it agrees with itself";
   if (voters === 2) return "two voters: neither may be lost";
-  return `${voters} voters: any ${state.spare} may be lost`;
+  return `${voters} voters: any ${state.failure_tolerance} may be lost`;
 }
 
 export function isWell(state) {
@@ -143,7 +143,7 @@ function transfer(to) {
     title: `Hand leadership to ${to}?`,
     intro: "Writes wait for a moment; traffic does not.",
     verb: "Make leader",
-    submit: () => ["/v1/group/transfer", "POST", { to }],
+    submit: () => ["/v1/cluster/transfer-leader", "POST", { to }],
     done: (answer) => ({ text: `${answer.leader} leads.` }),
   });
 }

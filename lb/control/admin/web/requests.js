@@ -28,10 +28,10 @@ const columns = [
     title: "Answer",
     fill: wordCell((each) => [String(each.status), each.status >= 500 ? "bad" : "warn", ""]),
   },
-  { title: "Why", show: (each) => each.end.replaceAll("_", " ") },
+  { title: "Why", show: (each) => each.outcome.replaceAll("_", " ") },
   { title: "Upstream", show: (each) => each.upstream || "–" },
   { title: "Tries", className: "reason", show: (each) => each.tries.map((tried) => tried.endpoint ?? tried.backend).join(", ") || "none" },
-  { title: "Took", number: true, show: (each) => millis(each.ms) },
+  { title: "Took", number: true, show: (each) => millis(each.duration_ms) },
 ];
 const tableOf = (caption) => new Table(caption, columns, (each) => each.id + each.ts,
   "None since this instance's workers began.");
@@ -47,20 +47,20 @@ export function placeRequests() {
     const [method, url] = text.split(/\s+/);
     await tell(text, url || text.includes("/")
       ? ["/v1/explain", "POST", url ? { method, url } : { method: "GET", url: text }]
-      : [`/v1/exchanges/${encodeURIComponent(text)}`]);
+      : [`/v1/requests/${encodeURIComponent(text)}`]);
   });
 }
 
 export async function followRequests() {
   if (performance.now() - askedAt < EVERY_MS) return;
   askedAt = performance.now();
-  const { exchanges } = await ask("/v1/exchanges");
+  const { requests: exchanges } = await ask("/v1/requests");
   failed.update(exchanges);
   brief.update(exchanges.slice(0, BRIEF));
 }
 
 function showExchange(exchange) {
-  return tell(`${exchange.method} ${exchange.path}`, [`/v1/exchanges/${encodeURIComponent(exchange.id)}`]);
+  return tell(`${exchange.method} ${exchange.path}`, [`/v1/requests/${encodeURIComponent(exchange.id)}`]);
 }
 
 async function tell(title, request) {
@@ -79,19 +79,19 @@ function show(title, told) {
     id: told.id,
     from: told.proto ? `${told.client}, in ${told.proto}` : told.client,
     through: told.node && `${told.node}, worker ${told.worker}, listener ${told.listener}`,
-    answer: told.id ? `${told.status}, ${told.end.replaceAll("_", " ")}, in ${millis(told.ms)}` : told.status,
+    answer: told.id ? `${told.status}, ${told.outcome.replaceAll("_", " ")}, in ${millis(told.duration_ms)}` : told.status,
     route: told.route || "none",
-    because: told.because || null,
+    because: told.reason || null,
     upstream: told.upstream,
     ...Object.fromEntries((told.tries ?? []).map((tried, i) =>
-      [`try ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${tried.end.replaceAll("_", " ")} after ${millis(tried.ms)}`])),
+      [`try ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${tried.outcome.replaceAll("_", " ")} after ${millis(tried.duration_ms)}`])),
   });
   const candidates = new Table("Candidates", [
     { title: "Backend", className: "name", show: (each) => each.backend },
     {
       title: told.id ? "Could it be chosen then?" : "Can it be chosen?",
       className: "reason",
-      fill: wordCell((each) => [each.why, each.eligible ? "good" : "warn",
+      fill: wordCell((each) => [each.reason, each.eligible ? "good" : "warn",
         each.tried ? `tried: ${each.tried.replaceAll("_", " ")}` : ""]),
     },
   ], (each) => each.backend + each.address);

@@ -184,7 +184,7 @@ export async function followHistory() {
   askedAt = performance.now();
   const hourAgo = Math.floor(Date.now() / 1000 - 3600);
   const [{ columns, points: table, interval_s: seconds }, { changes }] = await Promise.all(
-    [ask("/v1/history"), ask(`/v1/changes?since=${hourAgo}&rows=${MARKS}`)]);
+    [ask("/v1/traffic"), ask(`/v1/changes?since=${hourAgo}&limit=${MARKS}`)]);
   points = table.map((row) => Object.fromEntries(columns.map((column, i) => [column, row[i]])));
   charts ??= [
     new Chart(byId("by-class"), "Requests a second", ["2xx", "3xx", "4xx", "5xx"].map((name) =>

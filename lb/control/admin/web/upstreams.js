@@ -28,7 +28,7 @@ export function listenForUpstreams(look) {
 
 // What to ask for: the upstream in the page's address, or all; and what stands in the search box.
 export function upstreamsQuery(only) {
-  const query = new URLSearchParams({ rows: String(rows) });
+  const query = new URLSearchParams({ limit: String(rows) });
   if (only) query.set("upstream", only);
   if (byId("find").value.trim()) query.set("find", byId("find").value.trim());
   return query;
@@ -86,7 +86,7 @@ function addPanel(name) {
       setText(alarm, next.panic ? "panic: health is ignored" : "");
       setText(leaving, next.leaving.map((each) =>
         `${each.address} leaving: ${each.in_flight} left`).join(", "));
-      table.update(next.backends, (each) => (each.usable && !each.why ? "" : "out"));
+      table.update(next.backends, (each) => (each.usable && !each.reason ? "" : "out"));
     },
   };
   panels.set(name, panel);
@@ -124,11 +124,11 @@ function columnsOf(upstream) {
     },
     { title: "Health", className: "reason", fill: wordCell(health) },
     { title: "Weight", number: true, show: (backend) => backend.weight },
-    measured("Requests/s", "per_s", (backend) => number(backend.per_s)),
+    measured("Requests/s", "requests_per_s", (backend) => number(backend.requests_per_s)),
     { title: "In flight", number: true, less: true, show: (backend) => count(backend.in_flight) },
     { title: "Requests", number: true, less: true, show: (backend) => count(backend.requests) },
-    measured("Errors", "failing_per_s", (backend) => count(backend.errors),
-      (backend) => (backend.failing_per_s ? "bad" : "")),
+    measured("Errors", "failures_per_s", (backend) => count(backend.errors),
+      (backend) => (backend.failures_per_s ? "bad" : "")),
     measured("p50", "p50_ms", (backend) => millis(backend.p50_ms)),
     { title: "p99", number: true, show: (backend) => millis(backend.p99_ms) },
     {
@@ -182,11 +182,11 @@ function stateMore(backend) {
 }
 
 function health(backend) {
-  const why = backend.why || Object.values(backend.unlike).join("; ");
+  const why = backend.reason || Object.values(backend.unlike).join("; ");
   if (backend.forced) return [`forced ${backend.forced}`, "warn", why];
   if (backend.ejected && backend.health !== "unhealthy") return ["ejected", "bad", why];
   const tone = { healthy: "good", checking: "warn", unhealthy: "bad" }[backend.health] ?? "faint";
-  return [backend.health, tone === "good" && backend.why ? "warn" : tone, why];
+  return [backend.health, tone === "good" && backend.reason ? "warn" : tone, why];
 }
 
 // Acts
@@ -219,7 +219,7 @@ function editBackend(upstream, latest) {
   const note = input("text", "", { placeholder: "why, for those who look later" });
   const known = make("dl", "facts");
   facts(known, { address: backend.address, "set by": backend.source });
-  ask(`${path}?view=group`).then((all) => facts(known, {
+  ask(`${path}?view=cluster`).then((all) => facts(known, {
     address: all.address,
     "set by": all.source,
     changed: all.changed && `${ago(all.changed.at)} by ${whose(all.changed.by) || "somebody here"}`,

@@ -36,14 +36,14 @@ T = TypeVar("T")
 
 class Web:
     """
-    A plugin's HTTP client: at most `at_once` connections, `timeout` seconds for one exchange.
+    A plugin's HTTP client: at most `max_concurrent` connections, `timeout` seconds per request.
 
     Made in `start`, closed in `stop`; connections come with the first exchange. One that is
     `abroad` heeds $HTTPS_PROXY, $HTTP_PROXY and $NO_PROXY: many a network lets nobody out without.
     """
 
-    def __init__(self, at_once: int, timeout: float, *, abroad: bool = False) -> None:
-        self._at_once = at_once
+    def __init__(self, max_concurrent: int, timeout: float, *, abroad: bool = False) -> None:
+        self._max_concurrent = max_concurrent
         self._abroad = abroad
         self._timeout = timeout
         self._aiohttp: Any = None
@@ -59,7 +59,7 @@ class Web:
         if self._session is None:  # Nobody was quicker.
             made: ClientSession = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(
-                    limit=self._at_once, keepalive_timeout=KEEPALIVE_S, ssl=context
+                    limit=self._max_concurrent, keepalive_timeout=KEEPALIVE_S, ssl=context
                 ),
                 # One client's cookies are nothing to the next.
                 cookie_jar=aiohttp.DummyCookieJar(),
