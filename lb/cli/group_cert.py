@@ -27,6 +27,7 @@ from lb.cli.options import output_option
 from lb.cli.output import print_json, put, say, wants_json
 from lb.cli.saving import OWNER_ONLY, ExistsError, save
 from lb.errors import OperatorError, UsageError
+from lb.renames import CA_FILES, renamed
 
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # As the config takes a member's name.
 AUTHORITY = "cluster-ca"
@@ -87,6 +88,9 @@ def _make_authority(folder: Path) -> bool:
     pem, key = folder / "cluster-ca.pem", folder / "cluster-ca.key"
     if pem.exists() and key.exists():
         return False
+    for old, new in CA_FILES.items():
+        if (folder / old).exists():  # Existing members would not trust a new CA.
+            raise OperatorError(renamed(old, new), f"rename {folder / old} to {new}, and try again")
     if pem.exists() or key.exists():
         missing = key if pem.exists() else pem
         raise OperatorError(

@@ -13,6 +13,7 @@ from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import answer, confirm, print_json, put, say, wants_json
 from lb.cli.saving import save
 from lb.errors import OperatorError, UsageError
+from lb.renames import public_name
 
 RESTORE_SECONDS_MAX = 60.0  # 10,000 backends in one revision, on every disk.
 UNTOLD = ("changed", "revision", "lease")  # What a restore does not bring back.
@@ -101,7 +102,7 @@ def _of_others(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
         yield f"+ client {client} is blocked, if its time is not over"
     if not now.get("rollouts"):
         for each in kept.get("rollouts", ()):
-            yield f"+ rollout {each['id']} ({each['name']}): {each['stage']}"
+            yield f"+ rollout {each['id']} ({each['name']}): {public_name(each['stage'])}"
 
 
 def _shares(split: dict[str, Any] | None) -> str:

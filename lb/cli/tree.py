@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from importlib import import_module
+from itertools import takewhile
 from typing import Any, ClassVar
 
 import click
@@ -14,10 +15,18 @@ import click
 from lb import __version__
 from lb.cli.output import say_error
 from lb.errors import AccordError, OperatorError, reason_of
+from lb.renames import FLAGS, new_command, renamed
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
 BEFORE = "lb.cli.before"  # In click's notes of one call: such options, where they come first.
 NOWHERE_TO_WRITE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
+
+
+def _words_of(ctx: click.Context | None) -> list[str]:
+    """Return the command that a context belongs to, without the program's name."""
+    if ctx is None or ctx.parent is None:
+        return []
+    return [*_words_of(ctx.parent), ctx.info_name or ""]
 
 
 class CommandGroup(click.Group):
@@ -36,6 +45,9 @@ class CommandGroup(click.Group):
         """Load the command that the words name, or say which one was probably meant."""
         name, names = args[0], self.list_commands(ctx)
         if not name.startswith("-") and self.get_command(ctx, name) is None:
+            words = [*_words_of(ctx), *takewhile(lambda word: word[:1] != "-", args)][:2]
+            if new := new_command(words):
+                ctx.fail(renamed(f"lb {' '.join(words)}", f"lb {new}"))
             from difflib import get_close_matches  # noqa: PLC0415 - 10 ms that no good word needs
 
             known = [each for each in names if each not in self.NEVER_GUESSED]
@@ -151,6 +163,10 @@ class Lb(LazyGroup):
         """Run the command; an error that was foreseen says so in its own words."""
         try:
             return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            if new := FLAGS.get(" ".join([*_words_of(error.ctx), error.option_name])):
+                raise click.UsageError(renamed(error.option_name, new), error.ctx) from None
+            raise
         except OperatorError as error:
             say_error(error)
             ctx.exit(error.exit_status)

@@ -37,6 +37,7 @@ from lb.config.problem import Problem, excerpt
 from lb.config.rollout import OWN, Rolled, digest_of
 from lb.config.secrets import without_text
 from lb.named_file import excuse, read_named
+from lb.renames import CONFIG_KEYS
 
 BYTES_MAX = 1024 * 1024  # All files together.
 FILES_MAX = 1000
@@ -154,8 +155,10 @@ class ConfigFiles:
 
     def replace_shared(self, rolled: Rolled) -> None:
         """Let a rollout say all that the file says beside what is the instance's own."""
-        self.tree = {key: value for key, value in self.tree.items() if key in OWN}
-        self._owners = {path: each for path, each in self._owners.items() if path[0] in OWN}
+        # A section under its old name is kept too, so that it is reported rather than dropped.
+        own = {*OWN, *(old for old, new in CONFIG_KEYS.items() if new in OWN)}
+        self.tree = {key: value for key, value in self.tree.items() if key in own}
+        self._owners = {path: each for path, each in self._owners.items() if path[0] in own}
         self.add_to_digest(rolled.text.encode())
         source = SourceFile(rolled.name, rolled.text)
         self._sources.append(source)

@@ -26,6 +26,7 @@ from lb.config.problem import PROBLEMS_MAX, ConfigErrors, Problem
 from lb.config.schema import Config, Section
 from lb.config.secrets import Secret
 from lb.config.section import keys_of
+from lb.renames import new_config_key, renamed
 
 FINDINGS_MAX = 1000  # Of a file with more errors than these the rest is only counted.
 SALVAGE_ROUNDS_MAX = 4
@@ -233,6 +234,8 @@ def _finding(tree: dict[str, Any], error: ErrorDetails) -> Finding:
 
 def _unknown_key(path: Path, section: type[Section], value: object) -> Finding:
     key = str(path[-1])
+    if new := new_config_key(path):
+        return Finding(path, renamed(key, new), f"write {new}", at_key=True)
     if key in section.later:
         return Finding(path, f'"{key}" is not yet supported', "leave it out", at_key=True)
     hint = KEYS.get(section.noun, {}).get(key) or nearest(key, [*keys_of(section), *section.later])

@@ -43,6 +43,7 @@ from lb.plugin.code import (
     digest_of,
     rehearsed,
 )
+from lb.renames import PLUGIN_SETTINGS, renamed
 
 FILES_MAX: Final = 1000  # In all folders together.
 SERVED: Final = ("served", "header_name", "url_path")  # Sorts of settings that clients see.
@@ -258,6 +259,8 @@ def _finding(place: Place, cls: type[Plugin[Any]], use: Use, error: ErrorDetails
     context = error.get("ctx", {})
     location = tuple(part for part in error["loc"] if part != "[key]")
     path = (*place, *location, *context.get("at", ()))
+    if len(location) == 1 and (new := _new_setting(cls, use, str(location[0]))):
+        return Finding(path, renamed(str(location[0]), new), f"write {new}", at_key=True)
     match error["type"]:
         case "accord":
             at_key = not location or error["loc"][-1] == "[key]"
@@ -274,6 +277,14 @@ def _finding(place: Place, cls: type[Plugin[Any]], use: Use, error: ErrorDetails
             return Finding(path, "this is not a table", f"write {location[-1]} = {{ ... }}")
         case _:
             return Finding(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
+
+
+def _new_setting(cls: type[Plugin[Any]], use: Use, key: str) -> str | None:
+    """Return the new name of a bundled plugin's setting, if `key` is used in its old meaning."""
+    new, known = PLUGIN_SETTINGS.get(f"{cls.name}.{key}"), section_for(cls).model_fields
+    # `fault.delay` used to be a percentage and is now a duration.
+    has_old_meaning = key not in known or str(use.settings.get(key)).endswith("%")
+    return new if new in known and has_old_meaning else None
 
 
 def _unknown(place: Place, name: str, names: list[str], what: str) -> Finding:

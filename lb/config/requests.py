@@ -16,6 +16,7 @@ from lb.config.kinds import NAME, Choice, Kind, as_whole, is_number, nearest, sh
 from lb.errors import ClientError
 from lb.http1.ip import unmapped_network
 from lb.http1.routing import normal_pattern
+from lb.renames import HOST_HEADER_VALUES, renamed
 
 # By their letters, sorted: so PSOT is taken for a misspelt POST, and REPORT is not.
 METHODS = {
@@ -315,6 +316,8 @@ class BackendHost(Kind):
     def read(self, value: object) -> str:
         """Take a word or what can stand in a Host header."""
         text = self.text(value)
+        if new := HOST_HEADER_VALUES.get(text):  # Otherwise it would be sent as a host name.
+            raise wrong(renamed(text, new), f'write "{new}"')
         if not re.fullmatch(r"[A-Za-z0-9_.:\[\]-]+", text):
             raise wrong(f"{shown(text)} is not a host")
         return text

@@ -46,6 +46,7 @@ from lb.registry import (
     whole_plain,
 )
 from lb.registry.purges import in_words as purge_in_words
+from lb.renames import public_name
 from lb.telemetry.daemon_log import Lines
 
 LINE_MAX: Final = 2_000  # Characters of one line.
@@ -162,7 +163,7 @@ def _of_rollout(command: Command, reply: Reply, registry: Registry) -> str:
     rollout = about_rollout(command, registry)
     if rollout is None:
         return ""
-    head = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage.value}"
+    head = f"rollout {rollout.id} ({rollout.name}) is {public_name(rollout.stage)}"
     if rollout.stage is Stage.VOTING:
         head += f", {len(rollout.votes) - len(rollout.awaited)} of {len(rollout.votes)} have voted"
     elif rollout.why:

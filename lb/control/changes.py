@@ -40,6 +40,7 @@ from lb.registry import (
     TakeLock,
     whole_plain,
 )
+from lb.renames import public_name
 
 log = logging.getLogger(__name__)
 
@@ -151,7 +152,7 @@ class ChangeHistory:
 
     def rolled_out(self, rollout: Rollout, changed: Sequence[str]) -> None:
         """Write down what a rollout changed here, or its end."""
-        head = f"rollout {rollout.id} ({rollout.name}) is {rollout.stage.value}"
+        head = f"rollout {rollout.id} ({rollout.name}) is {public_name(rollout.stage)}"
         text = f"{head}: {in_one_line(changed)}"
         self.note("rollout", text, rollout.offered.by, touched=[BACK], revision=rollout.id)
 

@@ -25,6 +25,7 @@ from lb.config.schema import Config
 from lb.control import acme, certificates
 from lb.control.admin.instance import InstanceFacts, WorkerStanding
 from lb.control.admin.other_members import VIEW_SECONDS_MAX, MemberApi, ask_members
+from lb.control.admin.peer_fields import for_peers
 from lb.control.admin.requests import wall_time
 from lb.control.admin.server import AdminServer, ProbeServer
 from lb.control.audit import asker, write_down
@@ -210,6 +211,7 @@ class Controller:
         methods |= {"rollout": self.rollouts.settled, "summary": admin.overview.summary}
         methods |= {"certificate": self._acme.told}
         methods |= {"exchange": admin.exchanges.told, "clients": admin.clients.told}
+        methods = {name: for_peers(name, method) for name, method in methods.items()}
         await self._group.serve(sock, methods, own, serving=serving)
 
     async def _config_to_start_with(self, kept: Edition | None) -> ConfigInForce:

@@ -39,6 +39,7 @@ from lb.registry import (
     said_by_key,
     to_plain,
 )
+from lb.renames import public_name
 
 MEMORY_FILE = "file-memory.json"
 MEMORY_FORMAT = 1
@@ -269,8 +270,10 @@ class FileOutcome:
             if reply.refusal is not None
         ]
         said += [(name, e.code, e.message, e.hint) for name, e in self.turned_away.items()]
-        return [dict(zip(("upstream", "reason", "detail", "hint"), each, strict=True))
-                for each in said]  # fmt: skip
+        return [
+            {"upstream": name, "reason": public_name(code), "detail": detail, "hint": hint}
+            for name, code, detail, hint in said
+        ]
 
     def stale(self) -> list[dict[str, str]]:
         """Backends of this file that were skipped: others have moved on meanwhile."""

@@ -26,11 +26,13 @@ from typing import IO, Any, NoReturn
 
 from lb.config import rollout
 from lb.config.load import ConfigErrors, Loaded, load
+from lb.config.problem import Problem
 from lb.config.schema import Config
 from lb.config.secrets import REVEALED
 from lb.ipc.build import build_on_disk
 from lb.ipc.forked import Forked
 from lb.linux import keep_descriptors, memory_file
+from lb.renames import reports_rename
 
 PARSE_SECONDS_MAX = 30.0
 PATIENCE = 10.0  # Seconds for a certificate and a key to match that are being replaced.
@@ -159,8 +161,27 @@ def _load(path: str, offered: str, *, at_start: bool) -> Loaded:
         if not at_start:
             raise
         loaded = load(path, os.environ, at_start=True)
+        if any(reports_rename(problem.message) for problem in errors.problems):
+            raise _outdated_rollout(loaded.config.node.data_dir, errors) from None
         warning = f"what was rolled out can't be used here, {path} is in force: {errors.brief}"
         return replace(loaded, warnings=(*loaded.warnings, warning))
+
+
+def _outdated_rollout(data_dir: str, errors: ConfigErrors) -> ConfigErrors:
+    """
+    Return the error for a stored rollout that uses renamed keys.
+
+    Falling back to the local config file would silently change routing after an upgrade.
+    """
+    summary = Problem(
+        os.path.join(data_dir, rollout.KEPT_FILE),
+        line=0,
+        column=0,
+        message="the rollout stored in this file uses old config names, so Accord cannot start",
+        hint="update the names listed below in this file (line numbers do not count its first"
+        " line), start Accord, and then roll out the updated config with `lb rollout apply`",
+    )
+    return ConfigErrors((summary, *errors.problems), errors.count + 1)
 
 
 def config_to_plain(config: Config) -> dict[str, Any]:

@@ -27,6 +27,7 @@ import orjson
 
 from lb.errors import OperatorError
 from lb.model import AccessLog
+from lb.renames import ACCESS_LOG_FIELDS, renamed
 from lb.telemetry.quick_lines import (
     HIDDEN,
     PLAIN,
@@ -227,6 +228,8 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
                 f'"{text}" is no template: fields are {{name}} or {{header:NAME}}', hint
             )
         if name is not None and name not in TEMPLATE_FIELDS:
+            if new := ACCESS_LOG_FIELDS.get(name):
+                raise OperatorError(renamed(name, new), f"write {{{new}}}")
             near = get_close_matches(name, TEMPLATE_FIELDS, 1)
             cure = f'did you mean "{near[0]}"?' if near else f"fields: {', '.join(TEMPLATE_FIELDS)}"
             raise OperatorError(f'"{name}" is not a field of the access log', cure)

@@ -40,6 +40,7 @@ from lb.registry import (
     about_rollout,
     whole_plain,
 )
+from lb.renames import public_name
 
 HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_SECONDS_MAX: Final = 600.0
@@ -429,7 +430,11 @@ def as_plain(applied: Applied) -> dict[str, Any]:
     if isinstance(command, MoveMember) and (member := registry.members.get(command.member)):
         plain["member"] = member.name
     if rollout := about_rollout(command, registry):
-        plain["rollout"] = {"id": rollout.id, "name": rollout.name, "state": rollout.stage.value}
+        plain["rollout"] = {
+            "id": rollout.id,
+            "name": rollout.name,
+            "state": public_name(rollout.stage),
+        }
     return plain
 
 

@@ -36,6 +36,7 @@ from lb.control.group.status import GroupStanding
 from lb.http1.ip import client_ip
 from lb.registry import registry_from_plain
 from lb.registry.restore import needed_of
+from lb.renames import public_name
 
 RESTORE_BYTES_MAX: Final = 64 << 20
 RESTORE_BODY_SECONDS_MAX: Final = 60.0
@@ -226,7 +227,7 @@ def group_as_plain(standing: GroupStanding) -> Plain:
         "applied": standing.applied,
         "quorum": standing.quorum,
         "failure_tolerance": standing.spare,
-        "state": standing.state,
+        "state": public_name(standing.state),
         "detail": standing.detail,
         "age_s": round(standing.age_s, 3),
         "waiting_for": list(standing.waiting_for),
@@ -248,7 +249,7 @@ def without_us(standing: GroupStanding, own: str) -> Plain:
     elif ok:
         reason = f"{left} of {len(voters)} voters stay up, and {needed} are a quorum"
     elif not standing.quorum:
-        reason = f"the group has no quorum as it is ({standing.state})"
+        reason = f"the group has no quorum as it is ({public_name(standing.state)})"
     elif len(voters) == 1:
         reason = "this is the only voter: nothing can be written while it is down"
     else:

@@ -9,6 +9,7 @@ from lb.control.admin.problems import KINDS
 from lb.control.group.status import GroupState, Role
 from lb.model import REPORTED_HEALTHS, State
 from lb.registry import Stage
+from lb.renames import public_name
 
 Json = dict[str, Any]
 
@@ -234,7 +235,7 @@ SCHEMAS: dict[str, Json] = {
             applied=COUNT,
             quorum=FLAG,
             failure_tolerance=COUNT,
-            state={"enum": list(get_args(GroupState))},
+            state={"enum": [public_name(state) for state in get_args(GroupState)]},
             detail=TEXT,
             age_s={"type": "number"},
             waiting_for=TEXTS,
@@ -321,7 +322,7 @@ SCHEMAS: dict[str, Json] = {
         **_object(
             id=COUNT,
             name=TEXT,
-            state={"enum": [stage.value for stage in Stage]},
+            state={"enum": [public_name(stage) for stage in Stage]},
             reason=TEXT,
             by={"type": "object"},
             at={"type": "number"},

@@ -14,6 +14,7 @@ from typing import Any, Final
 from lb import __version__
 from lb.config.schema import Config
 from lb.control.admin.instance import Instance, beside
+from lb.control.admin.peer_fields import from_peer
 from lb.control.admin.problems import ApiProblem
 from lb.control.admin.reads import entry_of, upstream_names
 from lb.control.admin.requests import wall_time
@@ -186,7 +187,8 @@ async def ask_members(
 ) -> dict[str, Plain]:
     """Ask all other members that there are; every one of them has something in the answer."""
     own = instance.name
-    said = await instance.group.ask_all(method, params, seconds)
+    results = await instance.group.ask_all(method, params, seconds)
+    said = {name: from_peer(method, result) for name, result in results.items()}
     members = [each.name for each in instance.group.standing().members if each.name != own]
     silent = {"error": "it does not answer"}
     return {name: said.get(name, silent) for name in (*members, *(said.keys() - set(members)))}

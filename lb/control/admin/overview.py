@@ -109,7 +109,8 @@ class Overview:
         if request.query.get("view") == "cluster":
             return respond({"members": await self._members()})
         if "view" in request.query:
-            raise ApiProblem("bad-request", f'"{request.query["view"]}" is not a value of ?view')
+            detail = f'"{request.query["view"]}" is not a value of ?view'
+            raise ApiProblem("bad-request", detail, "it takes cluster")
         wanted = _wanted(request)
         if wanted.upstream:
             known_upstream(self._instance, wanted.upstream)

@@ -23,6 +23,7 @@ from lb.control.admin.seen import endpoints_as_plain, look_at
 from lb.control.group.status import GroupStanding
 from lb.ipc.build import BUILD, is_compiled
 from lb.registry import BackendEntry, By, Changed, Source, UpstreamEntry, whole_plain
+from lb.renames import public_name
 from lb.telemetry.metrics import Reading
 
 LATELY_S: Final = 3600.0  # So long `lb status` names the last changes,
@@ -316,7 +317,7 @@ def standing_as_plain(instance: Instance, group: GroupStanding) -> dict[str, Any
             "term": group.term,
             "revision": group.revision,
             "quorum": group.quorum,
-            "state": group.state,
+            "state": public_name(group.state),
             "age_s": round(group.age_s, 3),
             "waiting_for": list(group.waiting_for),
             "detail": group.detail,

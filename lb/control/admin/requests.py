@@ -31,6 +31,7 @@ from lb.control.admin.problems import KINDS, ApiProblem
 from lb.control.group.store import NoQuorum, NotStored, UnknownOutcome
 from lb.errors import AccordError
 from lb.http1.routing import host_fits
+from lb.renames import API_PARAMETERS, new_api_path, public_name, renamed
 
 BODY_BYTES_MAX = 1024 * 1024
 BODY_SECONDS_MAX = 10.0
@@ -110,10 +111,11 @@ def as_response(problem: ApiProblem) -> web.Response:
 async def answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Turn whatever is raised below into a problem; our own bugs are logged, never shown."""
     try:
+        refuse_old_parameters(request)
         response = await handler(request)
     except web.HTTPException as error:
         response = as_response(_of_http(error, request))
-        if "Allow" in error.headers:
+        if response.status == 405 and "Allow" in error.headers:
             response.headers["Allow"] = error.headers["Allow"]
     except AccordError as error:
         response = as_response(as_problem(error))
@@ -148,7 +150,7 @@ def as_problem(error: AccordError) -> ApiProblem:
             hint = error.hint or "repeat it with this idempotency_key: it will not act twice"
             return ApiProblem("unknown-outcome", error.message, hint)
         case _:
-            code = getattr(error, "code", None)  # What the group refuses names its problem.
+            code = public_name(getattr(error, "code", ""))  # A refusal carries its problem code.
             return ApiProblem(code if code in KINDS else "not-applied", error.message, error.hint)
 
 
@@ -310,7 +312,17 @@ def _is_ip(name: str) -> bool:
     return True
 
 
+def refuse_old_parameters(request: web.Request) -> None:
+    """Reject a renamed query parameter, because ignoring it would change what the request does."""
+    if request.method != PURGE:  # The query of a PURGE request belongs to the cached page.
+        for old, new in API_PARAMETERS.items():
+            if old in request.query:
+                raise ApiProblem("bad-request", renamed(f"?{old}", f"?{new}"), f"use ?{new}")
+
+
 def _of_http(error: web.HTTPException, request: web.Request) -> ApiProblem:
+    if error.status in (404, 405) and (new := new_api_path(request.path)):
+        return ApiProblem("not-found", renamed(request.path, new), f"use {new}")
     match error.status:
         case 404:
             return ApiProblem(

@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from lb.config.positions import ScanError
-from lb.config.rollout import without_own
+from lb.config.rollout import OWN, without_own
 from lb.control.admin.access import is_anonymous
 from lb.control.admin.group import RESTORE_BODY_SECONDS_MAX, check_anonymous_rollout
 from lb.control.admin.instance import Instance, aside
@@ -28,6 +28,7 @@ from lb.control.admin.requests import (
 from lb.control.admin.writes import by_of
 from lb.control.group.operations import Plain
 from lb.registry import OfferRollout, Rollout, Stage, whole_plain
+from lb.renames import CONFIG_KEYS, public_name, renamed
 
 BODY_BYTES_MAX: Final = 4 << 20  # A config of 1 MiB, and what JSON makes of it.
 CLOCKS_APART_S: Final = 60.0  # Who offered it may have another clock.
@@ -125,9 +126,9 @@ class RolloutActs:
         return await self._end(request, "rollback")
 
     @Operation("POST", "/v1/rollouts/{id}/detach", Need.ADMIN, "Rollout", takes="note key")
-    async def release(self, request: web.Request) -> web.Response:
+    async def detach(self, request: web.Request) -> web.Response:
         """Have each instance's own file count again, from its next reload on."""
-        return await self._end(request, "release")
+        return await self._end(request, "release")  # The stored name of this action.
 
     async def _end(self, request: web.Request, how: str) -> web.Response:
         only(await read_object(request))
@@ -158,7 +159,7 @@ def as_plain(rollout: Rollout) -> Plain:
     shown: Plain = {
         "id": rollout.id,
         "name": rollout.name,
-        "state": rollout.stage.value,
+        "state": public_name(rollout.stage),
         "reason": rollout.why,
         "by": whole_plain(offered.by),
         "at": offered.at,
@@ -181,7 +182,10 @@ def _shared(config: object, name: str) -> tuple[str, list[str]]:
         raise ApiProblem("bad-request", '"config" is the text of a config file')
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
-        tomllib.loads(text)
+        for key in tomllib.loads(text):
+            # Under its old name, a per-instance section and its secrets would be replicated.
+            if (new := CONFIG_KEYS.get(key)) in OWN:
+                raise ApiProblem("config-invalid", f"{name}: {renamed(key, new)}", f"write [{new}]")
         return without_own(text)
     except (ValueError, ScanError, RecursionError) as error:
         raise ApiProblem("config-invalid", f"{name}: not TOML: {error}", "see `lb check`") from None

@@ -57,6 +57,7 @@ from lb.registry import (
     needed_of,
 )
 from lb.registry.deregistration import as_deregistration, removed_by
+from lb.renames import public_name
 from lb.telemetry.metrics import Reading
 
 log = logging.getLogger("lb.admin")
@@ -297,7 +298,7 @@ def refuse(reply: Reply, **more: Any) -> None:
     """Answer a refusal with its own code, which is a problem's as well."""
     if (refusal := reply.refusal) is not None:
         more["revision"] = reply.revision
-        raise ApiProblem(refusal.code.value, refusal.detail, refusal.hint, **more)
+        raise ApiProblem(public_name(refusal.code), refusal.detail, refusal.hint, **more)
 
 
 def key_in(request: web.Request) -> str:

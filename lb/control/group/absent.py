@@ -12,6 +12,7 @@ from typing import Any
 
 from lb.control.peers.peers import PeerRefused, Peers, PeerTimeout, PeerUnreachable
 from lb.registry import Member
+from lb.renames import public_name
 
 ASK_SECONDS_MAX = 2.0
 MEND_TLS = (
@@ -70,7 +71,7 @@ def sign_in(said: Mapping[str, Any], ours: OwnPlace) -> Sign:
             "`lb reload`"
         )
     if trouble := said.get("trouble"):
-        why = f"it takes no part ({trouble}), and `lb cluster status` there says why"
+        why = f"it takes no part ({public_name(trouble)}), and `lb cluster status` there says why"
         return Sign(why, votes=False, stuck=True)
     if said.get("group", ours.group) != ours.group:
         if said["group"]:

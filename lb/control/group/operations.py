@@ -42,6 +42,7 @@ from lb.registry import (
     to_plain,
 )
 from lb.registry.moving import refuse_moved
+from lb.renames import public_name
 
 FOUND_SECONDS_MAX = 16.0  # All others are asked meanwhile, whose names may take twelve.
 
@@ -423,7 +424,8 @@ def _shown(member: Member) -> MemberStanding:
 def _ails(said: Plain) -> str:
     """Return why a member that lives can't be counted on, by what it says of itself; or nothing."""
     if said.get("trouble"):
-        return f"takes no part ({said['trouble']}), and `lb cluster status` there says why"
+        state = public_name(said["trouble"])
+        return f"takes no part ({state}), and `lb cluster status` there says why"
     if said.get("full") == DISK_SILENT:
         return "learns of no change until the disk of its node.data_dir answers again"
     if said.get("full") == DISK_FULL:

@@ -15,6 +15,7 @@ from lb.control.admin.problems import KINDS
 from lb.control.admin.writes import if_match_in
 from lb.control.group.store import NoQuorum, NotStored, UnknownOutcome
 from lb.registry import Code, Command, Registry, Reply
+from lb.renames import public_name
 from lb.telemetry.metrics import Reading
 
 
@@ -277,7 +278,7 @@ def test_what_could_not_be_committed_says_so(
 
 
 def test_every_refusal_of_the_registry_is_a_problem() -> None:
-    assert {code.value for code in Code} <= set(KINDS)
+    assert {public_name(code) for code in Code} <= set(KINDS)
 
 
 def test_who_writes_a_lot_gets_older_counters_where_they_are_many(
