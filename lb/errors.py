@@ -7,7 +7,41 @@ and nothing else.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Final
+
 from lb.linux import journal_reads
+
+
+class ExitCode(IntEnum):
+    """The exit codes of `lb`. Scripts depend on them, so a code never changes its meaning."""
+
+    OK = 0
+    FAILURE = 1
+    USAGE = 2
+    INVALID_CONFIG = 3
+    UNREACHABLE = 4
+    REFUSED = 5
+    UNKNOWN_OUTCOME = 6
+    CANNOT_START = 7
+    LOCK_HELD = 8
+
+
+# The source of every list of exit codes in the documentation.
+EXIT_CODE_MEANINGS: Final[Mapping[ExitCode, str]] = {
+    ExitCode.OK: "The command succeeded.",
+    ExitCode.FAILURE: "The command failed, or the condition that it checks is not met.",
+    ExitCode.USAGE: "The command line is invalid, or the admin API rejected one of its values.",
+    ExitCode.INVALID_CONFIG: "The config file or a plugin is invalid, so nothing was changed.",
+    ExitCode.UNREACHABLE: "The admin API is unreachable, or it rejected the credentials.",
+    ExitCode.REFUSED: "The change was refused, or the cluster has no quorum.",
+    ExitCode.UNKNOWN_OUTCOME: "The change was sent, but it is unknown whether it was applied.",
+    ExitCode.CANNOT_START: (
+        "Accord cannot start, for example because a port or the data directory is in use."
+    ),
+    ExitCode.LOCK_HELD: "Another owner holds the lock, so `lb lock run` did not run its command.",
+}
 
 
 class AccordError(Exception):
@@ -39,19 +73,19 @@ class BackendError(AccordError):
 class OperatorError(AccordError):
     """What was asked for cannot be done as things stand; `exit_status` is what `lb` returns."""
 
-    exit_status = 1
+    exit_status = ExitCode.FAILURE
 
 
 class UsageError(OperatorError):
     """The words on the command line make no sense together."""
 
-    exit_status = 2
+    exit_status = ExitCode.USAGE
 
 
 class StartError(OperatorError):
     """This instance cannot start: a port, a data_dir or a permission is in the way."""
 
-    exit_status = 7
+    exit_status = ExitCode.CANNOT_START
 
 
 class OurError(AccordError):

@@ -12,13 +12,10 @@ import click
 
 from lb import __version__
 from lb.cli.tree import lb
+from lb.errors import EXIT_CODE_MEANINGS
 
 FILES = """\
-/etc/lb/lb.toml, ./lb.toml: the config file, where neither -c nor $LB_CONFIG names one.
-
-Exit status: 0 done; 1 the answer is no; 2 usage; 3 the config is invalid; 4 no instance answers,
-or it does not let you; 5 refused by the group; 6 nobody knows what became of it, safe to repeat;
-7 it cannot start."""
+/etc/lb/lb.toml, ./lb.toml: the config file, where neither -c nor $LB_CONFIG names one."""
 
 
 def main() -> None:
@@ -29,7 +26,10 @@ def main() -> None:
     lines += [*paragraphs(lb.help or ""), ".SH COMMANDS"]
     for command, context in commands(lb, click.Context(lb, info_name="lb")):
         lines += described(command, context)
-    click.echo("\n".join([*lines, ".SH FILES AND EXIT STATUS", *paragraphs(FILES)]))
+    lines += [".SH FILES", *paragraphs(FILES), ".SH EXIT STATUS"]
+    for code, meaning in EXIT_CODE_MEANINGS.items():
+        lines += [".TP", f".B {code:d}", meaning]
+    click.echo("\n".join(lines))
 
 
 def commands(

@@ -20,7 +20,7 @@ from lb import __version__
 from lb.cli.options import QUERY, said
 from lb.cli.peek import DEFAULT_ADMIN, Named, named_by_config
 from lb.cli.plain_http import HttpConnection, NotHttpError, connect
-from lb.errors import OperatorError, UsageError
+from lb.errors import ExitCode, OperatorError, UsageError
 from lb.named_file import read_named
 from lb.printable import printable
 
@@ -40,7 +40,7 @@ Query = Mapping[str, object]  # What is false, empty or None stays unsaid.
 class UnreachableError(OperatorError):
     """The instance does not answer, or not to us."""
 
-    exit_status = 4
+    exit_status = ExitCode.UNREACHABLE
 
 
 class ProblemError(OperatorError):
@@ -53,13 +53,15 @@ class ProblemError(OperatorError):
         self.status = status
         self.problem = problem
         self.code = str(problem.get("code", ""))
-        self.exit_status = exit_status_of(status)
+        self.exit_status = (
+            ExitCode.LOCK_HELD if self.code == "lock-held" else exit_status_of(status)
+        )
 
 
 class UnknownOutcomeError(OperatorError):
     """A write was sent, and nobody told what became of it."""
 
-    exit_status = 6
+    exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
 class Said(dict[str, Any]):
@@ -82,21 +84,21 @@ class Answer:
     plain: Any
 
 
-def exit_status_of(status: int) -> int:
-    """What an HTTP status means as an exit status (design, 6)."""
+def exit_status_of(status: int) -> ExitCode:
+    """Return the exit code for an HTTP error status from the admin API."""
     match status:
         case 400 | 413 | 415:
-            return 2
+            return ExitCode.USAGE
         case 401 | 403 | 429:
-            return 4
+            return ExitCode.UNREACHABLE
         case 409 | 412 | 503:
-            return 5
+            return ExitCode.REFUSED
         case 422:
-            return 3
+            return ExitCode.INVALID_CONFIG
         case 504:
-            return 6
+            return ExitCode.UNKNOWN_OUTCOME
         case _:
-            return 1
+            return ExitCode.FAILURE
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from lb.config.sample import sample
 from lb.config.schema import Config
 from lb.config.secrets import HIDDEN_TOO
 from lb.config.served import unreadable
-from lb.errors import OperatorError
+from lb.errors import ExitCode, OperatorError
 
 
 class ExistsError(OperatorError):
@@ -170,7 +170,8 @@ def doc(key: str) -> None:
 def sync(dry_run: bool) -> None:
     """Make the group's view of the file what this instance's file says."""
     plain = write("POST", "/v1/config/sync").plain
-    answer(plain, lambda: print_reload(plain, dry_run), status=5 if plain.get("refused") else 0)
+    status = ExitCode.REFUSED if plain.get("refused") else ExitCode.OK
+    answer(plain, lambda: print_reload(plain, dry_run), status=status)
 
 
 def _say_warnings(loaded: Loaded) -> None:

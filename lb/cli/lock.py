@@ -63,7 +63,7 @@ def lock() -> None:
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.pass_context
 def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any) -> None:
-    """Run COMMAND while holding the lock NAME; exit status 5 if somebody else has it.
+    """Run COMMAND while holding the lock NAME; exit status 8 if somebody else has it.
 
     The lock's fencing token is in $LB_LOCK_TOKEN. When the lock can't be renewed, COMMAND gets
     TERM, then KILL, before anybody else can have it. --hold keeps a machine whose clock is late

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from lb.config.kinds import without_password
-from lb.errors import OperatorError
+from lb.errors import ExitCode, OperatorError
 from lb.printable import printable
 
 PROBLEMS_MAX = 100  # A file of rubbish has no end of errors; nobody reads past these.
@@ -55,7 +55,7 @@ class Problem:
 class ConfigErrors(OperatorError):  # noqa: N818 - it is all of them, not one
     """A configuration that cannot be used; its text is what `lb check` prints."""
 
-    exit_status = 3
+    exit_status = ExitCode.INVALID_CONFIG
 
     def __init__(self, problems: Iterable[Problem], count: int = 0) -> None:
         """`count` is how many there are, where not all of them are in `problems`."""

@@ -21,7 +21,7 @@ from hashlib import blake2b
 from types import ModuleType, UnionType
 from typing import Any, Final
 
-from lb.errors import OperatorError
+from lb.errors import ExitCode, OperatorError
 from lb.plugin.api import API, HOOKS, Count, Plugin, Table, waits
 from lb.plugin.registered import REGISTERED
 
@@ -34,7 +34,7 @@ FAILURES: Final = (Exception, SystemExit, GeneratorExit)
 class PluginError(OperatorError):
     """A plugin that cannot be used; `file` and `line` say where, line 0 for all of it."""
 
-    exit_status = 3
+    exit_status = ExitCode.INVALID_CONFIG
 
     def __init__(self, message: str, hint: str = "", file: str = "", line: int = 0) -> None:
         super().__init__(message, hint)

@@ -67,7 +67,7 @@ def test_the_others_do_not_run_it(office: Office) -> None:
     result = run("run", NAME, "--", "touch", "ran")
     quiet = run("run", NAME, "--quiet", "--", "touch", "ran")
 
-    assert (result.exit_code, quiet.exit_code) == (5, 5)
+    assert (result.exit_code, quiet.exit_code) == (8, 8)
     assert "held by db2" in result.stderr
     assert quiet.output == ""
     assert not Path("ran").exists()

@@ -67,7 +67,7 @@ def test_the_cron_job_of_the_docs_runs_once(three: Group, tmp_path: Path) -> Non
         until(lambda: ran.exists() and ran.read_text(), "one of them runs it")
         jobs.append(cron(three["b"]))
         until(lambda: len(ended()) == 3, "the others find it taken")
-        assert ended() == [5, 5, 5]
+        assert ended() == [8, 8, 8]
         assert len(ran.read_text().split()) == 1
         assert said.read_text() == ""
     finally:

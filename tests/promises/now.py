@@ -22,6 +22,7 @@ from lb.cli.tree import lb as command
 from lb.config.doc import describe, keys
 from lb.control.admin.problems import KINDS
 from lb.control.admin.server import document
+from lb.errors import ExitCode
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES
 
@@ -35,7 +36,7 @@ RECORD = Path(__file__).with_name("recorded.txt")
 
 def promises() -> dict[str, str]:
     """Return each promise by its name."""
-    sorts = (_config, _api, _logs, _metrics, _commands, _plugins, _testing)
+    sorts = (_config, _api, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
     return dict(sorted(promise for sort in sorts for promise in sort()))
 
 
@@ -128,6 +129,10 @@ def _commands() -> Iterator[tuple[str, str]]:
         hidden = command.get_command(click.Context(command), name)
         assert hidden is not None
         yield from walk(hidden, f" {name}")
+
+
+def _exit_codes() -> Iterator[tuple[str, str]]:
+    yield from ((f"exit {code:d}", code.name.lower().replace("_", " ")) for code in ExitCode)
 
 
 def _plugins() -> Iterator[tuple[str, str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from lb.errors import EXIT_CODE_MEANINGS, ExitCode
 from promises.now import promises, recorded
 
 HINT = """
@@ -30,5 +31,9 @@ def test_what_was_promised_is_kept(now: dict[str, str]) -> None:
 def test_all_sorts_of_promises_are_written_down() -> None:
     sorts = {name.split()[0] for name in recorded()}
 
-    assert sorts == {"config", "api", "access", "metric", "command", "plugin", "testing"}
+    assert sorts == {"config", "api", "access", "metric", "command", "exit", "plugin", "testing"}
     assert len(recorded()) > 500
+
+
+def test_every_exit_code_has_a_meaning() -> None:
+    assert list(EXIT_CODE_MEANINGS) == list(ExitCode)

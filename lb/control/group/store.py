@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from lb.errors import OperatorError
+from lb.errors import ExitCode, OperatorError
 from lb.registry import Command, Registry, Reply
 
 OnChange = Callable[[Registry], None]
@@ -19,14 +19,14 @@ class NoQuorum(OperatorError):  # noqa: N818  # The words that people know it by
     """The group cannot decide now: nothing was changed. Never raised by an instance alone."""
 
     code = "no-quorum"  # As other members hear it.
-    exit_status = 5
+    exit_status = ExitCode.REFUSED
 
 
 class UnknownOutcome(OperatorError):  # noqa: N818  # As above.
     """Sent, and not known to be committed: safe to repeat with the same idempotency key."""
 
     code = "unknown-outcome"  # As other members hear it.
-    exit_status = 6
+    exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
 def unknown_outcome() -> UnknownOutcome:
@@ -41,13 +41,13 @@ class NotStored(OperatorError):  # noqa: N818  # As above.
     """The command could not be kept, and so was not applied: nothing was changed."""
 
     code = "no-quorum"  # As other members hear it.
-    exit_status = 5
+    exit_status = ExitCode.REFUSED
 
 
 class RefusedError(OperatorError):
     """The group does not do that, and `code` names the problem. Nothing was changed."""
 
-    exit_status = 5
+    exit_status = ExitCode.REFUSED
 
     def __init__(self, code: str, message: str, hint: str = "") -> None:
         super().__init__(message, hint)

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from lb.errors import OperatorError
+from lb.errors import ExitCode, OperatorError
 
 CALL_SECONDS_MAX = 2.0  # For one answer of a store; another of its servers is asked then.
 PAGE_ENTRIES = 500  # Read, and applied, at once.
@@ -21,7 +21,7 @@ SNAPSHOT_BYTES_MAX = 256 << 20
 class StoreError(OperatorError):
     """A store can't be used as it is: somebody has to see to it."""
 
-    exit_status = 5
+    exit_status = ExitCode.REFUSED
 
 
 class StoreAway(StoreError):  # noqa: N818  # As `NoQuorum`.
