@@ -49,10 +49,15 @@ KEPT: Final = {
 
 
 def archives() -> list[Path]:
-    """Return those that there are, the oldest first."""
+    """Return the archives that include a program, oldest first."""
     return sorted(
         HERE.glob("*.tar.xz"), key=lambda path: [*map(int, re.findall(r"\d+", path.name))]
     )
+
+
+def data_archives() -> list[Path]:
+    """Return all archives, starting with those in `data/`, which hold no program."""
+    return [*sorted(HERE.glob("data/*.tar.xz")), *archives()]
 
 
 def unpacked(archive: Path, folder: Path) -> Path:
