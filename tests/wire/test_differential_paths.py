@@ -44,7 +44,7 @@ PATHS: Final = (
 )  # fmt: skip
 
 FRAMEWORKS: Final = ("aiohttp", "http.server", "flask")
-# Refused, since some backends decode them: see docs/decisions/0013-a-path-of-two-routes.md.
+# Refused, since some backends decode them: see docs/decisions/0013-ambiguous-paths-are-rejected.md.
 SLASHES: Final = ("/admin%2Fx", "/admin%2fx", "/%2Fadmin/x")
 # A reading that some backends have and RFC 3986 has not: they leave dot segments alone.
 DOTS: Final = ("/admin/../other", "/admin/..")
