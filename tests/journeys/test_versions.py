@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from journeys.conftest import Make
+from journeys.kit import TOKEN
 from journeys.programs import lb
 from versions.record import data_archives, seen_by, unpacked
 
