@@ -107,8 +107,8 @@ fmt: $(VENV)/.installed-dev ## Put style and format right where a tool can
 transcripts: $(VENV)/.installed-dev ## Write what the consensus core does now into tests/raft/*.txt
 	cd tests && ../$(BIN)/python -m raft.transcripts
 
-docs: $(VENV)/.installed-dev ## Write docs/config.md, and the tables of roles
-	$(BIN)/python -m lb.config.reference > docs/config.md
+docs: $(VENV)/.installed-dev ## Write docs/reference/config.md, and the tables of roles
+	$(BIN)/python -m lb.config.reference > docs/reference/config.md
 	PYTHONPATH=tests $(BIN)/python -m control.admin.role_tables
 
 promises: $(VENV)/.installed-dev ## Write down what stays compatible: config, API, commands, metrics, logs, plugins

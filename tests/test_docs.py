@@ -102,7 +102,7 @@ def unknown_in(words: list[str]) -> set[str]:
     return {word for word in rest if re.fullmatch(r"--?[a-z][a-z-]*", word)} - known - {"--help"}
 
 
-@pytest.mark.parametrize("page", [*(ROOT / "docs").glob("*.md"), ROOT / "README.md"], ids=named)
+@pytest.mark.parametrize("page", [*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"], ids=named)
 def test_commands_that_pages_name_are_there(page: Path) -> None:
     lines = list(commands_in(page.read_text()))
 
@@ -149,7 +149,10 @@ def test_decisions_have_a_number_each() -> None:
 
 
 def test_every_fault_has_tests_that_exist() -> None:
-    faults = {int(number) for number in FAULT.findall((ROOT / "docs/faults.md").read_text())}
+    faults = {
+        int(number)
+        for number in FAULT.findall((ROOT / "docs/explanation/failure-modes.md").read_text())
+    }
     lines = (ROOT / "tests/faults.txt").read_text().splitlines()[1:]
     tests = [line.split(" ", 1) for line in lines]
 

@@ -1,4 +1,4 @@
-# Alerts for Accord. Scrape each instance under the job "lb" (see docs/metrics.md), and name this
+# Alerts for Accord. Scrape each instance under the job "lb" (see docs/how-to/monitoring.md), and name this
 # file under rule_files.
 groups:
   - name: accord

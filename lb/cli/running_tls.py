@@ -112,7 +112,7 @@ def secured(
         if name.startswith("*."):
             raise UsageError(
                 f'"{name}" has to be proved by DNS, which is not done here',
-                "write each name, or have certbot order it: docs/tls.md",
+                "write each name, or have certbot order it: docs/how-to/tls.md",
             )
     try:
         plain = str(listen_address(http)) if http else None

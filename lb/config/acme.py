@@ -28,7 +28,7 @@ class OrderedName(HostPattern):
         if name.startswith("*."):
             raise wrong(
                 f"{shown(name)} has to be proved by DNS, which is not done here",
-                "write each name, or have certbot order it: docs/tls.md",
+                "write each name, or have certbot order it: docs/how-to/tls.md",
             )
         if name.startswith("[") or name.rpartition(".")[2].isdigit():
             raise wrong(f"{shown(name)} is an address", "certificates are ordered for names")

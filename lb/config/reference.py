@@ -1,4 +1,4 @@
-"""Every key of the file on one page, made from the schema: `make docs` writes docs/config.md."""
+"""Every key of the file on one page, made from the schema: `make docs` writes docs/reference/config.md."""
 
 from __future__ import annotations
 

@@ -120,7 +120,7 @@ def check(cls: type[Plugin[Any]], file: str) -> None:
     if cls.api != API:
         raise PluginError(
             f"{cls.__name__} is written for API {cls.api}, and this is API {API}",
-            "see docs/plugins.md for what changed",
+            "see docs/how-to/writing-plugins.md for what changed",
             file,
         )
     if cls.Config is not None and not dataclasses.is_dataclass(cls.Config):

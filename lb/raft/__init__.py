@@ -1,1 +1,1 @@
-"""Consensus: the pure core. No socket, clock, disk or chance of its own; see docs/raft.md."""
+"""Consensus: the pure core. No socket, clock, disk or chance of its own; see docs/explanation/consensus.md."""

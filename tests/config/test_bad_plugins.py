@@ -89,7 +89,7 @@ BAD = {
     ),
     "another API": (
         method("api = 99"),
-        "p/a.py: error: A is written for API 99, and this is API 1; see docs/plugins.md",
+        "p/a.py: error: A is written for API 99, and this is API 1; see docs/how-to/writing-plugins.md",
     ),
     "an async end": (
         method("async def on_finish(self, req, end):\n    pass"),

@@ -185,7 +185,9 @@ def _unescaped(tree: Any) -> Any:
 def test_the_page_of_all_keys_names_none_that_is_gone() -> None:
     """A key that is new stands there once somebody has called `make docs`."""
     root = Path(__file__).resolve().parents[2]
-    written = re.findall(r"^\| `([\w.]+)` \|", (root / "docs/config.md").read_text(), re.MULTILINE)
+    written = re.findall(
+        r"^\| `([\w.]+)` \|", (root / "docs/reference/config.md").read_text(), re.MULTILINE
+    )
     now = re.findall(r"^\| `([\w.]+)` \|", page(), re.MULTILINE)
 
     assert len(written) > 100

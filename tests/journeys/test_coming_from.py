@@ -17,7 +17,7 @@ from journeys.conftest import Make
 from journeys.kit import PATIENCE, ROOT, Answer, Backend, ask, free_ports, until
 from journeys.programs import program
 
-PAGE = (ROOT / "docs/coming-from.md").read_text()
+PAGE = (ROOT / "docs/how-to/migrating.md").read_text()
 HOST = {"Host": "shop.example.com"}
 SERVERS = {"10.0.0.11": "p1", "10.0.0.12": "p2", "10.0.0.21": "a1", "10.0.0.22": "a2"}
 

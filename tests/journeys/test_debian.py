@@ -164,7 +164,7 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
     )
     [package] = tmp_path.glob("accord-lb_*.deb")
     files = subprocess.run(["dpkg-deb", "-c", package], capture_output=True, text=True, check=True)
-    assert "/usr/share/doc/accord-lb/docs/operate.md\n" in files.stdout
+    assert "/usr/share/doc/accord-lb/docs/how-to/troubleshooting.md\n" in files.stdout
     with machine(tmp_path / "machine") as debian:
         debian.run(f"cp {package} /lb.deb")  # The disk below is not for it to rely on.
         said = debian.run("dpkg -i /lb.deb; lb version; lb check -c /etc/lb/lb.toml")

@@ -14,17 +14,17 @@ import pytest
 from journeys.group_kit import Group, Instance
 from journeys.kit import PATIENCE, ROOT, TOKEN
 
-PAGES = ("locks", "rollouts", "group")
+PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/clustering")
 # Pages whose commands other tests run, as these do not stand beside each other.
 ELSEWHERE = {
     "README.md": "tests/journeys/test_demo.py",
-    "docs/caching.md": "tests/journeys/test_group_purges.py",
-    "docs/discovery.md": "tests/journeys/test_group_leases.py",
-    "docs/main-job.md": "tests/journeys/test_main_job.py",
-    "docs/operate.md": "tests/journeys/test_upgrade.py",
-    "docs/plugins.md": "tests/journeys/test_plugins.py",
-    "docs/stores.md": "tests/journeys/test_group_stores.py",
-    "docs/tls.md": "tests/journeys/test_acme.py",
+    "docs/how-to/caching.md": "tests/journeys/test_group_purges.py",
+    "docs/how-to/service-discovery.md": "tests/journeys/test_group_leases.py",
+    "docs/tutorials/load-balancing.md": "tests/journeys/test_main_job.py",
+    "docs/how-to/troubleshooting.md": "tests/journeys/test_upgrade.py",
+    "docs/how-to/writing-plugins.md": "tests/journeys/test_plugins.py",
+    "docs/how-to/external-stores.md": "tests/journeys/test_group_stores.py",
+    "docs/how-to/tls.md": "tests/journeys/test_acme.py",
 }
 COMMANDS = re.compile(r"^```(?:sh|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SITE = """
@@ -110,7 +110,7 @@ def test_commands_do_what_their_page_says(three: Group, desk: Path, page: str) -
 
 
 def test_no_page_is_left_out() -> None:
-    pages = [*(ROOT / "docs").glob("*.md"), ROOT / "README.md"]
+    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"]
     ours = re.compile(r"(^|[$ /])lb ")
     named = {
         page.relative_to(ROOT).as_posix()

@@ -12,7 +12,7 @@ from lb.config.plugins import catalogue
 from lb.plugin import option
 from lb.plugin.code import class_of
 
-PAGE = Path(__file__).parents[2] / "docs/plugins-included.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/plugins.md"
 INCLUDED = catalogue([], [])
 
 

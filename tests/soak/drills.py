@@ -123,7 +123,7 @@ class Drills:
         victim.launch()
 
     def _join_anew(self, victim: Instance) -> None:
-        """As docs/restoring.md says."""
+        """As docs/how-to/backup-and-restore.md says."""
         shutil.rmtree(victim.data_dir / LOG)
         self._start_anew(victim)
 

@@ -1,4 +1,4 @@
-"""Faults of `docs/faults.md` that can be thrown again and again, and what each excuses."""
+"""Faults of `docs/explanation/failure-modes.md` that can be thrown again and again, and what each excuses."""
 
 from __future__ import annotations
 

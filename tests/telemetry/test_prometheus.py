@@ -109,7 +109,7 @@ def test_each_alert_fires_when_it_should_and_none_where_all_is_well(tmp_path: Pa
 
 @needs_promtool
 def test_the_page_s_configuration_is_taken(tmp_path: Path) -> None:
-    page = (CONF.parent / "docs/metrics.md").read_text()
+    page = (CONF.parent / "docs/how-to/monitoring.md").read_text()
     [text] = re.findall(r"^```yaml\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     path = tmp_path / "prometheus.yml"
     path.write_text(text.replace("/etc/prometheus/accord-alerts.yml", str(ALERTS)))

@@ -16,7 +16,7 @@ from journeys.kit import free_ports
 from lb.model import ListenerTimeouts
 from wire.kit import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 
-# As Debian 12 has them: what docs/wire.md says of them was seen with these.
+# As Debian 12 has them: what docs/reference/http-conformance.md says of them was seen with these.
 VERSIONS: Final = {"nginx": "1.22", "HAProxy": "2.6"}
 WAIT_S: Final = 0.5  # what all three wait for more octets
 BACKEND_WAIT_S: Final = 2  # so that it is not the backend that is given up first

@@ -1,7 +1,7 @@
 """
 The same octets through Accord, nginx and HAProxy: what each makes of them.
 
-docs/wire.md has the table: for each input what the three do, and why we do what we do. The
+docs/reference/http-conformance.md has the table: for each input what the three do, and why we do what we do. The
 test sees to it that the table is true, and that it leaves out nothing.
 """
 

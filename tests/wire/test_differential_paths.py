@@ -3,7 +3,7 @@ Paths go on as they came, while routes match their normal form: can a spelling g
 
 One rule, `/admin` is nobody's, stands before the same backends: Accord's route, and nginx's
 location. Behind them are aiohttp, Python's file server and, where it is installed, Flask, and
-each says whether it took the path for one below /admin. docs/wire.md has the table.
+each says whether it took the path for one below /admin. docs/reference/http-conformance.md has the table.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """
-Whatever looks at paths goes through one table of spellings, that of docs/wire.md.
+Whatever looks at paths goes through one table of spellings, that of docs/reference/http-conformance.md.
 
 Each is /admin/x to some server. Nobody may get there who would not by the plain path: not past a
 route, a plugin, or whoever is asked; by HTTP/1.1 or 2.

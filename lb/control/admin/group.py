@@ -131,7 +131,7 @@ class GroupActions:
     @Operation("POST", "/v1/store/migrate", Need.ADMIN, body="MigrateRequest", takes="note")
     async def move(self, request: web.Request) -> web.Response:
         """
-        Copy the registry into a store, to be written to there from now on; see docs/stores.md.
+        Copy the registry into a store, to be written to there from now on; see docs/how-to/external-stores.md.
         """
         body = only(await read_object(request), "to", "password")
         to, password = body.get("to"), body.get("password", "")

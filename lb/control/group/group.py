@@ -489,7 +489,7 @@ class Group:
         if self.trouble is not None:
             raise NoQuorum(
                 f"this instance takes no part in its group: {self.trouble.detail}",
-                "ask another instance, or see docs/group.md",
+                "ask another instance, or see docs/how-to/clustering.md",
             )
         if self.replica is None:
             waiting = ", ".join(self.formation.waiting.for_)

@@ -329,7 +329,7 @@ class GroupOperations(LeaderCalls):
             raise RefusedError(
                 "in-a-store",
                 f"`lb cluster {what}` is for a log of our own, and this group's is in a store",
-                "see docs/stores.md for what to do instead",
+                "see docs/how-to/external-stores.md for what to do instead",
             )
 
     async def ask_all(self, method: str, params: Plain, seconds: float) -> Mapping[str, Plain]:

@@ -6,7 +6,7 @@ Frames between members: cut out of a stream.
 Numbers are little-endian. The stream is TLS's, so nothing of it was seen or changed on the way.
 
 Pure: bytes in, bytes out. What the kinds mean is for `connection`, their bytes are in
-docs/group-wire.md.
+docs/reference/peer-protocol.md.
 """
 
 from __future__ import annotations

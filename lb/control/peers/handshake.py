@@ -18,7 +18,7 @@ learns nothing that a secret could be guessed from.
 Where certificates of the group's own authority prove who speaks, and on loopback without a
 secret, the secret is empty, and all is done alike; `connection` looks at what a certificate names.
 
-Pure: bytes in, bytes out; nonces are arguments. Byte by byte: docs/group-wire.md.
+Pure: bytes in, bytes out; nonces are arguments. Byte by byte: docs/reference/peer-protocol.md.
 """
 
 from __future__ import annotations

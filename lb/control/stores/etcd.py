@@ -260,7 +260,7 @@ class EtcdJournal:
             return StoreFull(
                 f"etcd is full: {said}",
                 "compact and defragment it, raise its quota, then `etcdctl alarm disarm`; "
-                "docs/stores.md has the commands",
+                "docs/how-to/external-stores.md has the commands",
             )
         if code in PASSING or code == EXHAUSTED:
             return StoreAway(f"{at}: {said}", perhaps=code in PASSING)
@@ -269,7 +269,7 @@ class EtcdJournal:
                 f"{at} refuses us: {said}",
                 f"see cluster.store, cluster.store_password, and that it may write {self._prefix}*",
             )
-        return StoreError(f"{at}: {said}", "see docs/stores.md")
+        return StoreError(f"{at}: {said}", "see docs/how-to/external-stores.md")
 
     async def _ask(self, path: str, body: Plain) -> tuple[int, Plain]:
         timeout = aiohttp.ClientTimeout(total=CALL_SECONDS_MAX)

@@ -158,7 +158,7 @@ class RedisJournal:
             case ResponseError() if "MISCONF" in str(error):
                 return StoreFull(f"Redis can't write to its disk: {error}", "see its own log")
             case _:
-                return StoreError(said, "see docs/stores.md")
+                return StoreError(said, "see docs/how-to/external-stores.md")
 
     async def _require_sound(self) -> None:
         """Refuse a server that may lose what it has answered."""

@@ -295,7 +295,9 @@ class ZooKeeperJournal:
         said = f"{self._servers}: {str(error) or type(error).__name__}"
         if isinstance(error, AWAY):
             return StoreAway(said, "see that ZooKeeper runs, and has a quorum")
-        return StoreError(said, "see cluster.store, cluster.store_password and docs/stores.md")
+        return StoreError(
+            said, "see cluster.store, cluster.store_password and docs/how-to/external-stores.md"
+        )
 
 
 def _cause(results: Sequence[Any]) -> Exception:

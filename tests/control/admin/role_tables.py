@@ -16,7 +16,7 @@ from lb.control.admin.operations import COVERS, Need
 from lb.ipc.endpoints import BackendRow, dialled
 
 ROOT: Final = Path(__file__).parents[3]
-PAGES: Final = ("docs/admin-security.md", "SECURITY.md")
+PAGES: Final = ("docs/how-to/admin-api-security.md", "SECURITY.md")
 TABLE: Final = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
 
 ADMIN: Final = "127.0.0.1:9900"

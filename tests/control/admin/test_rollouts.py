@@ -115,7 +115,7 @@ def test_the_commands(office: Office, tmp_path: Path) -> None:
 def test_the_page_s_commands_do_what_it_says(office: Office, tmp_path: Path) -> None:
     """In the page's order; `reload` is another's."""
     (tmp_path / "new.toml").write_text(CONFIG)
-    page = (Path(__file__).parents[3] / "docs/rollouts.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/how-to/config-rollouts.md").read_text()
     lines = re.findall(r"^lb rollout ([^#\n]*)", page, re.MULTILINE)
     ends = []
     for words in (line.replace("new.toml", f"{tmp_path}/new.toml").split() for line in lines):

@@ -40,7 +40,7 @@ def read(*pieces: bytes) -> tuple[Frames, str]:
 
 
 def test_the_bytes_are_those_of_the_page() -> None:
-    """docs/group-wire.md says what they are."""
+    """docs/reference/peer-protocol.md says what they are."""
     assert frame_of(17, b"hi") == b"\x03\0\0\0\x11hi"
 
 

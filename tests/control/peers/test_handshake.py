@@ -59,7 +59,7 @@ def test_both_learn_who_the_other_is(mode: Mode) -> None:
 
 
 def test_the_bytes_are_those_of_the_page() -> None:
-    """docs/group-wire.md says what they are; whoever changes them changes the protocol."""
+    """docs/reference/peer-protocol.md says what they are; whoever changes them changes the protocol."""
     dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
     hello = dialer.hello(Purpose.LINK, SHOWN)
 
