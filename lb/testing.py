@@ -325,5 +325,5 @@ def _response(
 def _class_in(path: Path) -> type[Plugin[Any]]:
     cls = plugin_in(load(path.stem, path.read_bytes(), str(path)))
     if cls is None:
-        raise OperatorError(f"{path} has no plugin in it", "write a class with Plugin as its base")
+        raise OperatorError(f"{path} does not define a plugin", "define a subclass of Plugin")
     return cls

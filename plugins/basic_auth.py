@@ -1,5 +1,5 @@
 """
-Lets in who knows a name and its password (RFC 7617).
+Requires HTTP Basic authentication (RFC 7617).
 
 Hashes of passwords are made to be slow, 50 to 250 ms of a core. They are worked out in threads of
 their own, few at once, and what was right is remembered for a while, by all workers: the usual
@@ -79,28 +79,34 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        file: str = option("A file of lines NAME:HASH, as `htpasswd -B` writes it.", "")
-        users: dict[str, Secret] = option("Names and hashes, instead of a file.", {})
-        realm: PublicText = option("What a browser asks a password for.", "restricted")
-        user_header: HeaderName | None = option(
-            "A header in which the backend gets the name.", None
+        file: str = option("Absolute path of a password file, as written by `htpasswd -B`.", "")
+        users: dict[str, Secret] = option(
+            "User names and their password hashes, as an alternative to `file`.", {}
         )
-        strip: bool = option("Take Authorization off what the backend gets.", False)
-        allow: list[Network] = option("Who gets in without a password.", [])
-        cache_ttl: Duration = option("How long right credentials need no new look.", 300.0)
-        max_concurrent: int = option("How many hashes are worked out at once, a worker.", 2)
+        realm: PublicText = option(
+            "Realm name that is sent in the WWW-Authenticate header.", "restricted"
+        )
+        user_header: HeaderName | None = option(
+            "Request header that passes the authenticated user name to the backend.", None
+        )
+        strip: bool = option(
+            "Remove the Authorization header before forwarding the request.", False
+        )
+        allow: list[Network] = option("Client addresses or CIDR ranges that need no password.", [])
+        cache_ttl: Duration = option("How long verified credentials are cached.", 300.0)
+        max_concurrent: int = option("Maximum number of concurrent password checks per worker.", 2)
 
         def __post_init__(self) -> None:
             if bool(self.file) == bool(self.users):
-                raise ValueError("give either file or users")
+                raise ValueError("exactly one of file and users must be set")
             if self.file and not os.path.isabs(self.file):
-                raise ValueError(f"write the whole path of {self.file}, from the root")
+                raise ValueError(f"file must be an absolute path, but is {self.file}")
             if _REALM.fullmatch(self.realm) is None:
-                raise ValueError("realm is 1 to 255 visible ASCII characters")
+                raise ValueError("realm must have 1 to 255 printable ASCII characters")
             if not 1 <= self.max_concurrent <= 64:
-                raise ValueError("max_concurrent is from 1 to 64")
+                raise ValueError("max_concurrent must be between 1 and 64")
             if self.user_header is not None:
                 Headers(b"", b"").set(self.user_header, "")
             for name, hash_ in self.users.items():
@@ -128,7 +134,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         self._challenge = reply(401, fields)
         self._too_many = reply(503, {"Retry-After": str(RETRY_AFTER_S)}, outcome="resource_limited")
         if config.file:
-            follow(self, config.file, self._read, "the users it had")
+            follow(self, config.file, self._read, "the previous user list")
         else:
             self._take({name.encode(): hash_ for name, hash_ in config.users.items()})
 
@@ -148,8 +154,8 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         self._running = {}
         if weak := sum(each.startswith(MAGIC) for each in self._users.values()):
             self.ctx.log.warning(
-                "basic_auth: %d of %d hashes are $apr1$, and quick to guess: `htpasswd -B` writes"
-                " better ones",
+                "basic_auth: %d of %d password hashes use $apr1$, which is easy to crack;"
+                " replace them with `htpasswd -B`",
                 *(weak, len(self._users)),
             )
 
@@ -248,7 +254,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         look.verdict.set_result(None)
         if self.ctx.now() - self._said >= SAID_EVERY_S:
             self._said = self.ctx.now()
-            self.ctx.log.error("basic_auth cannot work out a hash: %s", error)
+            self.ctx.log.error("basic_auth: cannot verify a password: %s", error)
 
     async def _verdict(self, req: Request, look: _Look, name: bytes) -> Reply | None:
         try:
@@ -312,7 +318,7 @@ def _users_in(file: str) -> Users:
         where = f"{file}:{number}"
         _judge(name.decode("latin-1"), hash_.decode("latin-1"), where)
         if name in users:
-            raise ValueError(f"{where}: this name stands further up too")
+            raise ValueError(f"{where}: duplicate user name")
         users[name] = hash_.decode()
     return users
 
@@ -320,21 +326,26 @@ def _users_in(file: str) -> Users:
 def _judge(name: str, hash_: str, where: str) -> None:
     """Refuse what is no name or no hash, or one that would take for ever. ValueError."""
     if _NAME.fullmatch(name) is None:
-        raise ValueError(f"{where}: a name has 1 to 255 characters, no colon and no control")
+        raise ValueError(
+            f"{where}: a user name must have 1 to 255 characters, without colons or"
+            " control characters"
+        )
     bcrypt = _BCRYPT.fullmatch(hash_)
     if bcrypt is not None:
         library("bcrypt")
         if not 4 <= int(bcrypt[1]) <= COST_MAX:
-            raise ValueError(f"{where}: the cost of bcrypt is from 4 to {COST_MAX}")
+            raise ValueError(f"{where}: the bcrypt cost must be between 4 and {COST_MAX}")
         return
     if _APR1.fullmatch(hash_) is not None:
         return
     if _ARGON2.match(hash_) is None:
-        raise ValueError(f"{where}: neither bcrypt nor argon2; `htpasswd -B` writes bcrypt")
+        raise ValueError(
+            f"{where}: the hash is neither bcrypt nor argon2; create one with `htpasswd -B`"
+        )
     argon2 = library("argon2", "argon2-cffi")
     try:
         cost = argon2.extract_parameters(hash_)
     except (argon2.exceptions.InvalidHash, ValueError):
-        raise ValueError(f"{where}: this argon2 hash is not whole") from None
+        raise ValueError(f"{where}: the argon2 hash is incomplete") from None
     if cost.memory_cost * cost.time_cost > WORK_KIB_MAX:
-        raise ValueError(f"{where}: this argon2 hash takes too much memory or time")
+        raise ValueError(f"{where}: verifying this argon2 hash would take too much memory or time")

@@ -1,5 +1,5 @@
 """
-Compresses responses as they pass: zstd, brotli or gzip, whichever the client likes best.
+Compresses responses with zstd, Brotli or gzip, according to Accept-Encoding.
 
 Only what may be compressed is, and gains by it: known types, of some size, whole, not compressed
 yet, and not marked as to be left alone. A body whose length is not known beforehand may be
@@ -51,9 +51,9 @@ _QUALITY: Final = re.compile(r"q=(0(?:\.\d{0,3})?|1(?:\.0{0,3})?)", re.IGNORECAS
 class Levels:
     """How hard each coding tries."""
 
-    zstd: int = option("1 to 9.", 3)
-    br: int = option("0 to 6.", 4)
-    gzip: int = option("1 to 9.", 4)
+    zstd: int = option("Zstandard compression level, from 1 to 9.", 3)
+    br: int = option("Brotli compression level, from 0 to 6.", 4)
+    gzip: int = option("gzip compression level, from 1 to 9.", 4)
 
 
 class Compress(Plugin["Compress.Config"]):
@@ -63,32 +63,41 @@ class Compress(Plugin["Compress.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
         encodings: list[Literal["zstd", "br", "gzip"]] | None = option(
-            "Which codings, the best first; by default all that are there.", None
+            "Encodings to offer, in order of preference. The default is all installed ones.", None
         )
-        types: list[str] = option('Which types: "text/css", "text/*", "*+json".', list(TYPES))
-        size_min: Size = option("Bodies known to be smaller are left alone.", 1024)
-        offload: bool = option("Take Accept-Encoding off, so that backends do not compress.", False)
-        max_concurrent: int = option("How many bodies are compressed at once, a worker.", 200)
-        levels: Levels = option("How hard each coding tries.", Levels)
+        types: list[str] = option(
+            'MIME types to compress, such as "text/css", "text/*" or "*+json".', list(TYPES)
+        )
+        size_min: Size = option("Minimum Content-Length of a response to compress.", 1024)
+        offload: bool = option(
+            "Remove Accept-Encoding from requests, so that backends do not compress.", False
+        )
+        max_concurrent: int = option(
+            "Maximum number of responses that a worker compresses concurrently.", 200
+        )
+        levels: Levels = option("Compression level for each encoding.", Levels)
 
         def __post_init__(self) -> None:
             if self.encodings is not None and not self.encodings:
-                raise ValueError("encodings names at least one of zstd, br, gzip")
+                raise ValueError("encodings must list at least one of zstd, br, gzip")
             for coding in self.encodings or ():
                 if importlib.util.find_spec(MODULES[coding]) is None:
                     raise absent(MODULES[coding])
             for each in self.types:
                 if _TYPE.fullmatch(each) is None:
-                    raise ValueError(f'{each} is no type: like "text/css", "text/*" or "*+json"')
+                    raise ValueError(
+                        f'{each} is not a valid MIME type pattern, such as "text/css", "text/*" or'
+                        ' "*+json"'
+                    )
             if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
-                raise ValueError(f"max_concurrent is from 1 to {AT_ONCE_MAX:,}")
+                raise ValueError(f"max_concurrent must be between 1 and {AT_ONCE_MAX:,}")
             for name, highest in LEVELS_MAX.items():
                 lowest = 0 if name == "br" else 1
                 if not lowest <= getattr(self.levels, name) <= highest:
-                    raise ValueError(f"levels.{name} is from {lowest} to {highest}")
+                    raise ValueError(f"levels.{name} must be between {lowest} and {highest}")
 
     def start(self) -> None:
         """Find out which codings there are."""

@@ -1,5 +1,5 @@
 """
-Says to browsers which other sites' pages may use what is here (Fetch standard, CORS protocol).
+Adds CORS headers and responds to preflight requests (Fetch standard, CORS protocol).
 
 Preflights are answered by itself. All that depends on who asks says so in Vary, refusals included.
 """
@@ -28,33 +28,44 @@ class Cors(Plugin["Cors.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
         origins: list[str] = option(
-            'Whose pages: "https://a.example", "https://*.a.example", or "*".'
+            'Allowed origins, such as "https://a.example", "https://*.a.example" or "*".'
         )
         methods: list[str] = option(
-            "Which methods they may use.", [*SIMPLE_METHODS, "PUT", "PATCH", "DELETE"]
+            "Methods that cross-origin requests may use.",
+            [*SIMPLE_METHODS, "PUT", "PATCH", "DELETE"],
         )
         headers: list[HeaderName] = option(
-            "Which request headers; empty: those that are asked for.", []
+            "Allowed request headers. If the list is empty, all requested headers are allowed.", []
         )
-        expose: list[HeaderName] = option("Which response headers they may read.", [])
-        credentials: bool = option("Whether cookies and the like come along.", False)
-        max_age: Duration = option("How long a browser may remember a preflight.", 600.0)
+        expose: list[HeaderName] = option("Response headers that scripts may read.", [])
+        credentials: bool = option(
+            "Allow cross-origin requests with cookies or other credentials.", False
+        )
+        max_age: Duration = option("How long a browser may cache a preflight response.", 600.0)
 
         def __post_init__(self) -> None:
             if not self.origins:
-                raise ValueError("origins is empty: nobody would be let in")
+                raise ValueError(
+                    "origins must not be empty, or every cross-origin request would be rejected"
+                )
             if "*" in self.origins and len(self.origins) > 1:
-                raise ValueError('"*" stands for all: leave the others out')
+                raise ValueError('"*" already allows every origin; remove the other entries')
             if "*" in self.origins and self.credentials:
-                raise ValueError("credentials for every site would be none: name the origins")
+                raise ValueError(
+                    "credentials cannot be allowed for every origin; list the origins instead"
+                    ' of "*"'
+                )
             if "null" in self.origins and self.credentials:
-                raise ValueError('every page can make itself "null": not with credentials')
+                raise ValueError(
+                    'the origin "null" cannot be allowed with credentials, because any page can'
+                    " use it"
+                )
             for method in self.methods:
                 if not _METHOD.fullmatch(method):
-                    raise ValueError(f"{method!r} is not the name of a method")
+                    raise ValueError(f"{method!r} is not a valid HTTP method")
             for origin in self.origins:
                 if origin not in ("*", "null"):
                     _check(origin)
@@ -82,7 +93,7 @@ class Cors(Plugin["Cors.Config"]):
             return None  # An OPTIONS of the application's own.
         fields = [("Vary", "Origin, Access-Control-Request-Method, Access-Control-Request-Headers")]
         if not self._may(origin):
-            return reply(403, fields, body="403 Forbidden: this origin may not\n")
+            return reply(403, fields, body="403 Forbidden: this origin is not allowed\n")
         asked = req.headers.get("access-control-request-headers", "")
         fields += [("Access-Control-Allow-Methods", self._methods)]
         if allowed := self._headers or asked:
@@ -141,6 +152,10 @@ def _check(origin: str) -> None:
     """Refuse what no browser sends as an Origin."""
     parts = urlsplit(origin.replace("*.", "", 1))
     if not parts.scheme or not parts.netloc or parts.path or parts.query or parts.fragment:
-        raise ValueError(f'{origin!r} is no origin: like "https://a.example", without a path')
+        raise ValueError(
+            f'{origin!r} is not a valid origin; write it without a path, like "https://a.example"'
+        )
     if "*" in origin and (origin.count("*") > 1 or "://*." not in origin):
-        raise ValueError(f'{origin!r}: a star stands for names before a dot, "https://*.a.example"')
+        raise ValueError(
+            f'{origin!r}: a wildcard must be the whole first label, like "https://*.a.example"'
+        )

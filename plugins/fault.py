@@ -1,4 +1,4 @@
-"""Delays and refuses a share of requests, to see what clients make of that."""
+"""Injects delays and errors into a percentage of requests, to test clients."""
 
 from __future__ import annotations
 
@@ -19,27 +19,29 @@ class Fault(Plugin["Fault.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        abort: Share = option("How many are refused.", 0.0)
-        status: int = option("With which status.", 503)
-        delay_share: Share = option("How many have to wait first.", 0.0)
-        delay: Duration = option("For how long.", 1.0)
+        abort: Share = option("Percentage of requests that get an error response.", 0.0)
+        status: int = option("Status code of the injected error response.", 503)
+        delay_share: Share = option("Percentage of requests that are delayed.", 0.0)
+        delay: Duration = option("Length of the injected delay.", 1.0)
         header: HeaderName | None = option(
-            'Only requests with this field; "abort", "delay" in it ask for one.', None
+            'Affect only requests with this header. The value "abort" or "delay" forces'
+            " that fault.",
+            None,
         )
 
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:
-                raise ValueError("status is from 400 to 599")
+                raise ValueError("status must be between 400 and 599")
             if self.delay > DELAY_MAX:
-                raise ValueError(f"delay is at most {DELAY_MAX:g}s")
+                raise ValueError(f"delay must be at most {DELAY_MAX:g}s")
             if not self.abort and not self.delay_share and self.header is None:
-                raise ValueError("there is nothing to do: give abort, delay_share or header")
+                raise ValueError("no fault is configured; set abort, delay_share or header")
 
     def start(self) -> None:
         """Make what is said each time."""
-        body = f"{self.config.status}: a fault was asked for\n"
+        body = f"{self.config.status}: error injected by the fault plugin\n"
         self._reply = reply(self.config.status, body=body)
         self._chance = self.ctx.rng.random
         self._aborted = self.ctx.count("aborted")

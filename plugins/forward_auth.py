@@ -1,5 +1,5 @@
 """
-Asks somebody else of each request whether it may pass.
+Checks each request with an external authorization service.
 
 The one who is asked gets what the request says of itself, and never its body. A 2xx lets it pass,
 with headers of the answer for the backend; any other answer is the client's: a 401, or the way to
@@ -53,31 +53,38 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        url: str = option("Who is asked, like http://127.0.0.1:9091/verify.")
+        url: str = option("URL of the authorization service, such as http://127.0.0.1:9091/verify.")
         method: Literal["GET", "HEAD", "POST", "same"] = option(
-            'With which method; "same": with the request\'s.', "GET"
+            'Method of the authorization request; "same" uses the method of the original request.',
+            "GET",
         )
         headers: list[HeaderName] = option(
-            "Which of the request's headers are shown.",
+            "Request headers that are sent to the authorization service.",
             ["accept", "authorization", "cookie", "user-agent", "x-requested-with"],
         )
         backend_headers: list[HeaderName] = option(
-            "Which headers of a 2xx the backend gets; a client's own go.", []
+            "Headers to copy from a 2xx authorization response to the request. Values"
+            " sent by the client are removed.",
+            [],
         )
-        timeout: Duration = option("How long an answer may take.", 2.0)
+        timeout: Duration = option("Maximum time to wait for the authorization service.", 2.0)
         on_failure: Literal["closed", "open"] = option(
-            'Without an answer: "closed" is a 503, "open" lets pass.', "closed"
+            'Action if the service does not respond: "closed" returns 503, "open"'
+            " allows the request.",
+            "closed",
         )
-        max_concurrent: int = option("How many questions are under way, a worker.", 200)
+        max_concurrent: int = option(
+            "Maximum number of concurrent authorization requests per worker.", 200
+        )
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9091/verify")
             if not 0 < self.timeout <= TIMEOUT_MAX_S:
-                raise ValueError(f"timeout is more than 0, and at most {TIMEOUT_MAX_S:g}s")
+                raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:g}s")
             if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
-                raise ValueError(f"max_concurrent is from 1 to {AT_ONCE_MAX:,}")
+                raise ValueError(f"max_concurrent must be between 1 and {AT_ONCE_MAX:,}")
             for name in (*self.headers, *self.backend_headers):
                 Headers(b"", b"").set(name, "")
 
@@ -92,7 +99,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         self._said = -SAID_EVERY_S
         self._denied = self.ctx.count("denied")
         self._failed = self.ctx.count("failed")
-        self._twice = reply(400, body="400 Bad Request: more than one Authorization\n")
+        self._twice = reply(400, body="400 Bad Request: more than one Authorization header\n")
         self._unavailable = reply(503, {"Retry-After": str(RETRY_AFTER_S)})
 
     def stop(self) -> None:
@@ -104,7 +111,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         if len(req.headers.all("authorization")) > 1:
             return self._twice  # Whichever he looks at, a backend may take the other.
         if self._running >= self.config.max_concurrent:
-            return self._without_answer(req, f"{self._running} questions are under way")
+            return self._without_answer(
+                req, f"{self._running} authorization requests are already in progress"
+            )
         self._running += 1
         latest = asyncio.get_running_loop().time() + TIMEOUT_MAX_S
         try:
@@ -114,7 +123,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
                     refused = await self._ask(req, req.path)
             return refused
         except TimeoutError:
-            return self._without_answer(req, f"no two answers within {TIMEOUT_MAX_S:g} s")
+            return self._without_answer(
+                req, f"the checks of both forms of the path took over {TIMEOUT_MAX_S:g} s"
+            )
         finally:
             self._running -= 1
 
@@ -135,7 +146,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
                 self._denied()
                 return await _passed_on(answer)
         except TimeoutError:
-            return self._without_answer(req, f"no answer within {config.timeout:g} s")
+            return self._without_answer(req, f"timed out after {config.timeout:g} s")
         except self._web.errors as error:
             return self._without_answer(req, str(error) or type(error).__name__)
 
@@ -169,8 +180,8 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         if now - self._said >= SAID_EVERY_S:
             self._said = now
             self.ctx.log.warning(
-                "forward_auth got no answer from %s, request %s %s: %s",
-                *(self.config.url, req.request_id, "passes" if opened else "is answered 503", why),
+                "forward_auth: no response from %s, so request %s %s: %s",
+                *(self.config.url, req.request_id, "is allowed" if opened else "gets 503", why),
             )
         if not opened:
             return self._unavailable

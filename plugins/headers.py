@@ -1,5 +1,5 @@
 """
-Sets, appends, removes and renames fields of requests and responses.
+Sets, appends, removes and renames request and response headers.
 
 What is written may hold what is known of the request: `{client}`, `{host}`, `{id}`, `{scheme}`,
 `{route}`, `{upstream}` and, in a response, `{backend}`.
@@ -43,18 +43,18 @@ Step = Callable[[Headers, Request, Response | None], None]
 class Changes:
     """What happens to the fields of one message, in this order."""
 
-    remove: list[HeaderName] = option("Fields to take out.", [])
-    rename: dict[str, HeaderName] = option("Fields to give another name.", {})
-    set: dict[str, PublicText] = option("Fields that have this value, and no other.", {})
-    append: dict[str, PublicText] = option("Fields to add to those of the name.", {})
+    remove: list[HeaderName] = option("Headers to remove.", [])
+    rename: dict[str, HeaderName] = option("Headers to rename, as old name = new name.", {})
+    set: dict[str, PublicText] = option("Headers to set, replacing any existing values.", {})
+    append: dict[str, PublicText] = option("Headers to add, keeping any existing values.", {})
 
 
 @dataclass
 class ForBackends(Changes):
     """The same for requests: what backends are told may be what they know us by."""
 
-    set: dict[str, Secret] = option("Fields that have this value, and no other.", {})
-    append: dict[str, Secret] = option("Fields to add to those of the name.", {})
+    set: dict[str, Secret] = option("Headers to set, replacing any existing values.", {})
+    append: dict[str, Secret] = option("Headers to add, keeping any existing values.", {})
 
 
 class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
@@ -64,11 +64,17 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        request: ForBackends = option("Of requests, on their way to a backend.", ForBackends)
-        response: Changes = option("Of responses.", Changes)
-        errors: bool = option("Whether errors that no backend sent are changed too.", False)
+        request: ForBackends = option(
+            "Changes to request headers before they are sent to the backend.", ForBackends
+        )
+        response: Changes = option(
+            "Changes to response headers before they are sent to the client.", Changes
+        )
+        errors: bool = option(
+            "Also change the headers of error responses that Accord generates.", False
+        )
 
         def __post_init__(self) -> None:
             for way, changes in (("request", self.request), ("response", self.response)):
@@ -125,7 +131,7 @@ def _check_ours(name: str) -> None:
     try:
         reply(200, {name: ""})
     except ValueError:
-        raise ValueError(f"{name} is written by the load balancer itself") from None
+        raise ValueError(f"{name} cannot be changed, because Accord manages this header") from None
 
 
 def steps_of(changes: Changes) -> list[Step]:
@@ -176,4 +182,6 @@ def _check(text: str, way: str) -> None:
     for name in _PLACE.findall(text):
         if name not in _KNOWN or (name == "backend" and way == "request"):
             known = ", ".join(key for key in _KNOWN if way == "response" or key != "backend")
-            raise ValueError(f"{{{name}}} is not known in a {way}: there are {known}")
+            raise ValueError(
+                f"{{{name}}} is not a valid placeholder in a {way}; use one of {known}"
+            )

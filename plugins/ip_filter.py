@@ -1,5 +1,5 @@
 """
-Lets addresses in, or keeps them out.
+Allows or rejects clients by IP address.
 
 The longest network that holds an address decides; of two alike, `deny`. An address in no network
 is let in, unless there is an `allow`: then the rest is out.
@@ -28,19 +28,21 @@ class IpFilter(Plugin["IpFilter.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        allow: list[Network] = option('Who gets in; "unix" for socket files.', [])
-        deny: list[Network] = option("Who does not.", [])
-        status: int = option("What those are answered.", 403)
+        allow: list[Network] = option(
+            'Client addresses or CIDR ranges to allow. "unix" matches Unix socket clients.', []
+        )
+        deny: list[Network] = option("Client addresses or CIDR ranges to reject.", [])
+        status: int = option("Status code that rejected clients receive.", 403)
 
         def __post_init__(self) -> None:
             if not self.allow and not self.deny:
-                raise ValueError("there is nothing to judge by: give allow, deny or both")
+                raise ValueError("no addresses are configured; set allow, deny or both")
             if len(self.allow) + len(self.deny) > NETWORKS_MAX:
-                raise ValueError(f"at most {NETWORKS_MAX:,} networks")
+                raise ValueError(f"allow and deny must list at most {NETWORKS_MAX:,} networks")
             if not 400 <= self.status <= 599:
-                raise ValueError("status is from 400 to 599")
+                raise ValueError("status must be between 400 and 599")
 
     def start(self) -> None:
         """Cut all addresses into stretches of one verdict each."""
@@ -85,7 +87,7 @@ def number_of(text: str) -> int:
             return int.from_bytes(inet_pton(AF_INET, text), "big")
         number = int.from_bytes(inet_pton(AF_INET6, text.partition("%")[0]), "big")
     except OSError:
-        raise ValueError(f"{text!r} is no address") from None
+        raise ValueError(f"{text!r} is not a valid IP address") from None
     return number - MAPPED if number >> 32 == MAPPED >> 32 else V6 + number
 
 

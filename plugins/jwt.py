@@ -1,5 +1,5 @@
 """
-Lets in who bears a token that somebody we trust has signed (RFC 7519, RFC 6750).
+Requires a valid JSON Web Token as a bearer token (RFC 7519, RFC 6750).
 
 Which algorithms may sign is said in the config, and never by the token. Keys come from a secret,
 a file, or a URL, which is asked again now and then; while it cannot be asked, the last good keys
@@ -99,27 +99,33 @@ class Jwt(Plugin["Jwt.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
         algorithms: list[Algorithm] = option(
-            "What may have signed a token: RS256, ES256, EdDSA, HS256, ..."
+            "Accepted signature algorithms, such as RS256, ES256, EdDSA or HS256."
         )
-        secret: Secret = option("The key of HS256 and its like, which signs as well.", "")
-        key_file: str = option("A file with one public key as PEM.", "")
-        jwks_file: str = option("A file with a set of keys.", "")
-        jwks_url: str = option("Where a set of keys is fetched.", "")
-        refresh: Duration = option("How often the URL is asked for keys.", 600.0)
-        issuer: list[str] = option("Who may have issued it (iss); [] is anybody.", [])
+        secret: Secret = option("Shared secret for HMAC algorithms such as HS256.", "")
+        key_file: str = option("Absolute path of a public key in PEM format.", "")
+        jwks_file: str = option("Absolute path of a JSON Web Key Set (JWKS).", "")
+        jwks_url: str = option("URL of a JSON Web Key Set (JWKS).", "")
+        refresh: Duration = option("How often the keys are fetched from `jwks_url`.", 600.0)
+        issuer: list[str] = option(
+            "Accepted issuers (iss claim). If the list is empty, any issuer is accepted.", []
+        )
         audience: list[str] = option(
-            "For whom it may be (aud); [] refuses tokens that name somebody.", []
+            "Accepted audiences (aud claim). If the list is empty, tokens with an"
+            " audience are rejected.",
+            [],
         )
-        leeway: Duration = option("How far the clocks of issuer and us may differ.", 10.0)
-        require: list[str] = option("Claims that have to be there.", ["exp"])
-        claims: dict[str, HeaderName] = option("Which claim the backend gets in which header.", {})
-        header: HeaderName = option("The header that has the token.", "authorization")
-        cookie: str = option("The cookie that has it, where the header has none.", "")
-        strip: bool = option("Take the token's header off what the backend gets.", False)
-        realm: str = option("What WWW-Authenticate calls us.", "")
+        leeway: Duration = option("Allowed clock skew between the issuer and Accord.", 10.0)
+        require: list[str] = option("Claims that a token must contain.", ["exp"])
+        claims: dict[str, HeaderName] = option(
+            "Claims to pass to the backend, as claim name = header name.", {}
+        )
+        header: HeaderName = option("Request header that contains the token.", "authorization")
+        cookie: str = option("Cookie that contains the token if the header is missing.", "")
+        strip: bool = option("Remove the token header before forwarding the request.", False)
+        realm: str = option("Realm name that is sent in the WWW-Authenticate header.", "")
 
         def __post_init__(self) -> None:
             sources = {
@@ -130,30 +136,30 @@ class Jwt(Plugin["Jwt.Config"]):
             }
             given = [name for name, value in sources.items() if value]
             if len(given) != 1:
-                raise ValueError(f"give exactly one of {', '.join(sources)}")
+                raise ValueError(f"exactly one of {', '.join(sources)} must be set")
             if not self.algorithms:
-                raise ValueError("algorithms has to name at least one")
+                raise ValueError("algorithms must list at least one algorithm")
             self._check_algorithms(given[0])
             for file in (self.key_file, self.jwks_file):
                 if file and not os.path.isabs(file):
-                    raise ValueError(f"write the whole path of {file}, from the root")
+                    raise ValueError(f"the key file must be an absolute path, but is {file}")
             if self.jwks_url:
                 check_url(self.jwks_url, "https://login.example.com/jwks.json")
             if self.refresh < UNKNOWN_EVERY_S:
-                raise ValueError(f"refresh is at least {UNKNOWN_EVERY_S:g}s")
+                raise ValueError(f"refresh must be at least {UNKNOWN_EVERY_S:g}s")
             for name in self.claims.values():
                 Headers(b"", b"").set(name, "")
             if _REALM.fullmatch(self.realm) is None:
-                raise ValueError("realm is at most 255 visible ASCII characters")
+                raise ValueError("realm must have at most 255 printable ASCII characters")
             library("jwt", "PyJWT")
 
         def _check_algorithms(self, source: str) -> None:
             for algorithm in self.algorithms:
                 least = _SECRET_BYTES.get(algorithm)
                 if (least is not None) != (source == "secret"):
-                    raise ValueError(f"{algorithm} cannot be checked with {source}")
+                    raise ValueError(f"{algorithm} signatures cannot be verified with {source}")
                 if least is not None and len(self.secret.encode()) < least:
-                    raise ValueError(f"{algorithm} wants a secret of at least {least} octets")
+                    raise ValueError(f"{algorithm} requires a secret of at least {least} bytes")
 
     def start(self) -> None:
         """Get the keys, or begin to."""
@@ -180,7 +186,7 @@ class Jwt(Plugin["Jwt.Config"]):
             by_algorithm = {str(each): config.secret.encode() for each in config.algorithms}
             self._keys = (Key(None, by_algorithm),)
         elif file := config.key_file or config.jwks_file:
-            follow(self, file, lambda: self._take(self._keys_of_file()), "the keys it had")
+            follow(self, file, lambda: self._take(self._keys_of_file()), "the previous keys")
         else:
             self.ctx.spawn(self._refresh(FIRST_EVERY_S))
             self.ctx.every(
@@ -197,7 +203,7 @@ class Jwt(Plugin["Jwt.Config"]):
         if token is None:
             return self._missing
         if req.query and _in_query(req.query) - {token}:
-            return self._refuse("there is another one in the query")  # RFC 6750 2
+            return self._refuse("the query string contains a second token")  # RFC 6750 2
         return self._checked(req, token)
 
     def _checked(self, req: Request, token: str) -> Reply | Awaitable[Reply | None] | None:
@@ -251,38 +257,38 @@ class Jwt(Plugin["Jwt.Config"]):
         """Return what a good token says. TokenError."""
         jwt = self._jwt
         if len(token) > TOKEN_CHARS_MAX or _TOKEN.fullmatch(token) is None:
-            raise TokenError("that is no token")
+            raise TokenError("the token is not a JWT")
         try:
             head = jwt.get_unverified_header(token)
             claims = self._verified_claims(token, head)
         except jwt.ExpiredSignatureError:
-            raise TokenError("it has expired") from None
+            raise TokenError("the token has expired") from None
         except jwt.ImmatureSignatureError:
-            raise TokenError("it is not valid yet") from None
+            raise TokenError("the token is not valid yet") from None
         except jwt.InvalidAudienceError:
-            raise TokenError("it is for somebody else") from None
+            raise TokenError("the token is for a different audience") from None
         except jwt.MissingRequiredClaimError:
-            raise TokenError("a claim is missing") from None
+            raise TokenError("a required claim is missing") from None
         except jwt.InvalidSignatureError:
-            raise TokenError("its signature is wrong") from None
+            raise TokenError("the signature is invalid") from None
         except (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError):
-            raise TokenError("it cannot be read") from None
+            raise TokenError("the token is malformed") from None
         if self._issuers and claims.get("iss") not in self._issuers:
-            raise TokenError("it is from another issuer")
+            raise TokenError("the token is from a different issuer")
         return claims
 
     def _verified_claims(self, token: str, head: dict[str, Any]) -> dict[str, Any]:
         config, jwt = self.config, self._jwt
         algorithm, kid = head.get("alg"), head.get("kid")
         if not isinstance(algorithm, str) or algorithm not in config.algorithms:
-            raise TokenError("its algorithm is not allowed")
+            raise TokenError("the signature algorithm is not allowed")
         keys = [
             key.by_algorithm[algorithm]
             for key in self._keys or ()
             if algorithm in key.by_algorithm and (None in (kid, key.kid) or kid == key.kid)
         ]
         if not keys:
-            raise UnknownKeyError("its key is not known")
+            raise UnknownKeyError("the signing key is unknown")
         for key in keys[:TRIED_MAX]:
             self._verified()
             try:
@@ -373,8 +379,8 @@ class Jwt(Plugin["Jwt.Config"]):
             keys = await _fetched(self.config.jwks_url, self.config.algorithms)
         except ValueError as error:
             self._fetch_failed()
-            kept = "the keys of before stay" if self._keys else "there are none yet"
-            self.ctx.log.error("jwt got no keys, %s: %s", kept, error)
+            kept = "the previous keys stay in use" if self._keys else "no keys are available yet"
+            self.ctx.log.error("jwt: cannot fetch keys, %s: %s", kept, error)
         else:
             self._take(keys)
         finally:
@@ -403,10 +409,10 @@ def _key_set(content: bytes, algorithms: Iterable[str]) -> tuple[Key, ...]:
         written = json.loads(content)["keys"]
         found = [_key_in(each, algorithms) for each in written[:KEYS_MAX]]
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
-        raise ValueError("that is no set of keys") from None
+        raise ValueError("the content is not a valid JSON Web Key Set") from None
     keys = tuple(key for key in found if key.by_algorithm)
     if not keys:
-        raise ValueError(f"it has no key for {', '.join(algorithms)}")
+        raise ValueError(f"the key set has no key for {', '.join(algorithms)}")
     return keys
 
 
@@ -431,20 +437,24 @@ def _key_in(written: dict[str, Any], algorithms: Iterable[str]) -> Key:
 def _pem_key(content: bytes, algorithms: Iterable[str]) -> Key:
     jwt = library("jwt", "PyJWT")
     if b"PRIVATE KEY" in content:
-        raise ValueError("this is a private key: `openssl pkey -pubout` makes the public one")
+        raise ValueError(
+            "the file is a private key; extract the public key with `openssl pkey -pubout`"
+        )
     if b"BEGIN CERTIFICATE" in content:
-        raise ValueError("this is a certificate: `openssl x509 -pubkey -noout` shows its key")
+        raise ValueError(
+            "the file is a certificate; extract its key with `openssl x509 -pubkey -noout`"
+        )
     by_algorithm = {}
     for algorithm in algorithms:
         try:
             key = jwt.get_algorithm_by_name(algorithm).prepare_key(content)
         except (jwt.PyJWTError, ValueError, TypeError):
-            raise ValueError(f"it has no public key for {algorithm}") from None
+            raise ValueError(f"the file has no public key for {algorithm}") from None
         curve = getattr(getattr(key, "curve", None), "name", None)
         if _CURVE_OF.get(algorithm) != curve:
-            raise ValueError(f"its key is on curve {curve}, which {algorithm} is not")
+            raise ValueError(f"the key uses curve {curve}, which does not match {algorithm}")
         if algorithm in _RSA and key.key_size < RSA_BITS_MIN:
-            raise ValueError(f"an RSA key has at least {RSA_BITS_MIN} bits")
+            raise ValueError(f"an RSA key must have at least {RSA_BITS_MIN} bits")
         by_algorithm[algorithm] = key
     return Key(None, by_algorithm)
 
@@ -473,7 +483,7 @@ async def _body_of(url: str) -> bytes:
                 raise ValueError(f"{url} answers {response.status}")
             return await body_of(response, FILE_BYTES_MAX)
     except TimeoutError:
-        raise ValueError(f"{url} did not answer within {FETCH_S:g} s") from None
+        raise ValueError(f"{url} did not respond within {FETCH_S:g} s") from None
     except (aiohttp.ClientError, OSError) as error:
         raise ValueError(f"{url}: {error}") from None
 

@@ -1,4 +1,4 @@
-"""Answers 503 with a page of yours while work is being done, but not to everybody."""
+"""Returns a maintenance page, except to allowed clients and paths."""
 
 from __future__ import annotations
 
@@ -33,36 +33,46 @@ class Maintenance(Plugin["Maintenance.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
         flag_file: str | None = option(
-            "A file, absolute: closed while it is there. Without: always.", None
+            "Absolute path of a file that turns maintenance mode on while it exists. If"
+            " unset, maintenance mode is always on.",
+            None,
         )
-        body: PublicText = option("What is answered.", "503 Service Unavailable: back soon\n")
-        page: PublicFile | None = option(
-            "A file, absolute, whose content is answered instead.", None
+        body: PublicText = option(
+            "Body of the maintenance response.", "503 Service Unavailable: back soon\n"
         )
-        content_type: PublicText = option("What body or page is.", "text/plain; charset=utf-8")
-        status: int = option("The status; 503 tells robots to wait.", 503)
-        retry_after: Duration = option("When to come again, for Retry-After.", 60.0)
-        allow: list[Network] = option("Who gets through nevertheless.", [])
-        exempt_paths: list[UrlPath] = option("Paths that stay open, with all below them.", [])
+        page: PublicFile | None = option("Absolute path of a file to send instead of `body`.", None)
+        content_type: PublicText = option(
+            "Content-Type of the maintenance response.", "text/plain; charset=utf-8"
+        )
+        status: int = option(
+            "Status code of the maintenance response. 503 makes crawlers retry later.", 503
+        )
+        retry_after: Duration = option("Value of the Retry-After header.", 60.0)
+        allow: list[Network] = option(
+            "Client addresses or CIDR ranges that bypass maintenance mode.", []
+        )
+        exempt_paths: list[UrlPath] = option(
+            "Path prefixes that stay available during maintenance.", []
+        )
 
         def __post_init__(self) -> None:
             if not 400 <= self.status <= 599:
-                raise ValueError("status is from 400 to 599")
+                raise ValueError("status must be between 400 and 599")
             for name in (self.flag_file, self.page):
                 if name is not None and not os.path.isabs(name):
-                    raise ValueError(f"{name} is not absolute: nobody would know beside what")
+                    raise ValueError(f"{name} must be an absolute path")
             kind = self.content_type
             if not kind.strip() or not kind.isascii() or not kind.isprintable():
-                raise ValueError("content_type is visible ASCII")
+                raise ValueError("content_type must consist of printable ASCII characters")
 
     def start(self) -> None:
         """Read the page, and look whether we are closed."""
         config = self.config
         if config.page is not None:
-            follow(self, config.page, self._read, "the page it had")
+            follow(self, config.page, self._read, "the previous page")
         else:
             self._say(config.body)
         self._allowed = Networks(config.allow)
@@ -99,7 +109,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
         closed = os.path.exists(self.config.flag_file)
         if closed != self._closed:
             self._closed = closed
-            self.ctx.log.warning("maintenance: %s", "closed" if closed else "open again")
+            self.ctx.log.warning("maintenance: %s", "mode is on" if closed else "mode is off")
 
     def _stays_open(self, req: Request) -> bool:
         return all(

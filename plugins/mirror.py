@@ -1,5 +1,5 @@
 """
-Sends a copy of requests to another place as well, and drops what that one answers.
+Mirrors requests to a second server and discards its responses.
 
 The original never waits for its copy and never fails because of it: a copy that is too large, or
 one too many, is not made, and that is counted.
@@ -47,31 +47,40 @@ class Mirror(Plugin["Mirror.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        url: str = option("Where copies go: http://HOST:PORT, and what paths begin with.")
-        share: Share = option("Of how many requests.", 1.0)
-        body_max: Size = option("Requests with a larger body are not copied.", 64 * 1024)
-        max_concurrent: int = option("How many copies are under way, a worker.", 100)
-        timeout: Duration = option("After how long a copy is given up.", 5.0)
+        url: str = option(
+            "Destination of mirrored requests: http://HOST:PORT, with an optional path prefix."
+        )
+        share: Share = option("Percentage of requests to mirror.", 1.0)
+        body_max: Size = option(
+            "Maximum body size of a request to mirror. Larger requests are not mirrored.", 64 * 1024
+        )
+        max_concurrent: int = option(
+            "Maximum number of concurrent mirrored requests per worker.", 100
+        )
+        timeout: Duration = option("Maximum duration of a mirrored request.", 5.0)
         host: Literal["keep", "url"] = option(
-            "Which Host a copy has: the request's, or the URL's.", "keep"
+            "Whether a mirrored request uses the Host header of the original request or of `url`.",
+            "keep",
         )
         strip: list[HeaderName] = option(
-            'Headers that a copy has not, like "authorization" and "cookie".', []
+            'Headers to remove from mirrored requests, such as "authorization" and "cookie".', []
         )
-        marker_header: HeaderName = option('The header that says "1" in a copy.', "x-mirrored")
+        marker_header: HeaderName = option(
+            'Header that is set to "1" in mirrored requests.', "x-mirrored"
+        )
 
         def __post_init__(self) -> None:
             check_url(self.url, "http://127.0.0.1:9009", "http://shadow/base", query=False)
             if not 1 <= self.max_concurrent <= AT_ONCE_MAX:
-                raise ValueError(f"max_concurrent is from 1 to {AT_ONCE_MAX}")
+                raise ValueError(f"max_concurrent must be between 1 and {AT_ONCE_MAX}")
             if self.max_concurrent * self.body_max > HELD_BYTES_MAX:
                 raise ValueError(
-                    f"max_concurrent times body_max is at most {HELD_BYTES_MAX >> 20}MiB"
+                    f"max_concurrent times body_max must be at most {HELD_BYTES_MAX >> 20}MiB"
                 )
             if not 0 < self.timeout <= 60:
-                raise ValueError("timeout is more than 0, and at most 60s")
+                raise ValueError("timeout must be greater than 0 and at most 60s")
             for name in (self.marker_header, *self.strip):
                 Headers(b"", b"").set(name, "")
 
@@ -181,7 +190,7 @@ class Mirror(Plugin["Mirror.Config"]):
         if now - self._said >= SAID_EVERY_S:
             self._said = now
             why = str(error) or type(error).__name__
-            self.ctx.log.warning("mirror could not send a copy to %s: %s", self.config.url, why)
+            self.ctx.log.warning("mirror: cannot send a request to %s: %s", self.config.url, why)
 
 
 class Collector:

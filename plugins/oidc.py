@@ -1,5 +1,5 @@
 """
-Lets in who has logged in with an OpenID provider: single sign-on for whatever stands behind.
+Requires a login with an OpenID Connect provider (single sign-on).
 
 A browser that has no session goes to the provider, comes back with a code, and gets a signed
 cookie that says who it is (OpenID Connect Core 1.0, 3.1; PKCE, RFC 7636). Nothing is kept here: all
@@ -79,36 +79,48 @@ class Oidc(Plugin["Oidc.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        issuer: str = option("The provider, as it calls itself: https://login.example.com")
-        client_id: str = option("What the provider calls us.")
+        issuer: str = option(
+            "Issuer URL of the OpenID Connect provider, such as https://login.example.com."
+        )
+        client_id: str = option("Client ID that is registered with the provider.")
         cookie_secret: list[Secret] = option(
-            "What sessions are signed with; a second one is still believed."
+            "Secret that signs session cookies. During rotation, list the new secret"
+            " first and the old one second."
         )
-        client_secret: Secret = option("Our password there; none for a public client.", "")
-        scopes: list[str] = option("What we ask to be told.", ["openid", "email", "profile"])
-        claims: dict[str, HeaderName] = option("Which claim the backend gets in which header.", {})
+        client_secret: Secret = option("Client secret. Leave it unset for a public client.", "")
+        scopes: list[str] = option(
+            "Scopes to request from the provider.", ["openid", "email", "profile"]
+        )
+        claims: dict[str, HeaderName] = option(
+            "Claims to pass to the backend, as claim name = header name.", {}
+        )
         allow: dict[str, list[str]] = option(
-            "Who may pass: for each claim here, one of these values.", {}
+            "Required claim values. A user must have one of the listed values for each claim.", {}
         )
-        callback: UrlPath = option("Where the provider sends browsers back to.", "/-/login")
-        logout: UrlPath = option("What ends a session.", "/-/logout")
-        session_ttl: Duration = option("How long it lasts.", 28_800.0)
-        timeout: Duration = option("How long an answer of the provider may take.", 5.0)
+        callback: UrlPath = option(
+            "Path to which the provider redirects the browser after login.", "/-/login"
+        )
+        logout: UrlPath = option("Path that logs the user out.", "/-/logout")
+        session_ttl: Duration = option("How long a login session lasts.", 28_800.0)
+        timeout: Duration = option("Maximum time to wait for a response from the provider.", 5.0)
 
         def __post_init__(self) -> None:
             check_url(self.issuer, "https://login.example.com", query=False)
             if not 1 <= len(self.cookie_secret) <= 2:
-                raise ValueError("one cookie_secret, or two while rotating: the first signs")
+                raise ValueError(
+                    "cookie_secret must have one secret, or two during rotation with the new"
+                    " one first"
+                )
             if any(len(each) < SECRET_MIN for each in self.cookie_secret):
-                raise ValueError(f"a cookie_secret has at least {SECRET_MIN} characters")
+                raise ValueError(f"a cookie_secret must have at least {SECRET_MIN} characters")
             if "openid" not in self.scopes:
-                raise ValueError('scopes have to include "openid"')
+                raise ValueError('scopes must include "openid"')
             if not 0 < self.timeout <= TIMEOUT_MAX_S:
-                raise ValueError(f"timeout is more than 0, and at most {TIMEOUT_MAX_S:g}s")
+                raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:g}s")
             if self.session_ttl < 1:
-                raise ValueError("a session lasts a second at least")
+                raise ValueError("session_ttl must be at least 1s")
             for name in self.claims.values():
                 Headers(b"", b"").set(name, "")
 
@@ -157,10 +169,14 @@ class Oidc(Plugin["Oidc.Config"]):
         if claims is None:
             if _is_page(req):
                 return self._guarded(req, self._begin_login(req, req.target))
-            return reply(401, [_NO_STORE], "Log in with a browser first: this needs its cookie.\n")
+            return reply(
+                401,
+                [_NO_STORE],
+                "This request needs a session cookie. Log in with a browser first.\n",
+            )
         if not self._allows(claims):
             self._denied()
-            words = "You are logged in, but not allowed here."
+            words = "You are logged in, but you do not have permission to access this page."
             return _page(403, words, self.config.logout, "Log out")
         self._tell_backend(req, claims)
         return None
@@ -217,7 +233,7 @@ class Oidc(Plugin["Oidc.Config"]):
         browser, state = req.cookie(self._names[req.scheme][1]), query.get("state", "")
         begun = self._read("login", state)
         if begun is None or not browser:
-            raise LoginError(400, "This login was not begun by this browser, or long ago.")
+            raise LoginError(400, "This login has expired, or was started in a different browser.")
         home = ("Location", self._home(req))
         if self._session_of(req) is not None:
             # Somebody went back to this page, or has logged in by another tab.
@@ -229,7 +245,7 @@ class Oidc(Plugin["Oidc.Config"]):
             return await self._begin_login(req, begun["target"])
         if "code" not in query:
             said = query.get("error_description") or query.get("error") or "nothing"
-            raise LoginError(403, f"The login service says: {said}")
+            raise LoginError(403, f"The login provider returned an error: {said}")
         claims = await self._claims_by(
             query["code"],
             self._redirect_uri(req),
@@ -239,10 +255,10 @@ class Oidc(Plugin["Oidc.Config"]):
         session = self._signed("session", claims, self.config.session_ttl)
         if len(session) > COOKIE_CHARS_MAX:
             self.ctx.log.error(
-                "oidc: %d characters of claims do not fit into a cookie: use fewer of them",
+                "oidc: the claims (%d characters) do not fit into a cookie; configure fewer claims",
                 len(session),
             )
-            raise LoginError(500, "The login service says too much of you for a cookie.")
+            raise LoginError(500, "Your account data is too large for a session cookie.")
         self._logins()
         name = self._names[req.scheme][0]
         return reply(302, [home, _cookie(req, name, session, self.config.session_ttl), _NO_STORE])
@@ -283,13 +299,15 @@ class Oidc(Plugin["Oidc.Config"]):
         """Return the claims of an ID token that is for this login. ValueError (3.1.3.7)."""
         config = self.config
         if claims.get("iss") != config.issuer:
-            raise ValueError(f"its token is issued by {claims.get('iss')}")
+            raise ValueError(f"the ID token is from a different issuer: {claims.get('iss')}")
         if config.client_id not in _values(claims.get("aud")):
-            raise ValueError("its token is for another client")
+            raise ValueError("the ID token is for a different client")
         if not isinstance(claims.get("exp"), int | float) or claims["exp"] + LEEWAY_S < _now():
-            raise ValueError("its token has expired: compare the clocks")
+            raise ValueError(
+                "the ID token has expired; check the clocks of this machine and the provider"
+            )
         if not hmac.compare_digest(str(claims.get("nonce")).encode(), nonce.encode()):
-            raise ValueError("its token is of another login")
+            raise ValueError("the ID token belongs to a different login attempt")
         return claims
 
     def _needed(self, name: str, value: object) -> object:
@@ -320,7 +338,7 @@ class Oidc(Plugin["Oidc.Config"]):
         except self._web.errors as error:
             self._failed()
             self._complain(error)
-            words = "The login service does not answer as it should."
+            words = "The login provider is unavailable or returned an invalid response."
             return _page(502, words, self._home(req))
 
     def _home(self, req: Request) -> str:
@@ -344,12 +362,17 @@ class Oidc(Plugin["Oidc.Config"]):
         issuer = self.config.issuer
         found = await self._ask(f"{issuer.rstrip('/')}/.well-known/openid-configuration")
         if found.get("issuer") != issuer:
-            raise ValueError(f"it calls itself {found.get('issuer')}: write that as issuer")
+            raise ValueError(
+                f"the provider reports the issuer {found.get('issuer')}; set issuer to that value"
+            )
         for name in ("authorization_endpoint", "token_endpoint"):
             if name not in found:
-                raise ValueError(f"it has no {name}")
+                raise ValueError(f"the discovery document has no {name}")
             if not _is_as_safe(found[name], issuer):
-                raise ValueError(f"its {name} is no URL as safe as its own")
+                raise ValueError(
+                    f"{name} in the discovery document is invalid, or less secure than the"
+                    " issuer URL"
+                )
         for name in ("userinfo_endpoint", "end_session_endpoint"):
             if not _is_as_safe(found.get(name), issuer):
                 found.pop(name, None)  # We can do without.
@@ -375,14 +398,14 @@ class Oidc(Plugin["Oidc.Config"]):
             raise ValueError(f"{url} answers {answer.status}: {said[:200]}")
         found = _read_json(content)
         if not isinstance(found, dict):
-            raise ValueError(f"{url} answers with something else")
+            raise ValueError(f"{url} returned an unexpected response")
         return {name: value for name, value in found.items() if value is not None}
 
     def _complain(self, error: Exception) -> None:
         if self.ctx.now() - self._said >= SAID_EVERY_S:
             self._said = self.ctx.now()
             why = str(error) or type(error).__name__
-            self.ctx.log.error("oidc cannot log in by %s: %s", self.config.issuer, why)
+            self.ctx.log.error("oidc: login with %s failed: %s", self.config.issuer, why)
 
     def _redirect_uri(self, req: Request) -> str:
         return f"{req.scheme}://{req.host}{self.config.callback}"
@@ -443,7 +466,7 @@ def _payload(token: object) -> Claims:
     parts = str(token).split(".")
     claims = _read_json(_unbase64(parts[1])) if len(parts) == 3 else None
     if not isinstance(claims, dict):
-        raise ValueError("it answers without an ID token")
+        raise ValueError("the provider returned no ID token")
     return claims
 
 
@@ -452,7 +475,7 @@ def _read_json(text: bytes) -> Any:
     try:
         return json.loads(text)
     except RecursionError:
-        raise ValueError("it answers with something nested too deep") from None
+        raise ValueError("the provider returned JSON that is nested too deeply") from None
 
 
 def _is_as_safe(url: object, issuer: str) -> bool:

@@ -1,5 +1,5 @@
 """
-Lets each client through so often, and answers 429 beyond.
+Limits the request rate per client, and returns 429 above the limit.
 
 GCRA: of each key one number is kept, the time at which it would be even with its rate again. A
 request moves that time on by what one request is worth; one that would move it further than the
@@ -35,35 +35,44 @@ class RateLimit(Plugin["RateLimit.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        rate: Rate = option("How often one key may come, in the long run.")
+        rate: Rate = option('Sustained request rate that is allowed per key, such as "10/s".')
         burst: int | None = option(
-            "How many at once; by default what one second gives, at least 1.", None
+            "Maximum number of requests in a burst. The default is one second of"
+            " `rate`, and at least 1.",
+            None,
         )
         key: str = option(
-            'Who is counted: client_ip, header:NAME, cookie:NAME, or "all".', "client_ip"
+            'What to count requests by: client_ip, header:NAME, cookie:NAME or "all".', "client_ip"
         )
         scope: Literal["instance", "cluster"] = option(
-            "Whether the rate is each instance's, or all of the group's.", "instance"
+            "Whether the rate applies to each instance or to the whole cluster.", "instance"
         )
         send_headers: Literal["limited", "always"] = option(
-            "Whether RateLimit fields stand in 429s only, or in all answers.", "limited"
+            "Whether RateLimit headers are sent only with 429 responses or with all responses.",
+            "limited",
         )
-        allow: list[Network] = option("Who comes as often as they like.", [])
-        policy: str = option("What RateLimit fields call this limit.", "default")
+        allow: list[Network] = option(
+            "Client addresses or CIDR ranges that are exempt from the limit.", []
+        )
+        policy: str = option("Name of this limit in the RateLimit headers.", "default")
 
         def __post_init__(self) -> None:
             if self.burst is not None and not 1 <= self.burst <= BURST_MAX:
-                raise ValueError(f"burst is from 1 to {BURST_MAX:,}")
+                raise ValueError(f"burst must be between 1 and {BURST_MAX:,}")
             if _POLICY.fullmatch(self.policy) is None:
-                raise ValueError("policy is 1 to 64 visible ASCII characters, no quotes")
+                raise ValueError(
+                    "policy must have 1 to 64 printable ASCII characters, without quotes"
+                )
             found = _KEY.fullmatch(self.key)
             if found is None:
-                raise ValueError('key is "client_ip", "header:NAME", "cookie:NAME" or "all"')
+                raise ValueError('key must be "client_ip", "header:NAME", "cookie:NAME" or "all"')
             name = (found[3] or "").lower()
             if found[2] == "header" and (name.startswith("x-forwarded-") or name == "x-real-ip"):
-                raise ValueError(f'anybody may write {name}; key = "client_ip" is what is believed')
+                raise ValueError(
+                    f'clients can forge the header {name}; use key = "client_ip" instead'
+                )
 
     def start(self) -> None:
         """Work out what every request needs."""

@@ -1,4 +1,4 @@
-"""Answers by sending the client elsewhere."""
+"""Redirects requests to another URL or to HTTPS."""
 
 from __future__ import annotations
 
@@ -29,20 +29,22 @@ class Redirect(Plugin["Redirect.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
         to: PublicText | None = option(
-            "Where: a path or a URL, with {scheme} {host} {path} {query}, \\1.", None
+            "Target path or URL. It can use {scheme}, {host}, {path}, {query} and"
+            " groups such as \\1.",
+            None,
         )
-        status: int = option("301, 302, 303, 307 or 308.", 308)
-        https: bool = option("Send those who came by http to https, same address.", False)
-        match: str | None = option("Only paths that this regular expression matches.", None)
+        status: int = option("Redirect status code: 301, 302, 303, 307 or 308.", 308)
+        https: bool = option("Redirect HTTP requests to the same URL with HTTPS.", False)
+        match: str | None = option("Redirect only paths that match this regular expression.", None)
 
         def __post_init__(self) -> None:
             if self.status not in STATUSES:
-                raise ValueError(f"status is one of {', '.join(map(str, STATUSES))}")
+                raise ValueError(f"status must be one of {', '.join(map(str, STATUSES))}")
             if self.https == (self.to is not None):
-                raise ValueError("give https = true, or to: one of the two")
+                raise ValueError("exactly one of `https = true` and `to` must be set")
             try:
                 groups = re.compile(self.match or "").groups
             except re.error as error:
@@ -67,7 +69,7 @@ class Redirect(Plugin["Redirect.Config"]):
             return None  # OPTIONS * is about no address.
         host = _name(req.host)
         if self._names_host and not host:
-            return reply(400, body="400 Bad Request: it does not say for which host it is\n")
+            return reply(400, body="400 Bad Request: the Host header is missing\n")
         where = self._filled(req, host, found)
         return reply(self.config.status, {"Location": _OUTSIDE.sub(_quoted, where)})
 
@@ -87,17 +89,19 @@ def _check_target(to: str, groups: int) -> None:
     for name in _NAMED.findall(to):
         if name not in _KNOWN:
             known = ", ".join(f"{{{each}}}" for each in _KNOWN)
-            raise ValueError(f"{{{name}}} is not known: there are {known}")
+            raise ValueError(f"{{{name}}} is not a valid placeholder; use one of {known}")
     if not _RELATIVE.match(to) and not _ABSOLUTE.match(to):
         raise ValueError(
-            "to begins with one /, or with http:// or https:// and a host; what is filled in"
-            " stands after the host's /, or clients would choose the host"
+            "`to` must start with a single / or with http:// or https:// and a host;"
+            " other"
+            " placeholders must follow the / after the host, or clients could choose"
+            " the host"
         )
     if re.search(r"\\(?![0-9])", to) or ("\\" in to and groups < 0):
-        raise ValueError("\\1 stands for a group of match, and a backslash for nothing else")
+        raise ValueError("a backslash in `to` must refer to a group of `match`, such as \\1")
     for number in re.findall(r"\\([0-9])", to):
         if int(number) > groups:
-            raise ValueError(f"\\{number}: match has {groups} groups, by its brackets")
+            raise ValueError(f"\\{number} does not exist, because `match` has {groups} groups")
 
 
 def _local(path: str) -> str:

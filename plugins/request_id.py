@@ -1,4 +1,4 @@
-"""Decides what a request is called, here, at the backend and at the client."""
+"""Generates or accepts the request ID, and returns it to the client."""
 
 from __future__ import annotations
 
@@ -19,22 +19,29 @@ class RequestId(Plugin["RequestId.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        accept: bool = option("Take the X-Request-ID that the client sent.", False)
+        accept: bool = option("Use the X-Request-ID that the client sent.", False)
         format: Literal["plain", "uuid", "hex"] = option(
-            "What one of ours looks like; plain: as without.", "plain"
+            'Format of generated IDs. "plain" is the format that Accord uses without this plugin.',
+            "plain",
         )
-        echo: HeaderName = option("The field in which responses say it.", "x-request-id")
-        accept_from: list[Network] = option("Only from these addresses; empty: from all.", [])
+        echo: HeaderName = option("Response header that contains the request ID.", "x-request-id")
+        accept_from: list[Network] = option(
+            "Addresses or CIDR ranges whose IDs are accepted. If the list is empty, all"
+            " are accepted.",
+            [],
+        )
 
         def __post_init__(self) -> None:
             if self.accept_from and not self.accept:
-                raise ValueError("accept_from says from whom: give accept = true as well")
+                raise ValueError("accept_from has no effect unless accept = true is also set")
             try:
                 reply(200, {self.echo: ""})
             except ValueError:
-                raise ValueError(f"echo: {self.echo} is no field for this") from None
+                raise ValueError(
+                    f"echo: the header {self.echo} cannot be used for the request ID"
+                ) from None
 
     def start(self) -> None:
         """Leave out what is not asked for."""

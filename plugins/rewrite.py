@@ -1,4 +1,4 @@
-"""Has backends asked for another path, or another host, than the client asked for."""
+"""Rewrites the path or the Host header before a request is forwarded."""
 
 from __future__ import annotations
 
@@ -18,26 +18,35 @@ class Rewrite(Plugin["Rewrite.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
-        strip_prefix: UrlPath | None = option("A prefix of whole segments to take off.", None)
-        add_prefix: UrlPath | None = option("A prefix to put before.", None)
-        match: str | None = option("A regular expression, on normalised path and query.", None)
-        to: str | None = option("What the whole of it becomes, with \\1 for groups.", None)
-        host: str | None = option("The Host that backends see, where it is kept.", None)
+        strip_prefix: UrlPath | None = option(
+            "Path prefix to remove. It must consist of whole segments.", None
+        )
+        add_prefix: UrlPath | None = option("Path prefix to add.", None)
+        match: str | None = option(
+            "Regular expression that is matched against the normalised path and the query.", None
+        )
+        to: str | None = option(
+            "Replacement for the whole path and query. It can use groups such as \\1.", None
+        )
+        host: str | None = option(
+            "Host header to send, if the upstream preserves the Host header.", None
+        )
 
         def __post_init__(self) -> None:
             if (self.match is None) != (self.to is None):
-                raise ValueError("match and to go together")
+                raise ValueError("`match` and `to` must be set together")
             if self.match is not None and (
                 self.strip_prefix is not None or self.add_prefix is not None
             ):
                 raise ValueError(
-                    "match does all that strip_prefix and add_prefix do: leave these out"
+                    "`match` cannot be combined with strip_prefix or add_prefix; remove those"
+                    " settings"
                 )
             if not (self.match or self.strip_prefix or self.add_prefix or self.host):
                 raise ValueError(
-                    "there is nothing to do: give strip_prefix, add_prefix, match or host"
+                    "no rewrite is configured; set strip_prefix, add_prefix, match or host"
                 )
             try:
                 pattern = re.compile(self.match or "")
@@ -45,9 +54,9 @@ class Rewrite(Plugin["Rewrite.Config"]):
             except (re.error, IndexError) as error:
                 raise ValueError(f"not a regular expression: {error}") from None
             if self.to is not None and self.to[:1] not in ("/", "\\"):
-                raise ValueError(f'to is a path: write "/{self.to}"')
+                raise ValueError(f'`to` must start with a slash; write "/{self.to}"')
             if self.host is not None and not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]+", self.host):
-                raise ValueError(f"{self.host!r} is not a host")
+                raise ValueError(f"{self.host!r} is not a valid host")
 
     def start(self) -> None:
         """Work out the pattern and the prefixes."""
@@ -70,7 +79,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
             try:
                 req.rewrite(_SLASHES.sub("/", new))
             except ValueError:
-                return reply(400, body="400 Bad Request: this path cannot be asked for\n")
+                return reply(400, body="400 Bad Request: the rewritten path is invalid\n")
         return None
 
     def _of(self, paths: tuple[str, str], query: str) -> str | None:

@@ -1,5 +1,5 @@
 """
-Keeps a client with the endpoint that it met first, by a signed cookie.
+Provides sticky sessions (session affinity) with a signed cookie.
 
 The cookie holds a keyed digest of the endpoint's name. Without the secret, nobody can read an
 address from it or choose an endpoint by writing one.
@@ -46,32 +46,39 @@ class Sticky(Plugin["Sticky.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
         secret: list[Secret] = option(
-            "What cookies are signed with; a second one is still believed."
+            "Secret that signs the cookie. During rotation, list the new secret first"
+            " and the old one second."
         )
-        cookie: PublicText = option("The cookie's name.", "lb_sticky")
-        max_age: Duration = option("How long it lasts; 0: as long as the browser runs.", 0.0)
+        cookie: PublicText = option("Name of the session affinity cookie.", "lb_sticky")
+        max_age: Duration = option(
+            "Lifetime of the cookie. If it is 0, the cookie lasts until the browser closes.", 0.0
+        )
         header: HeaderName = option(
-            "A header that names a session, in answers and in requests after it.", "mcp-session-id"
+            "Header that carries a session ID in responses and in later requests.", "mcp-session-id"
         )
-        path: UrlPath = option("Where browsers send it.", "/")
+        path: UrlPath = option("Path attribute of the cookie.", "/")
         same_site: Literal["Lax", "Strict", "None"] = option(
-            "Whether other sites' pages send it along.", "Lax"
+            "SameSite attribute of the cookie.", "Lax"
         )
 
         def __post_init__(self) -> None:
             if not 1 <= len(self.secret) <= 2:
-                raise ValueError("one secret, or two while rotating: the first signs")
+                raise ValueError(
+                    "secret must have one value, or two during rotation with the new one first"
+                )
             if any(len(each) < SECRET_MIN for each in self.secret):
-                raise ValueError(f"a secret has at least {SECRET_MIN} characters")
+                raise ValueError(f"a secret must have at least {SECRET_MIN} characters")
             if len(set(self.secret)) < len(self.secret):
-                raise ValueError("the two secrets are the same one")
+                raise ValueError("the two secrets must be different")
             if ";" in self.path:
-                raise ValueError("path ends at a ; in a cookie: give a shorter one")
+                raise ValueError(
+                    "path must not contain a semicolon, which would end the cookie attribute"
+                )
             if _NAME.fullmatch(self.cookie) is None:
-                raise ValueError(f"{self.cookie!r} is not the name of a cookie")
+                raise ValueError(f"{self.cookie!r} is not a valid cookie name")
 
     def start(self) -> None:
         """Work out what stands in every cookie."""

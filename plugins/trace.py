@@ -1,5 +1,5 @@
 """
-Carries W3C trace context on, or begins it, and tells a collector of each request that is sampled.
+Propagates W3C trace context, and exports sampled spans to an OpenTelemetry collector.
 
 Spans go by OpenTelemetry's protocol over HTTP in its JSON form, which every collector takes at
 port 4318: so no library is needed, and a worker does a microsecond's work for a sampled request.
@@ -48,14 +48,20 @@ class Trace(Plugin["Trace.Config"]):
 
     @dataclass
     class Config:
-        """What stands beside `use`."""
+        """The settings of this plugin."""
 
         endpoint: str = option(
-            "http://HOST:4318/v1/traces takes spans. Empty: services trace alone.", ""
+            "OTLP/HTTP endpoint for spans, such as http://HOST:4318/v1/traces. If it is"
+            " empty, Accord only propagates the trace context.",
+            "",
         )
-        sample: Share = option("How many traces that begin here are recorded.", 0.01)
-        accept: bool = option("Go on with a client's traceparent; false: begin anew, always.", True)
-        service: str = option("What we are called in traces: service.name.", "accord")
+        sample: Share = option("Percentage of new traces to record.", 0.01)
+        accept: bool = option(
+            "Continue the trace in the traceparent header of the client. If false,"
+            " always start a new trace.",
+            True,
+        )
+        service: str = option("Value of the service.name attribute in exported spans.", "accord")
 
         def __post_init__(self) -> None:
             if self.endpoint:
@@ -203,7 +209,11 @@ class Trace(Plugin["Trace.Config"]):
         if now - self._said >= SAID_EVERY_S:
             self._said = now
             why = str(error) or type(error).__name__
-            self.ctx.log.warning("spans are lost: %s: %s", self.config.endpoint, why)
+            self.ctx.log.warning(
+                "trace: cannot export spans to %s, so they are dropped: %s",
+                self.config.endpoint,
+                why,
+            )
 
 
 def span_of(

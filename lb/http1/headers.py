@@ -178,7 +178,7 @@ class Headers:
         """Return a name that may be written, and have it be nobody else's."""
         field = _names.get(name) or _remember(name)
         if field.lower in self._owned:
-            raise ValueError(f"{name} is written by the load balancer itself")
+            raise ValueError(f"{name} cannot be changed, because Accord manages this header")
         self.claimed += (field.lower,)
         if self._has_odd_names():
             self._drop_doubles(field.lower)

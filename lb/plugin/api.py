@@ -1,7 +1,7 @@
 """
-What a plugin is made of: everything that its author needs, and nothing of how we call it.
+The public interface for plugin authors.
 
-A plugin is a class in a file of its own:
+A plugin is a class in its own file:
 
     from dataclasses import dataclass
     from lb.plugin import Plugin, Reply, Request, reply
@@ -16,12 +16,12 @@ A plugin is a class in a file of its own:
         def on_request(self, req: Request) -> Reply | None:
             return reply(418) if req.path == self.config.path else None
 
-Hooks are plain functions, called on the path of a request: what they wait for, everybody waits
-for. One that has to wait is an `async def`, and only its own route pays for that. `on_request` is
-called in the order in which the plugins are written, `on_response` in the other direction: who is
-written first sees what the client sees.
+Hooks run on the worker's event loop, so a hook that blocks delays every request. A hook that must
+wait for I/O should be an `async def`; only its own route pays for that. `on_request` hooks run in
+config order, and `on_response` hooks run in reverse order, so the first plugin sees the response as
+the client will.
 
-Nothing here does input or output, and none of it knows a socket.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -53,26 +53,26 @@ API: Final = 1  # What `Plugin.api` says; a plugin for another one is refused, n
 
 
 class Transform(Protocol):
-    """Changes a body as it passes. What it holds back is its own to bound."""
+    """Changes a body while it is streamed. The transform must limit the data that it buffers."""
 
     def chunk(self, data: bytes) -> bytes:
-        """Take a piece; return what goes on now, which may be nothing."""
+        """Process one chunk, and return the bytes to forward now, which can be empty."""
         ...
 
     def end(self) -> bytes:
-        """Return what is left, once the body has ended."""
+        """Return any remaining bytes after the last chunk."""
         ...
 
 
 class Watcher(Protocol):
-    """Looks at a body as it passes, and changes nothing. What it keeps is its own to bound."""
+    """Observes a body without changing it. The watcher must limit the data that it retains."""
 
     def chunk(self, data: bytes) -> None:
-        """Take a piece."""
+        """Receive one chunk."""
         ...
 
     def end(self) -> None:
-        """Hear that the body has ended; one that is cut off never does."""
+        """Called after the last chunk. It is not called if the body is aborted."""
         ...
 
 
@@ -111,31 +111,31 @@ class RequestSource(Protocol):
 
 class Request(RequestState):
     """
-    A request on its way to a backend.
+    A request that is about to be forwarded to a backend.
 
-    Read it, change it, or answer it by returning `reply(...)` from `on_request`. What is
-    changed after `on_request` has no effect on what the backend gets.
+    `on_request` can read it, change it, or respond to it by returning `reply(...)`. Changes made
+    after `on_request` do not affect what the backend receives.
     """
 
     # What it is.
 
     @property
     def method(self) -> str:
-        """The method."""
+        """The HTTP method."""
         return self._head.method.decode()
 
     @property
     def target(self) -> str:
-        """Path and query as the backend gets them."""
+        """The path and query that will be sent to the backend."""
         return (self.new_target or self._head.target).decode("latin-1")
 
     @property
     def path(self) -> str:
         """
-        The path by which to decide whether this may pass: as the most eager server reads it.
+        The most aggressively normalised form of the path. Use it for access decisions.
 
-        So it has neither parameters (`;x=y`) nor encoded slashes, and no query. What is let in by
-        its path has to be so by `path_with_params` as well, which others read.
+        It has no query, no path parameters (`;x=y`) and no encoded slashes. A plugin that allows
+        access by path must also check `path_with_params`, because some backends use that form.
         """
         if self._path is None:
             self._path = plainest(self.path_with_params)
@@ -143,18 +143,18 @@ class Request(RequestState):
 
     @property
     def path_with_params(self) -> str:
-        """The path as it may be asked for: normalised, with all that a backend may look at."""
+        """The normalised path, including path parameters and encoded slashes."""
         path = self.target.partition("?")[0]
         return normalise(path) if path[:1] == "/" else "/"
 
     @property
     def query(self) -> str:
-        """The query, without its `?`."""
+        """The query string, without the `?`."""
         return self.target.partition("?")[2]
 
     @property
     def host(self) -> str:
-        """The host that is asked for: in lower case, and with its port if that is not the usual."""
+        """The requested host in lower case, with its port unless that is the default port."""
         asked = (self.new_host or self._head.fields.host or b"").decode("latin-1").lower()
         asked = asked.removesuffix(":443" if self.scheme == "https" else ":80").removesuffix(":")
         name, colon, port = asked.partition(".:")  # As routes do, which take a.example. for it.
@@ -162,43 +162,43 @@ class Request(RequestState):
 
     @property
     def scheme(self) -> str:
-        """How the client speaks: http or https."""
+        """The scheme that the client used: "http" or "https"."""
         return self._origin.client_info.proto.decode()
 
     @property
     def client(self) -> str:
-        """The client's address, as trusted proxies say; "unix:" for one on a socket file."""
+        """The client IP address, taking trusted proxies into account, or "unix:"."""
         return self._origin.client_info.address
 
     @property
     def client_cert_subject(self) -> str:
-        """The subject of the client's certificate, "" without one."""
+        """The subject of the client's TLS certificate, or "" if there is none."""
         return self._origin.client_info.subject.decode("latin-1")
 
     @property
     def listener(self) -> str:
-        """The name of the listener it came to."""
+        """The name of the listener that received the request."""
         return self._origin.place[0]
 
     @property
     def route(self) -> str:
-        """The name of its route, "" without one."""
+        """The name of the matching route, or "" if there is none."""
         return self._origin.place[1]
 
     @property
     def upstream(self) -> str:
-        """The name of the upstream it goes to, "" if it goes to none."""
+        """The name of the selected upstream, or "" if the route does not forward."""
         return self._origin.place[2]
 
     @property
     def backends(self) -> tuple[str, ...]:
-        """The keys of the backends that it may prefer now; those of weight 0 get no others."""
+        """The keys of the backends that `prefer` can select, including those of weight 0."""
         return self._origin.backend_keys()
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """
-        The names of the endpoints that it may prefer now. They are the same on every instance.
+        The names of the endpoints that `prefer` can select. They are the same on every instance.
 
         If a backend is a DNS name or a service, each of its endpoints is named by the backend's
         key, a space and its address. Any other backend has one endpoint, named by the key alone.
@@ -207,11 +207,11 @@ class Request(RequestState):
 
     @property
     def headers(self) -> Headers:
-        """Its fields."""
+        """The request headers, which the plugin can change."""
         return self._open_headers()
 
     def cookie(self, name: str) -> str | None:
-        """Return the first cookie of a name."""
+        """Return the value of the first cookie with this name, or None."""
         headers = self._headers
         block = self._head.fields.block
         if headers is not None and headers.changed:
@@ -221,30 +221,30 @@ class Request(RequestState):
 
     @property
     def client_request_id(self) -> str | None:
-        """The X-Request-ID that the client itself sent: anything, by anybody."""
+        """The X-Request-ID header that the client sent, or None. It is not validated."""
         values = field_values(self._head.fields.block, b"x-request-id")
         return values[0].decode("latin-1") if values else None
 
     @property
     def content_length(self) -> int | None:
-        """The length of its body; None where there is none, or where only its end will tell."""
+        """The body length in bytes, or None if the request has no Content-Length."""
         length = self._head.fields.length
         return None if length < 0 else length
 
     @property
     def has_body(self) -> bool:
-        """Whether a body comes, or may come."""
+        """Whether the request has a non-empty or chunked body."""
         fields = self._head.fields
         return fields.chunked or fields.length > 0
 
     @property
     def wants_upgrade(self) -> bool:
-        """Whether it asks to become another protocol, like a WebSocket."""
+        """Whether the request asks for a protocol upgrade, such as WebSocket."""
         return bool(self._head.fields.upgrade)
 
     @property
     def state(self) -> dict[str, Any]:
-        """Yours to keep things in until `on_finish`; keys begin with your plugin's name."""
+        """Per-request storage until `on_finish`. Prefix keys with the name of your plugin."""
         if self._state is None:
             self._state = {}
         return self._state
@@ -253,59 +253,67 @@ class Request(RequestState):
 
     @property
     def request_id(self) -> str:
-        """What it is called in logs, and in X-Request-ID; visible ASCII, at most 128 of it."""
+        """
+        The ID in logs and in X-Request-ID. You can set it to 1 to 128 visible ASCII characters.
+        """
         return self._id or self._origin.request_id.decode()
 
     @request_id.setter
     def request_id(self, value: str) -> None:
         if not re.fullmatch(r"[!-~]{1,128}", value):
-            raise ValueError("a request's id is 1 to 128 characters of visible ASCII")
+            raise ValueError("a request ID must have 1 to 128 visible ASCII characters")
         self._id = value
         self.touched = True
 
     def rewrite(self, target: str) -> None:
-        """Have the backend asked for another path and query; the route stays what it was."""
+        """
+        Change the path and query that are sent to the backend. The route does not change.
+
+        Raises ValueError if `target` is not a valid request target that starts with a slash.
+        """
         if not re.fullmatch(r"/[!-~]*", target) or "#" in target:
-            raise ValueError(f"{target!r} is not a path that can be asked for")
+            raise ValueError(f"{target!r} is not a valid request target")
         try:
             normalise(target.partition("?")[0])
         except ClientError as error:
-            raise ValueError(f"{target!r} cannot be asked for: {error.message}") from None
+            raise ValueError(f"{target!r} is not a valid request target: {error.message}") from None
         self.new_target = target.encode()
         self.touched = True
         self._path = None
 
     def set_host(self, host: str) -> None:
-        """Have the backend see another Host, where the upstream keeps it."""
+        """
+        Change the Host header, if the upstream preserves it. Raises ValueError if it is invalid.
+        """
         if not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]{1,255}", host):
-            raise ValueError(f"{host!r} is not a host")
+            raise ValueError(f"{host!r} is not a valid host")
         self.new_host = host.encode()
         self.touched = True
 
     def prefer(self, key: str) -> None:
-        """Send it to this backend or endpoint if that may take it; otherwise balance as usual."""
+        """Use this backend or endpoint if it is available; otherwise balance as usual."""
         if key and not isinstance(key, str):
-            raise TypeError(f"a backend's key is text, not {type(key).__name__}")
+            raise TypeError(f"a backend key must be a string, not {type(key).__name__}")
         self.preferred = key or ""
         self.touched = True
 
     def forbid(self, *keys: str) -> None:
-        """Never send it to these backends or endpoints."""
+        """Exclude these backends or endpoints for this request."""
         self.forbidden |= set(keys)
         self.touched = True
 
     def transform_body(self, transform: Transform) -> None:
-        """Have its body changed as it passes; its length is then unknown beforehand."""
+        """Pass the body through `transform`. The request is then sent without Content-Length."""
         self.transforms = (*self.transforms, transform)
         self.resized = self.touched = True
 
     def watch_body(self, watcher: Watcher) -> None:
-        """Have its body looked at as it passes, its length untouched."""
+        """Show the body to `watcher` while it is forwarded unchanged."""
         self.transforms = (*self.transforms, _Watched(watcher))
         self.touched = True
 
     def replace_body(self, body: bytes) -> None:
-        """Have another body sent, whatever comes; a body that came is read and dropped."""
+        """Send `body` to the backend. The client's body is read and discarded."""
         self.new_body = _octets_of(body)
         self.touched = True
 
@@ -321,48 +329,56 @@ class HeadSource(Protocol):
 
 class Response(ResponseState):
     """
-    A response on its way to the client: a backend's, or one of our own.
+    A response from a backend, or from Accord itself, that is about to be sent to the client.
 
-    Change it, or give another by returning `reply(...)` from `on_response`.
+    `on_response` can change it, or replace it by returning `reply(...)`.
     """
 
     @property
     def content_length(self) -> int | None:
-        """The length of its body; None where only its end will tell."""
+        """The body length in bytes, or None if the response has no Content-Length."""
         length = self._source.fields.length
         return None if length < 0 else length
 
     @property
     def status(self) -> int:
-        """Its status; 200 to 599."""
+        """The status code. You can set it to a value from 200 to 599."""
         return self.new_status or self._source.status
 
     @status.setter
     def status(self, value: int) -> None:
         before = self._source.status
         if not isinstance(value, int):
-            raise TypeError(f"a status is a number, not {type(value).__name__}")
+            raise TypeError(f"a status must be an integer, not {type(value).__name__}")
         if not 200 <= value <= 599 or (value in BODILESS) != (before in BODILESS):
-            raise ValueError(f"a {before} cannot become a {value}: their bodies differ")
+            raise ValueError(
+                f"status {before} cannot be changed to {value}, because only one of them"
+                " allows a body"
+            )
         self.new_status = value
 
     @property
     def headers(self) -> Headers:
-        """Its fields."""
+        """The response headers, which the plugin can change."""
         return self._open_headers()
 
     def transform_body(self, transform: Transform) -> None:
-        """Have its body changed as it passes; Content-Length goes."""
+        """Pass the body through `transform`. The Content-Length header is removed."""
         self.transforms = (transform, *self.transforms)
         self.resized = True
 
     def watch_body(self, watcher: Watcher) -> None:
-        """Have its body looked at as it passes, its length untouched."""
+        """Show the body to `watcher` while it is forwarded unchanged."""
         self.transforms = (_Watched(watcher), *self.transforms)
 
 
 class Try(NamedTuple):
-    """One attempt: `began` is seconds after the request began; `outcome` is as in `Result`."""
+    """
+    One attempt to send the request to a backend.
+
+    `began` is the time since the start of the request and `seconds` is the duration, both in
+    seconds. `outcome` has the same values as in `Result`.
+    """
 
     backend: str
     outcome: str
@@ -372,7 +388,11 @@ class Try(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How an exchange went. `outcome` is the access log's word: "ok", "client_closed", ..."""
+    """
+    The result of a finished request.
+
+    `outcome` has the same values as the access log field, such as "ok" or "client_closed".
+    """
 
     status: int
     outcome: str
@@ -392,20 +412,23 @@ def reply(
     outcome: str = "",
 ) -> Reply:
     """
-    Make an answer, to be returned from `on_request` or `on_response`.
+    Create a response to return from `on_request` or `on_response`.
 
-    Without a `body` it says its status in words. `outcome` goes into the access log: "ok",
-    "denied", "rate_limited" or "resource_limited"; without it an error is "denied".
+    If `body` is None, an error response gets a short text that describes its status. `outcome` is
+    written to the access log, and can be "ok", "denied", "rate_limited" or "resource_limited". It
+    defaults to "denied" for a status of 400 or more, and to "ok" otherwise.
+
+    Raises ValueError if the status, a header or the outcome is invalid.
     """
     if not isinstance(status, int) or not 200 <= status <= 599:
-        raise ValueError(f"{status} is not a status to answer with")
+        raise ValueError(f"{status} is not a valid status for a reply")
     if outcome not in ("", "ok", "denied", "rate_limited", "resource_limited"):
         raise ValueError(f"{outcome!r} is not one of ok, denied, rate_limited, resource_limited")
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     fields = []
     for name, value in pairs:
         if not can_be_field(name, value) or name.lower() in FRAMING_OF_RESPONSES:
-            raise ValueError(f"{name}: {value!r} cannot stand in an answer")
+            raise ValueError(f"{name}: {value!r} is not allowed in a reply")
         fields.append((name, value))
     if body is None and status < 400:
         body = ""
@@ -418,7 +441,7 @@ def reply(
 def _octets_of(body: object) -> bytes | None:
     """Return a body that an author gives: what is none has to fail in his hook, not behind it."""
     if not isinstance(body, bytes | bytearray | memoryview | None):
-        raise TypeError(f"a body is made of bytes, not of {type(body).__name__}")
+        raise TypeError(f"a body must be bytes, not {type(body).__name__}")
     return None if body is None else bytes(body)
 
 
@@ -433,28 +456,29 @@ class Count(Protocol):
 
 class Table(Protocol):
     """
-    Numbers by key, shared by all workers of this instance: a fixed number of places.
+    A fixed-size table of numbers that all workers of this instance share.
 
-    Where there is none left, the smallest number nearby makes room: let numbers be times. Two
-    workers that write at once may lose one of the writes: good for rates, not for money.
+    If the table is full, a new key evicts a nearby entry with the smallest value, so timestamps
+    work well as values. Concurrent writes from two workers can overwrite each other. That is
+    acceptable for rate limits, but not for exact accounting.
     """
 
     def get(self, key: bytes) -> float:
-        """Return the number; 0.0 if there is none."""
+        """Return the value for `key`, or 0.0 if there is none."""
         ...
 
     def put(self, key: bytes, value: float) -> None:
-        """Keep a number."""
+        """Store `value` under `key`."""
         ...
 
 
 class Context(Protocol):
-    """What a plugin may use of the worker that it runs in."""
+    """The services that a worker provides to a plugin, as `self.ctx`."""
 
     log: Logger
-    """The daemon's log; lines name the plugin."""
+    """A logger that writes to the daemon log and names the plugin."""
     rng: random.Random
-    """Chance."""
+    """A random number generator. It is not suitable for secrets."""
 
     @property
     def node(self) -> str:
@@ -463,32 +487,36 @@ class Context(Protocol):
 
     @property
     def config_path(self) -> str:
-        """Where the file has this use: "route.api", "listener.web#2"; each has its own."""
+        """
+        The unique location of this use in the config, such as "route.api" or "listener.web#2".
+        """
         ...
 
     @property
     def instances(self) -> int:
-        """How many instances of the group live, this one included; at least 1."""
+        """The number of running instances in the cluster, including this one."""
         ...
 
     def now(self) -> float:
-        """Seconds that only ever go forward, the same for all workers of this instance."""
+        """
+        Return a monotonic time in seconds, which is the same for all workers of this instance.
+        """
         ...
 
     def count(self, event: str) -> Count:
-        """Return a counter: `lb_plugin_events_total{plugin, event}`. At most 100 events each."""
+        """Return a function that increments `lb_plugin_events_total`. The limit is 100 events."""
         ...
 
     def table(self, name: str) -> Table:
-        """Return a table of numbers that this instance's workers share."""
+        """Return the table with this name, which all workers of this instance share."""
         ...
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
-        """Have something done again and again, until the plugin stops."""
+        """Call `call` at an interval of `seconds` until the plugin stops."""
         ...
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Have something done beside; cut off when the plugin stops. At most 1,000 at once."""
+        """Run a background task until the plugin stops. At most 1,000 can run concurrently."""
         ...
 
 
@@ -497,39 +525,40 @@ C = TypeVar("C")
 
 class Plugin(Generic[C]):
     """
-    The base of all plugins: one instance a `use` in the file, in each worker.
+    The base class of plugins. Each worker creates one object for each `use` in the config.
 
-    Besides these hooks a plugin may have `on_request`, `on_response` and `on_finish`:
+    In addition to `start` and `stop`, a plugin can define these hooks:
 
         def on_request(self, req: Request) -> Reply | None
         def on_response(self, req: Request, res: Response) -> Reply | None
         def on_finish(self, req: Request, result: Result) -> None
 
-    The first two may be `async def`. `on_response` is also called for answers of our own, and
-    for those of plugins written after this one. Whoever was asked by `on_request` is told by
-    `on_finish`, whatever comes.
+    The first two can be `async def`. `on_response` is also called for responses that Accord or a
+    later plugin generates. If `on_request` was called for a request, `on_finish` is always called
+    too.
     """
 
     name: ClassVar[str]
-    """What the file calls it: letters, digits, `_` and `-`."""
+    """The name that the config uses. It can contain letters, digits, `_` and `-`."""
     api: ClassVar[int] = API
-    """For which form of this module it is written."""
+    """The version of the plugin API that this plugin requires."""
     identity_headers: tuple[str, ...] = ()
     """
-    Headers in which backends learn from it who somebody is, set by `start`. What clients write
-    there reaches no backend of the same upstream, by whatever route.
+    Headers in which the plugin passes the user's identity to backends. Set this in `start`. Accord
+    removes client-supplied values of these headers on every route to the same upstream.
     """
     private_cookies: tuple[str, ...] = ()
     """
-    Cookies that open doors of its own, set by `start`: browsers send them to the whole host, and no
-    backend gets them whose requests do not pass this plugin. From the others it takes them itself.
+    Cookies that carry the plugin's credentials. Set this in `start`. Accord removes them from
+    requests that do not pass through this plugin; the plugin must remove them from the others.
     """
     session_headers: tuple[str, ...] = ()
     """
-    Headers in which answers name a client's session, set by `start`: no cache keeps such an answer.
+    Response headers that carry a session ID. Set this in `start`. Responses with one of these
+    headers are never cached.
     """
     Config: ClassVar[type | None] = None
-    """A dataclass: what may stand beside `use`. ValueError in `__post_init__` refuses it."""
+    """A dataclass of settings. To reject a config, raise ValueError in `__post_init__`."""
 
     config: C
     ctx: Context
@@ -540,13 +569,14 @@ class Plugin(Generic[C]):
 
     def start(self) -> None:
         """
-        Get ready; called once, before the first request. What raises refuses the reload.
+        Prepare the plugin. It is called once, before the first request.
 
-        Where it was right and a worker that starts later fails, that one makes another one of us.
+        An exception rejects the reload. If the config is already active and `start` fails in a
+        worker that starts later, that worker tries again with a new object.
         """
 
     def stop(self) -> None:
-        """Let go of everything; called once, after the last request or a `start` that failed."""
+        """Release resources. It is called once, after the last request or a failed `start`."""
 
 
 RequestHook = Callable[[Request], "Reply | Awaitable[Reply | None] | None"]

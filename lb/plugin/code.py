@@ -71,7 +71,7 @@ def load(stem: str, source: bytes, file: str) -> ModuleType:
         loaded = True
     except SyntaxError as error:
         raise PluginError(
-            f"not Python: {error.msg}", file=error.filename or file, line=error.lineno or 0
+            f"Python syntax error: {error.msg}", file=error.filename or file, line=error.lineno or 0
         ) from None
     except FAILURES as error:
         raise PluginError(
@@ -108,7 +108,9 @@ def plugin_in(module: ModuleType) -> type[Plugin[Any]] | None:
     ]
     if len(found) > 1:
         names = " and ".join(cls.__name__ for cls in found)
-        raise PluginError(f"{names} are two plugins: one file, one plugin", file=file)
+        raise PluginError(
+            f"a file must define only one plugin, but this one defines {names}", file=file
+        )
     if not found:
         return None
     check(found[0], file)
@@ -119,7 +121,7 @@ def check(cls: type[Plugin[Any]], file: str) -> None:
     """Refuse what cannot be a plugin of ours. PluginError."""
     if cls.api != API:
         raise PluginError(
-            f"{cls.__name__} is written for API {cls.api}, and this is API {API}",
+            f"{cls.__name__} requires plugin API {cls.api}, but Accord provides API {API}",
             "see docs/how-to/writing-plugins.md for what changed",
             file,
         )
@@ -131,15 +133,15 @@ def check(cls: type[Plugin[Any]], file: str) -> None:
         if waits(getattr(cls, hook, None)):
             raise PluginError(
                 f"{cls.__name__}.{hook} cannot be async",
-                "use ctx.spawn for what waits",
+                "use ctx.spawn to run asynchronous work",
                 file,
                 _line_of(getattr(cls, hook)),
             )
     unknown = [name for name in vars(cls) if name.startswith("on_") and name not in HOOKS]
     if unknown:
         raise PluginError(
-            f"{cls.__name__}.{unknown[0]} is no hook",
-            f"hooks are {', '.join(HOOKS)}",
+            f"{cls.__name__}.{unknown[0]} is not a known hook",
+            f"the hooks are {', '.join(HOOKS)}",
             file,
             _line_of(getattr(cls, unknown[0])),
         )
@@ -158,7 +160,7 @@ def _check_hook(cls: type[Plugin[Any]], hook: str, names: tuple[str, ...], file:
             inspect.signature(found).bind(*taken)
         except TypeError:
             raise PluginError(
-                f"{cls.__name__}.{hook} cannot be called with what there is",
+                f"{cls.__name__}.{hook} has the wrong parameters",
                 f"write {hook}({', '.join(taken)})",
                 file,
                 _line_of(found),
@@ -177,14 +179,21 @@ def class_of(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
     if "entry" in code:
         cls = getattr(module, code["entry"].partition(":")[2] or name, None)
         if not (isinstance(cls, type) and issubclass(cls, Plugin)):
-            raise PluginError(f"{code['entry']} is no plugin", "it has to be a subclass", file)
+            raise PluginError(
+                f"{code['entry']} is not a plugin", "it must be a subclass of Plugin", file
+            )
         check(cls, file)
     else:
         cls = plugin_in(module)
         if cls is None:
-            raise PluginError("there is no plugin in it", "write a class with Plugin as base", file)
+            raise PluginError(
+                "the file does not define a plugin", "define a subclass of Plugin", file
+            )
     if "entry" not in code and cls.name != name:
-        raise PluginError(f'its name is "{cls.name}", and was "{name}" a moment ago', file=file)
+        raise PluginError(
+            f'the plugin name changed from "{name}" to "{cls.name}" while it was being loaded',
+            file=file,
+        )
     return cls
 
 

@@ -122,7 +122,7 @@ async def body_of(answer: ClientResponse, bytes_max: int) -> bytes:
     while piece := await answer.content.readany():
         body += piece
         if len(body) > bytes_max:
-            raise ValueError(f"{answer.url} answers with more than {bytes_max} bytes")
+            raise ValueError(f"the response from {answer.url} is larger than {bytes_max} bytes")
     return body
 
 
@@ -135,7 +135,7 @@ def check_url(url: str, *examples: str, query: bool = True) -> None:
     except ValueError:
         odd = True
     if odd:
-        raise ValueError(f"{url} is no URL like {' or '.join(examples)}")
+        raise ValueError(f"{url} is not a valid URL, such as {' or '.join(examples)}")
     if importlib.util.find_spec("aiohttp") is None:
         raise absent("aiohttp")
 
@@ -161,7 +161,7 @@ def claim_as_field(value: object) -> str | None:
         text = json.dumps(value, separators=(",", ":"))
     text = text.encode("utf-8", "replace").decode("latin-1")
     if not can_be_field("x", text) or len(text) > CLAIM_CHARS_MAX:
-        raise ValueError("one of its claims cannot be passed on")
+        raise ValueError("a claim cannot be passed to the backend in a header")
     return text
 
 
@@ -196,7 +196,7 @@ def read_file(file: str, bytes_max: int) -> bytes:
     except OSError as error:
         raise ValueError(f"{file} cannot be read: {error.strerror}") from None
     if len(content) > bytes_max:
-        raise ValueError(f"{file} has more than {bytes_max} bytes")
+        raise ValueError(f"{file} is larger than {bytes_max} bytes")
     return content
 
 
@@ -218,9 +218,9 @@ def follow(plugin: Plugin[Any], file: str, read: Callable[[], None], kept: str) 
         try:
             read()
         except ValueError as error:
-            plugin.ctx.log.error("%s goes on with %s: %s", plugin.name, kept, error)
+            plugin.ctx.log.error("%s: reload failed, still using %s: %s", plugin.name, kept, error)
         else:
-            plugin.ctx.log.info("%s has read %s again", plugin.name, file)
+            plugin.ctx.log.info("%s: reloaded %s", plugin.name, file)
 
     plugin.ctx.every(LOOKED_EVERY_S, look)
 

@@ -19,25 +19,25 @@ class Marked:
 
 
 Duration = Annotated[float, Marked("duration")]
-"""Seconds; the file says "1.5s", "10m"."""
+"""A duration in seconds. The config has a value such as "1.5s" or "10m"."""
 Size = Annotated[int, Marked("size")]
-"""Bytes; the file says "64KiB"."""
+"""A size in bytes. The config has a value such as "64KiB"."""
 Share = Annotated[float, Marked("share")]
-"""0 to 1; the file says "20%"."""
+"""A fraction from 0 to 1. The config has a value such as "20%"."""
 Rate = Annotated[float, Marked("rate")]
-"""Times a second; the file says "100/s", "30/m", "5000/h"."""
+"""A rate per second. The config has a value such as "100/s", "30/m" or "5000/h"."""
 Secret = Annotated[str, Marked("secret")]
-"""What is never shown: not by `lb config show`, not in a log."""
+"""A string that is masked in `lb config show` and in logs."""
 PublicText = Annotated[str, Marked("served")]
-"""Text that clients get to see: a rollout puts no `${VARIABLE}` of an instance into it."""
+"""A string that is sent to clients. A rollout cannot use `${VARIABLE}` in it."""
 PublicFile = Annotated[str, Marked("served_file")]
-"""A file that clients get to see; one that a rollout names has to be readable for everybody."""
+"""The path of a file that is sent to clients. In a rollout, the file must be world-readable."""
 HeaderName = Annotated[str, Marked("header_name")]
-"""The name of a header, in lower case."""
+"""A header name, converted to lower case."""
 Network = Annotated[str, Marked("network")]
-"""An address or a network of them, like "10.0.0.0/8"; or "unix", for clients on socket files."""
+"""An IP address, a CIDR range such as "10.0.0.0/8", or "unix" for Unix socket clients."""
 UrlPath = Annotated[str, Marked("url_path")]
-"""A path, like "/healthz"."""
+"""A URL path, such as "/healthz"."""
 
 
 def option(about: str, default: Any = ...) -> Any:

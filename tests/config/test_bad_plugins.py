@@ -89,23 +89,23 @@ BAD = {
     ),
     "another API": (
         method("api = 99"),
-        "p/a.py: error: A is written for API 99, and this is API 1; see docs/how-to/writing-plugins.md",
+        "p/a.py: error: A requires plugin API 99, but Accord provides API 1; see docs/how-to/writing-plugins.md",
     ),
     "an async end": (
         method("async def on_finish(self, req, end):\n    pass"),
         "p/a.py:9:5: error: A.on_finish cannot be async\n"
         "    9 |     async def on_finish(self, req, end):\n"
-        "      |     ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^ use ctx.spawn for what waits\n",
+        "      |     ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^ use ctx.spawn to run asynchronous work\n",
     ),
     "a hook misspelt": (
         method("def on_requst(self, req):\n    pass"),
-        "p/a.py:9:5: error: A.on_requst is no hook\n"
+        "p/a.py:9:5: error: A.on_requst is not a known hook\n"
         "    9 |     def on_requst(self, req):\n"
-        "      |     ^^^^^^^^^^^^^^^^^^^^^^^^^ hooks are on_request, on_response, on_finish\n",
+        "      |     ^^^^^^^^^^^^^^^^^^^^^^^^^ the hooks are on_request, on_response, on_finish\n",
     ),
     "a hook that takes too little": (
         method("def on_response(self, req):\n    pass"),
-        "p/a.py:9:5: error: A.on_response cannot be called with what there is\n"
+        "p/a.py:9:5: error: A.on_response has the wrong parameters\n"
         "    9 |     def on_response(self, req):\n"
         "      |     ^^^^^^^^^^^^^^^^^^^^^^^^^^^ write on_response(self, req, res)\n",
     ),

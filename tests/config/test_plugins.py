@@ -71,7 +71,7 @@ def test_what_a_plugin_warns_of_at_its_start_is_told_before(folder: Folder) -> N
 
     [warning] = folder.load(text).warnings
 
-    assert warning.startswith("listener.web: basic_auth: 1 of 1 hashes are $apr1$")
+    assert warning.startswith("listener.web: basic_auth: 1 of 1 password hashes use $apr1$")
 
 
 def test_another_config_is_one_with_other_code_in_use(folder: Folder) -> None:

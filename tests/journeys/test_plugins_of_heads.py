@@ -153,7 +153,7 @@ def test_a_client_stays_where_it_is(shared: Shared, backends: list[Backend]) -> 
     [
         ('{ use = "maintenance", page = "/no/such/page" }', "/no/such/page cannot be read"),
         ('{ use = "redirect", to = "https://a.example{query}" }', "choose the host"),
-        ('{ use = "headers", request = { set = { Host = "a" } } }', "written by the load balancer"),
+        ('{ use = "headers", request = { set = { Host = "a" } } }', "Accord manages this header"),
     ],
 )
 def test_settings_that_cannot_be_refuse_a_reload(

@@ -319,7 +319,7 @@ def test_a_hash_that_cannot_be_worked_out_is_no_failure_of_ours(
     assert status(fresh, "alice", "x") == 200
     plugin.stop()
     fresh.stop()
-    assert len([text for text in caplog.messages if "cannot work out a hash" in text]) == 2
+    assert len([text for text in caplog.messages if "cannot verify a password" in text]) == 2
 
 
 def _no_thread(_: threading.Thread) -> None:
@@ -400,7 +400,7 @@ def test_what_htpasswd_writes_by_default_is_taken_and_spoken_of(
     assert status(basic, "alice", "secret") == 200
     assert status(basic, "alice", "Secret") == 401
     assert status(basic, "bob", "a password of more than sixteen letters") == 200
-    assert "2 of 2 hashes are $apr1$" in caplog.text
+    assert "2 of 2 password hashes use $apr1$" in caplog.text
 
 
 # --- Settings ---------------------------------------------------------------------------------
@@ -409,19 +409,19 @@ def test_what_htpasswd_writes_by_default_is_taken_and_spoken_of(
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({}, "either file or users"),
-        ({"users": {}}, "either file or users"),
-        ({"users": USERS, "file": "/x"}, "either file or users"),
-        ({"file": "users"}, "whole path"),
-        ({"users": {"a": "secret"}}, "users.a: neither bcrypt nor argon2"),
+        ({}, "exactly one of file and users"),
+        ({"users": {}}, "exactly one of file and users"),
+        ({"users": USERS, "file": "/x"}, "exactly one of file and users"),
+        ({"file": "users"}, "must be an absolute path"),
+        ({"users": {"a": "secret"}}, "users.a: the hash is neither bcrypt nor argon2"),
         ({"users": {"a": "$apr1$x$y"}}, "htpasswd -B"),
         ({"users": {"a": bcrypted("x").replace("$04$", "$20$")}}, "cost"),
-        ({"users": {"a": "$argon2id$v=19$m=8"}}, "not whole"),
+        ({"users": {"a": "$argon2id$v=19$m=8"}}, "incomplete"),
         ({"users": {"a": argoned("x").replace("m=8", "m=99999999")}}, "too much"),
         ({"users": {"a:b": bcrypted("x")}}, "colon"),
         ({"users": USERS, "realm": "ä"}, "realm"),
         ({"users": USERS, "max_concurrent": 0}, "max_concurrent"),
-        ({"users": USERS, "user_header": "x-forwarded-for"}, "load balancer itself"),
+        ({"users": USERS, "user_header": "x-forwarded-for"}, "Accord manages this header"),
     ],
 )
 def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> None:
@@ -433,9 +433,9 @@ def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> N
     ("text", "says"),
     [
         (None, "cannot be read: No such file"),
-        ("a:b\n", ":1: neither"),
-        (f"a:{bcrypted('x')}\na:{bcrypted('x')}\n", ":2: this name"),
-        (":x\n", ":1: a name"),
+        ("a:b\n", ":1: the hash is neither"),
+        (f"a:{bcrypted('x')}\na:{bcrypted('x')}\n", ":2: duplicate user name"),
+        (":x\n", ":1: a user name"),
     ],
 )
 def test_a_bad_file_refuses_the_reload(tmp_path: Path, text: str | None, says: str) -> None:

@@ -383,11 +383,11 @@ def test_what_is_remembered_is_bounded() -> None:
     [
         ({"encodings": []}, "at least one"),
         ({"encodings": ["deflate"]}, "deflate"),
-        ({"types": ["html"]}, "html is no type"),
-        ({"types": ["text/html; charset=utf-8"]}, "is no type"),
+        ({"types": ["html"]}, "html is not a valid MIME type"),
+        ({"types": ["text/html; charset=utf-8"]}, "is not a valid MIME type"),
         ({"max_concurrent": 0}, "max_concurrent"),
-        ({"levels": {"gzip": 10}}, "levels.gzip is from 1 to 9"),
-        ({"levels": {"br": 11}}, "levels.br is from 0 to 6"),
+        ({"levels": {"gzip": 10}}, "levels.gzip must be between 1 and 9"),
+        ({"levels": {"br": 11}}, "levels.br must be between 0 and 6"),
         ({"levels": {"lz4": 1}}, "lz4"),
     ],
 )

@@ -127,14 +127,14 @@ def test_only_names_below_it_fit_a_star(origin: str) -> None:
     [
         ({}, "origins"),
         ({"origins": []}, "empty"),
-        ({"origins": "*", "credentials": True}, "name the origins"),
-        ({"origins": "null", "credentials": True}, "not with credentials"),
-        ({**ONE, "methods": ["G T"]}, "name of a method"),
-        ({**ONE, "methods": ["*"]}, "name of a method"),
-        ({"origins": ["*", "https://a.example"]}, "leave the others out"),
-        ({"origins": "a.example"}, "no origin"),
-        ({"origins": "https://a.example/x"}, "no origin"),
-        ({"origins": "https://a*.example"}, "before a dot"),
+        ({"origins": "*", "credentials": True}, "list the origins"),
+        ({"origins": "null", "credentials": True}, "cannot be allowed with credentials"),
+        ({**ONE, "methods": ["G T"]}, "not a valid HTTP method"),
+        ({**ONE, "methods": ["*"]}, "not a valid HTTP method"),
+        ({"origins": ["*", "https://a.example"]}, "remove the other entries"),
+        ({"origins": "a.example"}, "not a valid origin"),
+        ({"origins": "https://a.example/x"}, "not a valid origin"),
+        ({"origins": "https://a*.example"}, "whole first label"),
     ],
 )
 def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:

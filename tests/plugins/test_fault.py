@@ -50,8 +50,8 @@ def test_by_a_header(value: str, status: int) -> None:
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({}, "nothing to do"),
-        ({"abort": "1%", "status": 200}, "from 400"),
+        ({}, "is configured"),
+        ({"abort": "1%", "status": 200}, "between 400"),
         ({"delay_share": "1%", "delay": "1m"}, "at most"),
         ({"abort": 1}, "no unit"),
     ],

@@ -226,9 +226,7 @@ async def test_without_an_answer(
                 assert "x-user" not in outcome.sent.headers
     assert bench.counts["failed"] == 2
 
-    assert sum("got no answer from http://" in text for text in caplog.messages) == 1, (
-        "now and then"
-    )
+    assert sum("no response from http://" in text for text in caplog.messages) == 1, "now and then"
 
 
 @pytest.mark.parametrize(("on_failure", "status"), [("closed", 503), ("open", 200)])
@@ -315,16 +313,19 @@ def test_a_plugin_that_asked_nobody_has_nothing_to_close() -> None:
     ("config", "says"),
     [
         ({}, "url"),
-        ({"url": "127.0.0.1:9091"}, "is no URL"),
-        ({"url": "ftp://a/"}, "is no URL"),
-        ({"url": "http:///x"}, "is no URL"),
-        ({"url": "http://a:b@c/"}, "is no URL"),
-        ({"url": "http://a:99999/"}, "is no URL"),
+        ({"url": "127.0.0.1:9091"}, "is not a valid URL"),
+        ({"url": "ftp://a/"}, "is not a valid URL"),
+        ({"url": "http:///x"}, "is not a valid URL"),
+        ({"url": "http://a:b@c/"}, "is not a valid URL"),
+        ({"url": "http://a:99999/"}, "is not a valid URL"),
         ({"url": "http://a/", "timeout": "60s"}, "at most 25s"),
-        ({"url": "http://a/", "timeout": "0s"}, "more than 0"),
+        ({"url": "http://a/", "timeout": "0s"}, "greater than 0"),
         ({"url": "http://a/", "max_concurrent": 0}, "max_concurrent"),
-        ({"url": "http://a/", "headers": ["host"]}, "load balancer itself"),
-        ({"url": "http://a/", "backend_headers": ["x-forwarded-for"]}, "load balancer itself"),
+        ({"url": "http://a/", "headers": ["host"]}, "Accord manages this header"),
+        (
+            {"url": "http://a/", "backend_headers": ["x-forwarded-for"]},
+            "Accord manages this header",
+        ),
         ({"url": "http://a/", "method": "PUT"}, "method"),
     ],
 )

@@ -99,9 +99,9 @@ def test_numbers_are_those_of_addresses(address: IPv4Address | IPv6Address) -> N
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({}, "nothing to judge by"),
+        ({}, "no addresses are configured"),
         ({"allow": "10.0.0.1/8"}, "not a network"),
-        ({"deny": "10.0.0.0/8", "status": 200}, "from 400"),
+        ({"deny": "10.0.0.0/8", "status": 200}, "between 400"),
     ],
 )
 def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:

@@ -62,7 +62,7 @@ def test_secrets(algorithm: str) -> None:
 
     assert status(plugin, secret_token(algorithm=algorithm)) == 200
     wrong = jwt.encode(dated({}), "t" * 64, algorithm)
-    assert why(plugin, wrong) == "its signature is wrong"
+    assert why(plugin, wrong) == "the signature is invalid"
 
 
 @pytest.mark.parametrize("word", ["none", "None", "NONE", "", "HS256", "RS384", 5, ["RS256"], None])
@@ -83,32 +83,32 @@ def test_a_public_key_is_nobodys_secret(tmp_path: Path) -> None:
     mac = hmac.digest(pem("RSA").encode(), forged.encode(), hashlib.sha256)
     forged += "." + part(mac)
 
-    assert why(made(key_file=str(file)), forged) == "its algorithm is not allowed"
+    assert why(made(key_file=str(file)), forged) == "the signature algorithm is not allowed"
 
 
 @pytest.mark.parametrize(
     ("config", "claims", "expected"),
     [
-        ({}, {"exp": From(-60)}, "it has expired"),
+        ({}, {"exp": From(-60)}, "the token has expired"),
         ({"leeway": "60s"}, {"exp": From(-30)}, None),
-        ({"leeway": "0s"}, {"exp": From(-5)}, "it has expired"),
-        ({}, {"nbf": From(600)}, "it is not valid yet"),
-        ({}, {"iat": From(600)}, "it is not valid yet"),
-        ({}, {"exp": "soon"}, "it cannot be read"),
-        ({"require": ["exp", "tenant"]}, {}, "a claim is missing"),
+        ({"leeway": "0s"}, {"exp": From(-5)}, "the token has expired"),
+        ({}, {"nbf": From(600)}, "the token is not valid yet"),
+        ({}, {"iat": From(600)}, "the token is not valid yet"),
+        ({}, {"exp": "soon"}, "the token is malformed"),
+        ({"require": ["exp", "tenant"]}, {}, "a required claim is missing"),
         ({"require": ["exp", "tenant"]}, {"tenant": "t"}, None),
         ({"issuer": ["a", "b"]}, {"iss": "b"}, None),
-        ({"issuer": "a"}, {"iss": "b"}, "it is from another issuer"),
-        ({"issuer": "a"}, {}, "it is from another issuer"),
-        ({"issuer": "a"}, {"iss": ["a"]}, "it is from another issuer"),
-        ({}, {"exp": 1e400}, "it cannot be read"),
-        ({}, {"exp": [1]}, "it cannot be read"),
-        ({"audience": "x"}, {"aud": {"x": 1}}, "it is for somebody else"),
+        ({"issuer": "a"}, {"iss": "b"}, "the token is from a different issuer"),
+        ({"issuer": "a"}, {}, "the token is from a different issuer"),
+        ({"issuer": "a"}, {"iss": ["a"]}, "the token is from a different issuer"),
+        ({}, {"exp": 1e400}, "the token is malformed"),
+        ({}, {"exp": [1]}, "the token is malformed"),
+        ({"audience": "x"}, {"aud": {"x": 1}}, "the token is for a different audience"),
         ({"audience": ["x", "y"]}, {"aud": "y"}, None),
         ({"audience": "x"}, {"aud": ["w", "x"]}, None),
-        ({"audience": "x"}, {"aud": "y"}, "it is for somebody else"),
-        ({"audience": "x"}, {}, "a claim is missing"),
-        ({}, {"aud": "y"}, "it is for somebody else"),
+        ({"audience": "x"}, {"aud": "y"}, "the token is for a different audience"),
+        ({"audience": "x"}, {}, "a required claim is missing"),
+        ({}, {"aud": "y"}, "the token is for a different audience"),
         ({}, {"sub": 7}, None),
     ],
 )
@@ -124,7 +124,7 @@ def test_claims(config: dict[str, Any], claims: dict[str, Any], expected: str | 
 def test_one_without_an_end_is_refused_unless_allowed() -> None:
     endless = jwt.encode({"sub": "alice"}, SECRET, "HS256")
 
-    assert why(made(), endless) == "a claim is missing"
+    assert why(made(), endless) == "a required claim is missing"
     assert status(made(require=[]), endless) == 200
 
 
@@ -142,7 +142,11 @@ def test_one_without_an_end_is_refused_unless_allowed() -> None:
     ids=range(14),
 )  # fmt: skip
 def test_what_is_no_token_is_refused_and_nothing_fails(odd: str) -> None:
-    assert why(made(), odd) in ("that is no token", "it cannot be read", "its signature is wrong")
+    assert why(made(), odd) in (
+        "the token is not a JWT",
+        "the token is malformed",
+        "the signature is invalid",
+    )
 
 
 @given(st.data())
@@ -218,7 +222,7 @@ def test_claims_become_headers_and_nobody_else_writes_them() -> None:
 @pytest.mark.parametrize("value", ["a\r\nx-admin: 1", "a\0", "x" * 5000, "\x7f"])
 def test_a_claim_that_no_header_can_hold_refuses_the_token(value: str) -> None:
     assert why(made(claims={"sub": "x-user"}), secret_token({"sub": value})) == (
-        "one of its claims cannot be passed on"
+        "a claim cannot be passed to the backend in a header"
     )
 
 
@@ -277,14 +281,17 @@ HS: dict[str, Any] = {"algorithms": ["HS256"], "secret": SECRET}
         ({**HS, "jwks_file": "/x"}, "exactly one"),
         ({"algorithms": ["HS256"], "secret": "short"}, "at least 32"),
         ({"algorithms": ["HS512"], "secret": "s" * 63}, "at least 64"),
-        ({"algorithms": ["RS256"], "secret": SECRET}, "RS256 cannot be checked with secret"),
-        ({"algorithms": ["RS256", "HS256"], "key_file": "/x"}, "HS256 cannot be"),
-        ({"algorithms": ["RS256"], "key_file": "x.pem"}, "whole path"),
-        ({"algorithms": ["RS256"], "jwks_url": "login.example.com"}, "is no URL"),
-        ({"algorithms": ["RS256"], "jwks_url": "ftp://a/b"}, "is no URL"),
-        ({"algorithms": ["RS256"], "jwks_url": "http://[::1"}, "is no URL"),
+        (
+            {"algorithms": ["RS256"], "secret": SECRET},
+            "RS256 signatures cannot be verified with secret",
+        ),
+        ({"algorithms": ["RS256", "HS256"], "key_file": "/x"}, "HS256 signatures cannot be"),
+        ({"algorithms": ["RS256"], "key_file": "x.pem"}, "must be an absolute path"),
+        ({"algorithms": ["RS256"], "jwks_url": "login.example.com"}, "is not a valid URL"),
+        ({"algorithms": ["RS256"], "jwks_url": "ftp://a/b"}, "is not a valid URL"),
+        ({"algorithms": ["RS256"], "jwks_url": "http://[::1"}, "is not a valid URL"),
         ({"algorithms": ["RS256"], "jwks_url": "https://a/", "refresh": "1s"}, "at least 30s"),
-        ({**HS, "claims": {"sub": "host"}}, "load balancer itself"),
+        ({**HS, "claims": {"sub": "host"}}, "Accord manages this header"),
         ({**HS, "realm": "\n"}, "realm"),
     ],
 )

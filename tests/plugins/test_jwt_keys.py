@@ -39,7 +39,7 @@ def test_keys_in_a_file_change(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     plugin = made(bench, jwks_file=str(file), algorithms=["RS256", "ES256"])
     old, new = token(kid="one"), token(None, "P-256", "ES256", kid="two")
     assert [status(plugin, old), status(plugin, new)] == [200, 401]
-    assert why(plugin, new) == "its key is not known"
+    assert why(plugin, new) == "the signing key is unknown"
 
     write_keys(file, jwk("P-256", "two"))
     looked(bench)
@@ -49,7 +49,7 @@ def test_keys_in_a_file_change(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     looked(bench)
     looked(bench)
     assert status(plugin, new) == 200
-    assert sum("goes on with the keys it had" in text for text in caplog.messages) == 1
+    assert sum("still using the previous keys" in text for text in caplog.messages) == 1
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,9 @@ async def test_the_last_good_keys_are_kept(
         assert await asked(plugin, token({"sub": "bob"}, kid="one")) == 200
     assert bench.counts["fetch_failed"] == 1
 
-    assert any("the keys of before stay" in text and "http://" in text for text in caplog.messages)
+    assert any(
+        "the previous keys stay in use" in text and "http://" in text for text in caplog.messages
+    )
 
 
 async def test_a_new_key_is_asked_for_at_once_and_not_again_and_again() -> None:
@@ -229,7 +231,7 @@ async def test_an_authority_that_the_system_has_learned_of_is_believed(
     [
         (None, "cannot be read: No such file"),
         ("", "no public key for RS256"),
-        (lambda: pem("P-256"), "no public key for RS256|is on curve"),
+        (lambda: pem("P-256"), "no public key for RS256|uses curve"),
         (lambda: pem("short RSA"), "at least 2048 bits"),
         ("-----BEGIN PRIVATE KEY-----", "private key"),
         ("-----BEGIN CERTIFICATE-----", "x509 -pubkey"),

@@ -33,7 +33,7 @@ def test_a_page_of_its_own(tmp_path: Path) -> None:
 def test_a_page_has_a_bound(tmp_path: Path) -> None:
     page = tmp_path / "page"
     page.write_bytes(b"x" * ((1 << 20) + 1))
-    with pytest.raises(ValueError, match="more than 1048576 bytes"):
+    with pytest.raises(ValueError, match="larger than 1048576 bytes"):
         make(PLUGIN, {"page": str(page)})
 
 
@@ -91,7 +91,7 @@ def test_a_new_version_of_the_page_is_shown(
     for _ in range(3):
         look()
     assert call(made).got.body == b"back at ten"
-    assert sum("goes on with the page it had" in text for text in caplog.messages) == 1
+    assert sum("still using the previous page" in text for text in caplog.messages) == 1
 
 
 def test_a_file_is_another_one_once_others_may_read_it(tmp_path: Path) -> None:
@@ -106,13 +106,13 @@ def test_a_file_is_another_one_once_others_may_read_it(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({"status": 200}, "from 400"),
-        ({"flag_file": "x"}, "not absolute"),
+        ({"status": 200}, "between 400"),
+        ({"flag_file": "x"}, "must be an absolute path"),
         ({"page": "/not/there"}, "/not/there cannot be read: No such"),
         ({"allow": "10.0.0.1/8"}, "not a network"),
         ({"exempt_paths": "x"}, "not a path"),
-        ({"content_type": "a\nb"}, "visible ASCII"),
-        ({"content_type": ""}, "visible ASCII"),
+        ({"content_type": "a\nb"}, "printable ASCII"),
+        ({"content_type": ""}, "printable ASCII"),
     ],
 )
 def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:

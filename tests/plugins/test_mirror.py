@@ -258,7 +258,7 @@ async def test_a_copy_that_fails_is_counted_and_said_now_and_then(
             assert (await call_async(plugin)).got.status == 200
     assert bench.counts == {"failed": 3}
 
-    assert sum("mirror could not send" in text for text in caplog.messages) == 1
+    assert sum("mirror: cannot send" in text for text in caplog.messages) == 1
 
 
 async def test_nobody_listens() -> None:
@@ -287,14 +287,14 @@ async def test_of_a_long_answer_only_so_much_is_read() -> None:
     ("config", "says"),
     [
         ({}, "url"),
-        ({"url": "shadow:9000"}, "is no URL"),
-        ({"url": "http://shadow/?a=b"}, "is no URL"),
-        ({"url": "http://a:b@shadow/"}, "is no URL"),
-        ({"url": "http://a/", "max_concurrent": 501}, "max_concurrent is from 1 to 500"),
+        ({"url": "shadow:9000"}, "is not a valid URL"),
+        ({"url": "http://shadow/?a=b"}, "is not a valid URL"),
+        ({"url": "http://a:b@shadow/"}, "is not a valid URL"),
+        ({"url": "http://a/", "max_concurrent": 501}, "max_concurrent must be between 1 and 500"),
         ({"url": "http://a/", "max_concurrent": 500, "body_max": "1MiB"}, "at most 256MiB"),
         ({"url": "http://a/", "timeout": "2m"}, "at most 60s"),
-        ({"url": "http://a/", "marker_header": "host"}, "load balancer itself"),
-        ({"url": "http://a/", "strip": ["connection"]}, "load balancer itself"),
+        ({"url": "http://a/", "marker_header": "host"}, "Accord manages this header"),
+        ({"url": "http://a/", "strip": ["connection"]}, "Accord manages this header"),
         ({"url": "http://a/", "share": "200%"}, "share"),
     ],
 )

@@ -251,10 +251,10 @@ async def test_a_client_that_has_to_write_its_secret_into_the_form() -> None:
 @pytest.mark.parametrize(
     ("said", "why"),
     [
-        ({"iss": "https://other.example"}, "issued by https://other.example"),
-        ({"aud": ["other"]}, "for another client"),
-        ({"exp": 1_000_000_000}, "compare the clocks"),
-        ({"nonce": "x"}, "of another login"),
+        ({"iss": "https://other.example"}, "different issuer: https://other.example"),
+        ({"aud": ["other"]}, "for a different client"),
+        ({"exp": 1_000_000_000}, "check the clocks"),
+        ({"nonce": "x"}, "to a different login"),
     ],
 )
 async def test_a_token_that_is_not_for_this_login(
@@ -329,7 +329,7 @@ async def test_a_claim_that_no_header_can_hold_fails_its_login_and_nothing_later
     async with browsing(provider) as browser:
         assert (await browser.log_in(provider)).got.status == 502
         assert (await browser.ask(PAGE)).got.status == 302
-    assert "cannot be passed on" in caplog.text
+    assert "cannot be passed to the backend" in caplog.text
 
 
 async def test_a_provider_that_says_null_of_what_it_has_not() -> None:
@@ -360,7 +360,7 @@ async def test_what_the_provider_says_of_a_failure_is_shown_as_text() -> None:
             f"GET /-/login?error=access_denied&error_description=%3Cb%3Eno&{query}\nHost: a"
         )
         assert back.got.status == 403
-        assert b"says: &lt;b&gt;no" in back.got.body
+        assert b"returned an error: &lt;b&gt;no" in back.got.body
 
 
 async def test_sessions_live_on_while_the_provider_does_not(
@@ -409,14 +409,14 @@ async def test_an_issuer_that_is_called_otherwise_is_said_at_once(
     provider.about = {"issuer": "https://login.example.com/"}
     async with browsing(provider) as browser:
         await browser.ask("GET /")  # Nobody tries to log in.
-    assert "it calls itself https://login.example.com/: write that as issuer" in caplog.text
+    assert "reports the issuer https://login.example.com/; set issuer" in caplog.text
 
 
 async def test_claims_that_fit_into_no_cookie(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider(groups=["g" * 100] * 40)
     async with browsing(provider) as browser:
         assert (await browser.log_in(provider)).got.status == 500
-    assert "use fewer of them" in caplog.text
+    assert "configure fewer claims" in caplog.text
 
 
 async def test_logging_out() -> None:
@@ -458,12 +458,12 @@ async def test_an_old_session_is_over() -> None:
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        ({"issuer": "login.example.com"}, "is no URL like https://login.example.com"),
-        ({"cookie_secret": []}, "one cookie_secret, or two"),
+        ({"issuer": "login.example.com"}, "is not a valid URL, such as https://login.example.com"),
+        ({"cookie_secret": []}, "one secret, or two"),
         ({"cookie_secret": ["short"]}, "at least 16 characters"),
-        ({"scopes": ["email"]}, "have to include"),
+        ({"scopes": ["email"]}, "must include"),
         ({"timeout": "1m"}, "at most 10s"),
-        ({"claims": {"email": "host"}}, "written by the load balancer itself"),
+        ({"claims": {"email": "host"}}, "Accord manages this header"),
     ],
 )
 def test_settings_that_are_refused(change: dict[str, Any], why: str) -> None:

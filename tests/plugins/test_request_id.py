@@ -60,7 +60,7 @@ def test_from_socket_files_if_they_are_named() -> None:
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({"echo": "content-length"}, "no field for this"),
+        ({"echo": "content-length"}, "cannot be used for the request ID"),
         ({"accept_from": "10.0.0.0/8"}, "accept = true"),
         ({"format": "uuid7"}, "uuid"),
     ],

@@ -88,14 +88,14 @@ def test_a_request_for_the_whole_server_goes_on() -> None:
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({}, "nothing to do"),
-        ({"match": "("}, "go together"),
+        ({}, "is configured"),
+        ({"match": "("}, "must be set together"),
         ({"match": "(", "to": ""}, "not a regular expression"),
         ({"match": "a", "to": r"\3"}, "not a regular expression"),
-        ({"match": "a", "to": "/b", "strip_prefix": "/x"}, "leave these out"),
+        ({"match": "a", "to": "/b", "strip_prefix": "/x"}, "remove those settings"),
         ({"match": "a", "to": "b"}, 'write "/b"'),
         ({"strip_prefix": "x"}, "is not a path"),
-        ({"host": "a b"}, "is not a host"),
+        ({"host": "a b"}, "is not a valid host"),
     ],
 )
 def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:

@@ -114,10 +114,10 @@ def test_attributes(config: dict[str, Any], scheme: str, words: str) -> None:
     [
         ({}, "secret"),
         ({"secret": "short"}, "at least 16"),
-        ({"secret": [SECRET, SECRET, SECRET]}, "one secret, or two"),
-        ({"secret": [SECRET, SECRET]}, "the same one"),
-        ({"secret": SECRET, "path": "/a;b"}, "ends at a ;"),
-        ({"secret": SECRET, "cookie": "a=b"}, "not the name"),
+        ({"secret": [SECRET, SECRET, SECRET]}, "one value, or two"),
+        ({"secret": [SECRET, SECRET]}, "must be different"),
+        ({"secret": SECRET, "path": "/a;b"}, "must not contain a semicolon"),
+        ({"secret": SECRET, "cookie": "a=b"}, "not a valid cookie name"),
         ({"secret": SECRET, "same_site": "lax"}, "Lax"),
     ],
 )
