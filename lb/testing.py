@@ -41,7 +41,7 @@ FIELDS_MAX = 1000
 
 
 class FakeContext:
-    """A `Context` whose time stands still until you move it, and which remembers all it is told."""
+    """A `Context` for tests. Its clock advances only when you set `time`, and it records calls."""
 
     def __init__(
         self, *, node: str = "test", config_path: str = "route.r", instances: int = 1, seed: int = 0
@@ -62,7 +62,7 @@ class FakeContext:
         return self.time
 
     def count(self, event: str) -> Count:
-        """Return a counter whose total stands in `counts`."""
+        """Return a counter whose total is stored in `counts`."""
 
         def add(by: int = 1) -> None:
             self.counts[event] += by
@@ -70,19 +70,19 @@ class FakeContext:
         return add
 
     def table(self, name: str) -> Table:
-        """Return a table kept in `tables`."""
+        """Return a table that is stored in `tables`."""
         return _Table(self.tables.setdefault(name, {}))
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
-        """Remember it in `periodic`."""
+        """Record the periodic call in `periodic`."""
         self.periodic.append((seconds, call))
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Have it done at the end of the call that it comes from."""
+        """Queue a task, which runs at the end of the current call."""
         self.spawned.append(work)
 
     async def settle(self) -> None:
-        """Do what was spawned."""
+        """Run the tasks that were spawned."""
         while self.spawned:
             await self.spawned.pop(0)
 
@@ -100,7 +100,7 @@ class _Table:
 
 @dataclass
 class Sent:
-    """What the backend would get."""
+    """The request that the backend would receive."""
 
     method: str
     target: str
@@ -114,7 +114,7 @@ class Sent:
 
 @dataclass
 class Got:
-    """What the client would get: the backend's response as it passed, or a reply."""
+    """The response that the client would receive, from the backend or from the plugin."""
 
     status: int
     headers: Headers
@@ -125,10 +125,9 @@ class Got:
 @dataclass
 class Outcome:
     """
-    What came of a call.
+    The result of `call`.
 
-    `reply` is the plugin's own answer, None if it gave none. `sent` is None where nothing went
-    to a backend.
+    `reply` is the plugin's own response, or None. `sent` is None if no request reached a backend.
     """
 
     reply: Reply | None
@@ -165,9 +164,9 @@ def make(
     context: FakeContext | None = None,
 ) -> Plugin[Any]:
     """
-    Make a plugin as a worker would, and start it; `config` is what stands beside `use`.
+    Create and start a plugin as a worker would. `config` contains its settings.
 
-    OperatorError if its Config refuses that.
+    Raises OperatorError if the plugin rejects the settings.
     """
     cls = plugin if isinstance(plugin, type) else _class_in(Path(plugin))
     values = check(cls, config or {})
@@ -195,15 +194,16 @@ async def call_async(  # noqa: PLR0913 - a test names the few that it needs
     upstream: str = "app",
 ) -> Outcome:
     """
-    Send a request through a plugin, and a response back.
+    Send a request through a plugin, and send a response back through it.
 
-    `request` is a head: "GET /x" or several lines, "POST /x\\nContent-Length: 3"; Host and
-    version come by themselves. `response` likewise: "404 Not Found\\nX-A: b". Bodies may come in
-    pieces. The backend that answers is the preferred one, else the first that is not forbidden.
-    An entry of `backends` like "app.example:80 10.0.0.1:80" is one endpoint of a DNS name.
+    `request` is a request line with optional headers, such as "GET /x" or "POST
+    /x\\nContent-Length: 3". The Host header and the HTTP version are added automatically.
+    `response` has the same form, such as "404 Not Found\\nX-A: b". A body can be a list of chunks.
+    The request goes to the preferred backend, or else to the first one that is not forbidden. An
+    entry of `backends` such as "app.example:80 10.0.0.1:80" is one endpoint of a DNS name.
 
-    `call` does the same where no loop is running; this one is for plugins that keep connections
-    from call to call.
+    Use `call` if no event loop is running, and `call_async` for plugins that keep connections open
+    between calls.
     """
     bench = context or FakeContext()
     made = plugin if isinstance(plugin, Plugin) else make(plugin, config, bench)

@@ -14,8 +14,10 @@ if TYPE_CHECKING:
 
 class Candidate(Protocol):
     """
-    One endpoint that may take traffic now. It is known by identity, and stays the same
-    object from one balancer to the next; `key` and `address` name it for good.
+    An endpoint that can currently receive requests.
+
+    The same object is reused when the balancer is rebuilt. `key` and `address` identify it
+    permanently.
     """
 
     key: str
@@ -32,9 +34,10 @@ C = TypeVar("C", bound=Candidate)
 @mypyc_attr(allow_interpreted_subclasses=True)  # Plugins bring theirs.
 class Balancer(Generic[C]):
     """
-    Gives out candidates, each as often as its weight says, as far as its policy lets it.
+    The base class of load balancing algorithms. It selects candidates according to their weights.
 
-    Backups are a balancer of their own, asked once no primary is left. Weight 0 is nobody.
+    Backup backends have a separate balancer, which is used if no primary backend is available.
+    Candidates with weight 0 are never selected.
     """
 
     __slots__ = ("_backups",)
@@ -61,21 +64,21 @@ class Balancer(Generic[C]):
     def set_candidates(
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
-        """Get ready to give out these, all alike in being a backup or not."""
+        """Prepare to select from `candidates`. `before` is the previous balancer, if any."""
         raise NotImplementedError
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        """Return who gets the next request, passing over `tried`; None if nobody is left."""
+        """Return the candidate for the next request, skipping `tried`, or None if none is left."""
         raise NotImplementedError
 
     def on_request_start(self, candidate: C) -> None:
-        """Learn that a request has begun: its `in_flight` has been raised."""
+        """Called when a request starts, after the candidate's `in_flight` has been incremented."""
 
     def on_request_end(self, candidate: C) -> None:
-        """Learn that a request has ended: its `in_flight` has been lowered."""
+        """Called when a request ends, after the candidate's `in_flight` has been decremented."""
 
     def observe(self, candidate: C, seconds: float, now: float) -> None:
-        """Learn how long a request took."""
+        """Called with the duration of a request, in seconds."""
 
 
 def name_of(candidate: C) -> tuple[str, str]:

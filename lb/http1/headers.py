@@ -57,10 +57,11 @@ OF_REQUESTS: Final = FRAMING | OURS
 
 class Headers:
     """
-    The fields of a message, as they go on; names in any case, values as text (latin-1).
+    The headers of a message. Names are case-insensitive, and values are Latin-1 strings.
 
-    What frames or routes the message (`FRAMING`) can be read and not written. A request's
-    X-Forwarded-* and the like (`OURS`) can be neither: a client may write into them what it likes.
+    Headers that frame or route the message, such as Content-Length and Host, are read-only. A
+    request's X-Forwarded-* and similar headers cannot be read or written, because clients can forge
+    them.
     """
 
     __slots__ = ("_block", "_names", "_odd", "_owned", "changed", "claimed", "kept")
@@ -87,12 +88,12 @@ class Headers:
         self.claimed: tuple[str, ...] = ()  # Names that were written or taken out, there or not.
 
     def get(self, name: str, default: str | None = None) -> str | None:
-        """Return the first value of a field."""
+        """Return the first value of a header, or `default` if it is missing."""
         values = self.all(name)
         return values[0] if values else default
 
     def all(self, name: str) -> list[str]:
-        """Return all values of a field, in order."""
+        """Return all values of a header, in order."""
         lower = name.lower()
         if lower in FRAMING and lower in self._owned:
             values = field_values(self._block, lower.encode("latin-1"))
@@ -110,7 +111,7 @@ class Headers:
             yield line.partition(b":")[0].decode("latin-1"), _value_of(line).decode("latin-1")
 
     def set(self, name: str, value: str) -> None:
-        """Have a field once, with this value: where its first one was, else at the end."""
+        """Replace all values of a header with `value`, or add the header if it is missing."""
         field = self._claim(name)
         line = field.line(value)
         places = self._places(field.lower) if self._names & field.bit else None
@@ -120,16 +121,16 @@ class Headers:
             self._add(field, line)
 
     def append(self, name: str, value: str) -> None:
-        """Add a field at the end, whether or not there is one of that name."""
+        """Add a header at the end, keeping any existing values."""
         field = self._claim(name)
         self._add(field, field.line(value))
 
     def remove(self, name: str) -> None:
-        """Take out all fields of a name."""
+        """Remove all headers with this name."""
         self._write(self._places(self._claim(name).lower), [])
 
     def rename(self, name: str, to: str) -> None:
-        """Give all fields of a name another one, in their places."""
+        """Rename all headers with this name, keeping their positions."""
         old, new = self._claim(name), self._claim(to)
         self._names |= new.bit
         places = self._places(old.lower)

@@ -15,11 +15,9 @@ NETWORKS_KEPT_MAX: Final = 16_384  # As read: lists of thousands are made anew w
 
 class Networks:
     """
-    To be asked for clients: `req.client in networks`.
+    A set of IP networks. Test a client with `req.client in networks`.
 
-    The word `unix` stands for who comes by a socket file.
-
-    IPv4 within IPv6 is IPv4, on both sides.
+    The entry `unix` matches Unix socket clients. IPv4-mapped IPv6 addresses are treated as IPv4.
     """
 
     def __init__(self, networks: Iterable[str]) -> None:
@@ -54,7 +52,7 @@ class Networks:
             return False
 
     def has_address(self, address: IPv4Address | IPv6Address) -> bool:
-        """Whether an address, as `client_ip` returns it, is in one of the networks."""
+        """Return whether a parsed IP address is in one of the networks."""
         number, family = int(address), address.version
         return any(
             version == family and number >> free in heads

@@ -50,9 +50,9 @@ PROXY_ERRORS: Final = {
 @dataclass(frozen=True, slots=True)
 class Reply:
     """
-    An answer that no backend gave.
+    A response that Accord generates itself. Plugins create one with `reply`.
 
-    `outcome` is the access log's word, or "ok" for an answer that was asked for (`respond`).
+    `outcome` is the value for the access log. It is "ok" for a configured response (`respond`).
     """
 
     status: int

@@ -42,10 +42,10 @@ UrlPath = Annotated[str, Marked("url_path")]
 
 def option(about: str, default: Any = ...) -> Any:
     """
-    Declare a key of a Config: what it is for, and what it is unless written.
+    Declare a setting in a plugin's `Config`, with its description and its default.
 
-    Without a default it must be. Of a list or a table each Config has its own; a class or a
-    function makes the default.
+    Without a default, the setting is required. A list or dict default is copied for each `Config`.
+    If the default is callable, it is called to create the value.
     """
     how: dict[str, Any] = {} if default is ... else {"default": default}
     if callable(default):

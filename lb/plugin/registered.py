@@ -13,7 +13,7 @@ REGISTERED: Final = "__accord__"  # The attribute that says what a class or func
 
 
 def balancer(name: str) -> Callable[[B], B]:
-    """Make a subclass of `Balancer` known to `balance` of an upstream, by this name."""
+    """Register a `Balancer` subclass, so that an upstream's `balance` can use this name."""
 
     def register(cls: B) -> B:
         setattr(cls, REGISTERED, ("balancer", name))
@@ -24,10 +24,10 @@ def balancer(name: str) -> Callable[[B], B]:
 
 def health_check(name: str) -> Callable[[Check], Check]:
     """
-    Make a check known to `health.type` of an upstream, by this name.
+    Register a health check, so that an upstream's `health.type` can use this name.
 
-    It is an `async def` of an endpoint's address and the seconds that it may take; what it
-    raises is why the endpoint is unhealthy.
+    The check is an `async def` that takes an endpoint's address and a timeout in seconds. If it
+    raises an exception, the check fails, and the exception is reported as the reason.
     """
 
     def register(check: Check) -> Check:

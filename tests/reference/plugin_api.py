@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -80,7 +81,8 @@ def _attributes(body: list[ast.stmt]) -> Iterator[str]:
 
 def _function(name: str, function: object) -> Iterator[str]:
     assert callable(function)
-    signature = str(inspect.signature(function)).replace("'", "")
+    # Annotations are strings, which `inspect` prints in quotes.
+    signature = re.sub(r"(: |-> )'([^']*)'", r"\1\2", str(inspect.signature(function)))
     signature = signature.replace("(self, ", "(").replace("(self)", "()")
     prefix = "async def" if inspect.iscoroutinefunction(function) else "def"
     yield f"```python\n{prefix} {name}{signature}\n```"
