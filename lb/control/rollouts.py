@@ -29,6 +29,7 @@ from lb.control.group.store import (
     refuse,
 )
 from lb.control.parser import Parser
+from lb.control.peers.peers import SILENCE
 from lb.control.reloader import Reloader
 from lb.control.storage.atomic_file import Disk, UnsettledError
 from lb.errors import AccordError, reason_of
@@ -51,7 +52,9 @@ LOOK_SECONDS = 0.05  # Between two looks at whether there is something new to go
 AGAIN_SECONDS = 0.5  # Until what the group can't decide now is tried again.
 TROUBLE_SECONDS = 10.0  # The same for what is no fault of the group's, as a full disk.
 DECIDE_SECONDS_MAX = VOTE_SECONDS_MAX + 10.0  # The leader may change meanwhile.
-ANSWER_SECONDS_MAX = 1.0  # For an instance to answer, if it is to vote.
+# How long a connected member has to respond before it is left out of a vote. The transport drops a
+# silent peer sooner than this, so a member that is merely slow is still included.
+ANSWER_SECONDS_MAX = 2 * SILENCE
 TAKE_SECONDS_MAX = 8.0  # For all to go by what was decided, before the answer.
 
 Plain = dict[str, Any]

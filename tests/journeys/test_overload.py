@@ -55,9 +55,13 @@ def test_descriptors_used_up(backends: list[Backend], daemon: Make) -> None:
     with ExitStack() as stack:
         inside = [stack.enter_context(connect(one)) for _ in range(10)]
         assert all(served(sock) for sock in inside)
-        crowd = [stack.enter_context(connect(one)) for _ in range(2 * LIMIT)]
-        for sock in crowd[:-1]:  # Who asks for nothing would make room.
-            sock.sendall(GET.replace(b" / ", b" /hold "))
+        # Each client sends its request before the next one connects. Otherwise the worker could
+        # accept many idle clients first, and evict them or run out of descriptors for backends.
+        crowd = []
+        for _ in range(2 * LIMIT - 1):
+            crowd.append(stack.enter_context(connect(one)))
+            crowd[-1].sendall(GET.replace(b" / ", b" /hold "))
+        crowd.append(stack.enter_context(connect(one)))
         until(lambda: "out of descriptors" in one.log(), "a word of it")
         assert "raise LimitNOFILE" in one.log()
         until(lambda: "NEW CLIENTS WAIT" in lb(one, "status").out, "the first look shows it")
