@@ -31,7 +31,7 @@ from lb.renames import new_config_key, renamed
 FINDINGS_MAX = 1000  # Of a file with more errors than these the rest is only counted.
 SALVAGE_ROUNDS_MAX = 4
 # Plugin settings that name files without being called `file` or `*_file`: those of `maintenance`.
-SERVED_PLUGIN_FILES = ("page", "switch")
+SERVED_PLUGIN_FILES = ("page",)
 
 
 def judge(files: ConfigFiles, folder: str) -> Config:

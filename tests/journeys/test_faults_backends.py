@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import http.client
+import select
 import socket
 import ssl
 import threading
@@ -32,7 +33,9 @@ class Raw:
         self._script, self._context = script, context
         self._server = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._server.getsockname()[1]}"
-        self.at_once = self.most_at_once = 0
+        self.most_at_once = 0
+        self._running: set[socket.socket] = set()
+        self._lock = threading.Lock()
         self.asked = bytearray()
         self._stopping = threading.Event()
         self._threads = [threading.Thread(target=self._serve)]
@@ -51,12 +54,21 @@ class Raw:
             wrapped = self._context.wrap_socket(sock, server_side=True) if self._context else sock
             with wrapped:
                 self.asked += wrapped.recv(65536)
-                self.at_once += 1
-                self.most_at_once = max(self.most_at_once, self.at_once)
+                with self._lock:
+                    self._running.add(wrapped)
+                    # A connection that the proxy has closed does not count, even if its thread has
+                    # not been scheduled yet.
+                    poll = select.poll()
+                    for each in self._running:
+                        if each.fileno() >= 0:
+                            poll.register(each, select.POLLRDHUP)
+                    still_open = len(self._running) - len(poll.poll(0))
+                    self.most_at_once = max(self.most_at_once, still_open)
                 try:
                     self._script(wrapped)
                 finally:
-                    self.at_once -= 1
+                    with self._lock:
+                        self._running.remove(wrapped)
 
     def pause(self, seconds: float) -> None:
         """Let time pass, but for a close."""

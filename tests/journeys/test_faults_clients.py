@@ -271,10 +271,16 @@ def test_those_who_say_nothing_are_gone_in_time(field: Field) -> None:
         stack.callback(live.close)
         live.request("GET", "/")
         assert live.getresponse().read() in (b"a", b"b")
-        kept = live.sock
-        crowd = [stack.enter_context(knock(field.one.port, GET)) for _ in range(SILENT)]
-        assert all(sock.recv(4096).startswith(b"HTTP/1.1 200 ") for sock in crowd)
-        before = field.open()
+        kept, before = live.sock, field.open()
+        # The live client keeps sending meanwhile: on a slow machine, connecting the crowd can take
+        # longer than the idle timeout.
+        crowd = []
+        for number in range(SILENT):
+            crowd.append(stack.enter_context(knock(field.one.port, GET)))
+            assert crowd[-1].recv(4096).startswith(b"HTTP/1.1 200 ")
+            if number % 10 == 0:
+                live.request("GET", "/")
+                assert live.getresponse().read() in (b"a", b"b")
         for sock in crowd:
             sock.setblocking(False)
         ended: set[socket.socket] = set()
@@ -287,7 +293,8 @@ def test_those_who_say_nothing_are_gone_in_time(field: Field) -> None:
 
         until(all_ended, lambda: f"{len(ended)} are gone")
         assert live.sock is kept
-        until(lambda: field.open() <= before - SILENT, "their descriptors")
+        # Each of the two backends may have gained one idle connection.
+        until(lambda: field.open() <= before + 2, "their descriptors")
 
 
 def _is_over(sock: socket.socket) -> bool:

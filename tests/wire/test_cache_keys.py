@@ -98,7 +98,7 @@ def fetch(proxy: Proxy, path: str, lines: list[str], *, http2: bool) -> tuple[by
         (Upstream("app"), False, False),
         (Upstream("app", underscores_in_headers=True), True, True),
         (
-            Upstream("app", underscores_in_headers=True, via=False, host="fixed.example"),
+            Upstream("app", underscores_in_headers=True, via=False, host_header="fixed.example"),
             False,
             True,
         ),
@@ -173,9 +173,9 @@ def test_a_hit_ignores_a_range_that_would_not_be_forwarded() -> None:
 
 
 def test_a_new_upstream_host_gets_new_entries() -> None:
-    with caching(counting(MINUTE), upstream=Upstream("app", host="one.example")) as (proxy, _):
+    with caching(counting(MINUTE), upstream=Upstream("app", host_header="one.example")) as (proxy, _):
         assert body(ask(proxy)) == body(ask(proxy)) == b"1"
-        proxy.install(replace(proxy._plans, upstreams=(Upstream("app", host="two.example"),)))
+        proxy.install(replace(proxy._plans, upstreams=(Upstream("app", host_header="two.example"),)))
         assert body(ask(proxy)) == b"2"
 
 
