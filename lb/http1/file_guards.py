@@ -91,7 +91,9 @@ class FileGuards:
             if files.links or any(own.startswith(root) or root.startswith(own) for own in roots)
         ]
         uses = [json.loads(use.settings) for use in plugins if use.plugin == "rewrite"]
-        self._rewrites = [(_prefix(each.get("strip_prefix")), _prefix(each.get("add_prefix"))) for each in uses]
+        self._rewrites = [
+            (_prefix(each.get("strip_prefix")), _prefix(each.get("add_prefix"))) for each in uses
+        ]
 
     def guard_of(self, request: FileRequest, name: str, real: str, suffix: str) -> Route | None:
         """

@@ -43,6 +43,7 @@ _NORMAL_ESCAPES: Final = _escape_table(_UNRESERVED)
 _SEPARATING: Final = "/\\;" + _BLANKS  # Decoded only in the plainest form.
 _PLAIN_ESCAPES: Final = _escape_table(_UNRESERVED + _SEPARATING)
 _SEPARATING_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in _SEPARATING]
+_PUNCTUATION_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in "!$&'()*+,:=@"]
 
 
 def normalise(target_path: str) -> str:
@@ -119,6 +120,13 @@ def has_other_readings(path: str) -> bool:
     if "%" in path and _READ_IN_TWO_WAYS.search(path):
         return True  # Not for each letter of another alphabet.
     return ";" in path or "\\" in path or "./" in path or path[-1:] == "."
+
+
+def with_decoded_punctuation(path: str) -> str:
+    """Decode the punctuation that a normalised path may also contain literally (RFC 3986 3.3)."""
+    for escape, char in _PUNCTUATION_ESCAPES:
+        path = path.replace(escape, char)
+    return path
 
 
 def without_parameters(path: str) -> str:

@@ -22,12 +22,19 @@ from typing import Final
 from zlib import crc32
 
 from lb.errors import ClientError
-from lb.http1.paths import has_other_readings, normalise, plainest, without_parameters
+from lb.http1.paths import (
+    has_other_readings,
+    normalise,
+    plainest,
+    with_decoded_punctuation,
+    without_parameters,
+)
 from lb.model import Listener, Route
 
 Headers = Callable[[str], Sequence[str]]
 
 TWO_ROUTES: Final = "the path is two routes' at once, for the ;, %2F or \\ in it"
+ENCODED_ROUTE: Final = "the path matches a different route if its punctuation is percent-decoded"
 _SPELT: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
 PROOF_LENGTH = 16  # What has fewer characters could be guessed.
 HOST_LENGTH_MAX: Final = 255  # no longer name has an address (RFC 1035), so no wildcard is tried
@@ -68,6 +75,12 @@ class Match:
         """Whether the route's own path has what some read otherwise: then it is meant."""
         path = self.route.path if self.route is not None else None
         return path is not None and _SPELT.search(path) is not None
+
+    @property
+    def names_encoded_punctuation(self) -> bool:
+        """Whether the route's own path has an escape such as `%40`, which is then intentional."""
+        path = (self.route.path or "").upper() if self.route is not None else ""
+        return with_decoded_punctuation(path) != path
 
     def asks_more_than(self, other: Match) -> bool:
         """Whether a request would pass a plugin here, and not there, on its way to a backend."""
@@ -119,6 +132,13 @@ class Router:
         if has_other_readings(path):
             path = self.reading(listener, host, path, method, headers)
         match = self.find(listener, host, path, method, headers)
+        if "%" in path:
+            decoded = with_decoded_punctuation(path)
+            if decoded != path:
+                # Most backends decode `%40` to `@`, so it must not avoid a route for `/@staff/`.
+                other = self.route(listener, host, decoded, method, headers)
+                if not match.leads_as(other) and not match.names_encoded_punctuation:
+                    raise ClientError(400, ENCODED_ROUTE)
         if not method.isupper():
             upper = method.upper()
             if not match.leads_as(self.find(listener, host, path, upper, headers)):

@@ -497,6 +497,18 @@ def test_an_encoded_slash_that_decides(path: str, expected: str | None) -> None:
         assert found.name == expected
 
 
+@pytest.mark.parametrize("char", "!$&'()*+,:=@")
+def test_encoded_punctuation_cannot_avoid_a_route(char: str) -> None:
+    escape = f"%{ord(char):02X}"
+    routes = router(to("guard", path=f"/a{char}b/"), to("literal", path=f"/x{escape}/"), to("rest"))
+
+    with pytest.raises(ClientError, match="percent-decoded"):
+        ask(routes, f"/a{escape}b/page")
+    assert name(ask(routes, f"/a{char}b/{escape}")) == "guard"
+    assert name(ask(routes, f"/x{escape}/page")) == "literal"
+    assert name(ask(routes, f"/other/{escape}")) == "rest"
+
+
 def test_an_encoded_slash_between_paths_of_one_route() -> None:
     """A route with several paths is there once for each."""
     routes = router(to("files", path="/files"), to("files", path="/files/old"), to("rest"))
