@@ -13,7 +13,7 @@ TIMEOUT := 7200
 # Six processes, also on two cores: four left a quarter of them idle, for tests wait. Files stay whole.
 PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
 # What failed runs once more, alone: docs/decisions/0024. No test recorded as failed is a failure as well.
-again = { echo "Failed beside others; once more, alone:" >&2; \
+again = { echo "Rerunning the failed tests serially:" >&2; \
   $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
 COMPILED := out/compiled
 # Parts of what is compiled, and what goes over the wire. COMPILED_TESTS=tests/wire: all of that.
@@ -31,24 +31,24 @@ RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
 .DEFAULT_GOAL := help
-.PHONY: help run demo demo-cluster test compiled test-compiled deb release tag lint types fmt transcripts docs promises lock newest bench bench-cluster instructions instructions-own load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
+.PHONY: help run demo demo-cluster test compiled test-compiled deb release tag lint types fmt transcripts site docs promises lock newest bench bench-cluster instructions instructions-own load load-short pictures clean simulate mutants soak soak-deep test-packages soak-packages bench-packages release-packages bench-cluster-packages instructions-packages
 
-help: ## This list
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 20
+help: ## List the targets
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 26
 
-run: $(VENV)/.installed ## Start the demo: three toy backends, the proxy, the dashboard; Ctrl-C ends it
+run: $(VENV)/.installed ## Start the demo with three sample backends and the dashboard; stop it with Ctrl-C
 	@exec $(BIN)/lb demo
 
-demo: run ## The same as `make run`
+demo: run ## Same as `make run`
 
-demo-cluster: $(VENV)/.installed ## Three instances that agree, with three backends: kill one, and see
+demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 	@exec $(BIN)/lb demo --cluster
 
-test: $(VENV)/.installed-dev test-packages ## Run all tests, with each area's share at the end
+test: $(VENV)/.installed-dev test-packages ## Run all tests
 	$(BIN)/python -m pytest $(PARALLEL) || $(call again,$(BIN)/python -m pytest)
 
 # The lent packages stand behind the wheel's own files; the safe path keeps the checkout's away.
-compiled: $(VENV)/.installed-dev compiler-packages ## A compiled wheel, installed into out/compiled/venv; WHEEL=FILE: one that is built already
+compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
 	rm -rf $(COMPILED)
 	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(BIN)/python -m hatchling build -t wheel -d $(COMPILED))
 	$(BIN)/python -m venv --without-pip $(COMPILED)/venv
@@ -57,16 +57,16 @@ compiled: $(VENV)/.installed-dev compiler-packages ## A compiled wheel, installe
 	  >$$(echo $(COMPILED)/venv/lib/python*/site-packages)/lent.pth
 	$(COMPILED)/venv/bin/lb version | grep compiled
 
-test-compiled: compiled ## Tests of what is compiled, against a compiled wheel, installed
+test-compiled: compiled ## Run the tests of the compiled modules against a compiled wheel
 	$(PYTEST_COMPILED) $(PARALLEL) $(COMPILED_TESTS) || $(call again,$(PYTEST_COMPILED))
 
-simulate: $(VENV)/.installed-dev ## Break a group in every way: SEED=7, or SECONDS=600; RULE=paxos LONG=1
+simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7, SECONDS=600, RULE=paxos, LONG=1)
 	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(RULE),--rule $(RULE)) $(if $(LONG),--long)
 
-mutants: $(VENV)/.installed-dev ## Plant bugs in the consensus core; the simulator must catch each
+mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injected into the consensus core
 	PYTHONPATH=tests $(BIN)/python -m simulator.hunt
 
-soak: $(VENV)/.installed-dev test-packages soak-packages ## An instance under load and faults, a group under fire, drills, reloads, long tests, real servers: SECONDS=600, SEED=7
+soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
 	PYTHONPATH=tests $(BIN)/python -m soak --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # A figure, and no reason to stop here.
 	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long
@@ -78,18 +78,18 @@ soak: $(VENV)/.installed-dev test-packages soak-packages ## An instance under lo
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --clients 1000 --times 6
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --how upgrade --clients 1000 --times 3
 
-soak-deep: $(VENV)/.installed-dev ## The simulator with all mutants, the wire's fuzzers, plugins at random: SECONDS=600 each
+soak-deep: $(VENV)/.installed-dev ## Run the simulator and the fuzzers for a long time (SECONDS=600 each)
 	SIMULATOR_SECONDS=$(or $(SECONDS),600) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/simulator
 	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_plain_head.py
 	PLUGIN_EXAMPLES=10000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
 
-deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## A package for this release of Debian, into out/; WHEEL=FILE: of what is built already
+deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)
 	@packaging/debian/build.sh $(VENV) $(or $(DEB),out)
 
-release: $(VENV)/.installed $(BIN)/uv compiler-packages release-packages ## All files of a release into out/release/, each proved by using it
+release: $(VENV)/.installed $(BIN)/uv compiler-packages release-packages ## Build and test all release files in out/release/
 	$(BIN)/python packaging/release.py
 
-tag: $(VENV)/.installed ## Give this commit its version, if all is there that a version needs
+tag: $(VENV)/.installed ## Check the release prerequisites and tag this commit
 	$(BIN)/python packaging/tag.py
 
 lint: $(VENV)/.installed-dev ## Check style, format and spelling
@@ -100,32 +100,38 @@ lint: $(VENV)/.installed-dev ## Check style, format and spelling
 types: $(VENV)/.installed-dev ## Check types
 	$(BIN)/mypy
 
-fmt: $(VENV)/.installed-dev ## Put style and format right where a tool can
+fmt: $(VENV)/.installed-dev ## Fix style and formatting automatically
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-transcripts: $(VENV)/.installed-dev ## Write what the consensus core does now into tests/raft/*.txt
+transcripts: $(VENV)/.installed-dev ## Regenerate the consensus test transcripts in tests/raft/
 	cd tests && ../$(BIN)/python -m raft.transcripts
 
-docs: $(VENV)/.installed-dev ## Write docs/reference/config.md, and the tables of roles
+site: $(TOOLS)/.installed ## Build the documentation site into out/site; any warning is an error
+	$(BIN)/python packaging/build_site.py $(TOOLS)/bin/zensical
+
+docs: $(VENV)/.installed-dev ## Regenerate the reference pages and the role tables from the code
+	for page in access_log cli decisions metrics plugin_api; do \
+	  PYTHONPATH=tests $(BIN)/python -m reference.$$page || exit 1; \
+	done
 	$(BIN)/python -m lb.config.reference > docs/reference/config.md
 	PYTHONPATH=tests $(BIN)/python -m control.admin.role_tables
 
-promises: $(VENV)/.installed-dev ## Write down what stays compatible: config, API, commands, metrics, logs, plugins
+promises: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible
 	PYTHONPATH=tests $(BIN)/python -m promises.now
 	PYTHONPATH=tests $(BIN)/python -m registry.recorded
 
-lock: $(BIN)/uv ## Write the newest releases of what we stand on into requirements/
+lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
 	$(LOCK) pyproject.toml --extra tables --group test --group lint --output-file $(REQUIREMENTS)/dev.txt
 	$(LOCK) pyproject.toml --extra tables --group build --constraint $(REQUIREMENTS)/dev.txt --output-file $(REQUIREMENTS)/run.txt
 	$(LOCK) --group bench --group site --output-file $(REQUIREMENTS)/tools.txt
 
-newest: ## Run all tests with the newest releases, in an environment of its own
+newest: ## Run all tests with the latest dependency versions, in a separate environment
 	rm -rf out/newest && mkdir -p out/newest
 	$(MAKE) lock REQUIREMENTS=out/newest
 	$(MAKE) test REQUIREMENTS=out/newest VENV=out/newest/venv
 
-bench: compiled bench-packages ## Accord, compiled and not, beside nginx, HAProxy and Caddy; half an hour
+bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (about 30 minutes)
 	@mkdir -p $(dir $(RESULT)) && : >$(RESULT)
 	for kind in '--size 1k,64k,new,up,100m,half --chart $(RESULT:.md=.svg)' --vary --tls --http2 \
 	    --applications '--applications --log combined' '--applications --tls' '--applications --http2'; do \
@@ -133,13 +139,13 @@ bench: compiled bench-packages ## Accord, compiled and not, beside nginx, HAProx
 	    --rounds 3 --seconds 3 --out out/part.md && { cat out/part.md; echo; } >>$(RESULT) || exit 1; \
 	done
 
-bench-cluster: $(VENV)/.installed bench-cluster-packages ## A group of three beside etcd's; about six minutes
+bench-cluster: $(VENV)/.installed bench-cluster-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
 	$(BIN)/python bench/group.py --out out/group.md
 
-instructions: compiled instructions-packages ## What a request costs a whole compiled worker, nginx and HAProxy, counted; five minutes
+instructions: compiled instructions-packages ## Count the instructions per request in Accord, nginx and HAProxy (about 5 minutes)
 	$(BIN)/python bench/whole_instructions.py
 
-instructions-own: $(VENV)/.installed instructions-packages ## What it costs a worker's own code, uncompiled; under a minute
+instructions-own: $(VENV)/.installed instructions-packages ## Count the instructions per request in Accord's own uncompiled code
 	$(BIN)/python bench/instructions.py
 
 load: $(VENV)/.installed $(TOOLS)/.installed ## Load-test the demo with locust; writes out/load.html
@@ -149,21 +155,21 @@ load: $(VENV)/.installed $(TOOLS)/.installed ## Load-test the demo with locust; 
 load-short: ## Run a 15-second version of the load test
 	LOAD_SHAPE=soak LOAD_SECONDS=15 LOAD_USERS=28 LOAD_P99_MS_MAX=2000 $(MAKE) load
 
-pictures: $(VENV)/.installed-dev ## Draw the pictures of the dashboard in docs/pictures anew
+pictures: $(VENV)/.installed-dev ## Regenerate the dashboard screenshots in docs/pictures
 	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/control/admin/test_dashboard_views.py -k fits
 
-clean: ## Remove what these targets made
+clean: ## Remove the virtual environment, caches and build output
 	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 # An editable install: what is edited runs at once, and only a new pyproject.toml installs again.
 $(VENV)/.installed: pyproject.toml $(REQUIREMENTS)/run.txt $(VENV)/pyvenv.cfg
-	@echo "Installing what Accord needs (once; about half a minute)" >&2
+	@echo "Installing Accord's dependencies (only once; about 30 seconds)" >&2
 	@$(BIN)/pip install --quiet --requirement $(REQUIREMENTS)/run.txt
 	@$(BIN)/pip install --quiet --no-deps --no-build-isolation --editable .
 	@touch $@
 
 $(VENV)/.installed-dev: $(VENV)/.installed $(REQUIREMENTS)/dev.txt
-	@echo "Installing what tests and checks need (once)" >&2
+	@echo "Installing the test dependencies (only once)" >&2
 	@$(BIN)/pip install --quiet --requirement $(REQUIREMENTS)/dev.txt
 	@touch $@
 
@@ -188,7 +194,7 @@ LOST := $(shell [ ! -d $(VENV) ] || $(BIN)/python -c 'import pip' 2>/dev/null ||
 # Debian's python3 comes without ensurepip, which makes the pip of a new environment.
 $(VENV)/pyvenv.cfg: $(LOST)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	  || { echo "Accord needs Python 3.11 or newer; say which: make PYTHON=python3.11" >&2; exit 1; }
+	  || { echo "Accord needs Python 3.11 or newer. Select one with: make PYTHON=python3.11" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || $(call apt,python3-venv)
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV)

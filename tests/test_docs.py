@@ -17,6 +17,7 @@ import trustme
 from lb.cli.tree import lb
 from lb.config.doc import json_schema
 from lb.config.load import load
+from reference import decisions
 
 ROOT = Path(__file__).resolve().parent.parent
 SCHEMA = jsonschema_rs.validator_for(json_schema())
@@ -168,3 +169,16 @@ def test_every_fault_has_tests_that_exist() -> None:
         )
     ]
     assert lost == []
+
+
+def test_the_decision_index_is_current() -> None:
+    assert decisions.PAGE.read_text() == decisions.page(), "run `make docs`"
+
+
+def test_the_index_lists_every_page() -> None:
+    """The site's navigation is built from the index, so an unlisted page would be unreachable."""
+    docs = ROOT / "docs"
+    pages = {page for page in docs.rglob("*.md") if not page.name[0].isdigit()}
+    listed = {docs / link for link in LINK.findall((docs / "README.md").read_text())}
+
+    assert pages - listed == {docs / "README.md"}

@@ -173,9 +173,14 @@ def test_a_hit_ignores_a_range_that_would_not_be_forwarded() -> None:
 
 
 def test_a_new_upstream_host_gets_new_entries() -> None:
-    with caching(counting(MINUTE), upstream=Upstream("app", host_header="one.example")) as (proxy, _):
+    with caching(counting(MINUTE), upstream=Upstream("app", host_header="one.example")) as (
+        proxy,
+        _,
+    ):
         assert body(ask(proxy)) == body(ask(proxy)) == b"1"
-        proxy.install(replace(proxy._plans, upstreams=(Upstream("app", host_header="two.example"),)))
+        proxy.install(
+            replace(proxy._plans, upstreams=(Upstream("app", host_header="two.example"),))
+        )
         assert body(ask(proxy)) == b"2"
 
 
