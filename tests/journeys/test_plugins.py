@@ -16,8 +16,8 @@ from journeys.conftest import Make, config_of
 from journeys.kit import ROOT, Backend, Daemon, loaded, until
 from journeys.programs import lb
 
-PAGE = ROOT / "docs" / "plugins.md"
-FILE = re.compile(r"^```(\w+) file=(\S+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+PAGE = ROOT / "docs" / "how-to" / "writing-plugins.md"
+FILE = re.compile(r'^```(\w+) title="(\S+)"\n(.*?)^```', re.MULTILINE | re.DOTALL)
 RELOADS = 3
 
 MARK = """
