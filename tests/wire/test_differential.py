@@ -18,7 +18,7 @@ import pytest
 from wire.inputs import INPUTS
 from wire.rivals import VERSIONS, Talk, all_three, version
 
-PAGE: Final = Path(__file__).parent.parent.parent / "docs" / "wire.md"
+PAGE: Final = Path(__file__).parents[2] / "docs/reference/http-conformance.md"
 COLUMNS: Final = ("Accord", "nginx", "HAProxy")
 SHOWN_MAX: Final = 40
 NO_REASON: Final = "\N{EN DASH}"
@@ -100,7 +100,7 @@ def test_every_difference_is_explained() -> None:
     for key, row in rows_of_page().items():
         if len({row[name] for name in COLUMNS}) > 1:
             assert row["why"] != NO_REASON, f"{key}: no reason"
-            assert re.search(r"[MS] \d|RFC|[Oo]urs|design", row["why"]), f"{key}: no section"
+            assert re.search(r"RFC \d+ \d", row["why"]), f"{key}: no section"
 
 
 def test_every_input_has_a_row() -> None:

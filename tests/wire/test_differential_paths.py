@@ -26,7 +26,7 @@ from lb.model import Endpoint, Listener, Respond, Route
 from wire.kit import DEADLINE_S, Origin, Proxy, answering, response
 from wire.rivals import VERSIONS, nginx, talking, version
 
-PAGE: Final = Path(__file__).parent.parent.parent / "docs" / "wire.md"
+PAGE: Final = Path(__file__).parents[2] / "docs/reference/http-conformance.md"
 ROUTE: Final = Route("admin", path="/admin", respond=Respond(403, body="nobody's"))
 LISTENER: Final = Listener("web", ("127.0.0.1:0",), upstream="app")
 LOCATIONS: Final = "location = /admin { return 403; } location ^~ /admin/ { return 403; }"

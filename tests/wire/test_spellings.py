@@ -39,7 +39,7 @@ HONEST: Final = (
 
 def table() -> dict[str, str]:
     """Return spelling: how the route of the page answers it."""
-    text = (ROOT / "docs" / "wire.md").read_text().partition("## Paths")[2]
+    text = (ROOT / "docs/reference/http-conformance.md").read_text().partition("## Paths")[2]
     rows = re.findall(r"(?m)^\| `(/\S+)` \| [^|]+ \| (\d+) \|$", text)
     assert len(rows) > 20
     return dict(rows)
