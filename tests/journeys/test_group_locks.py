@@ -19,7 +19,7 @@ from journeys.conftest import config_of
 from journeys.group_kit import Group, Instance, running
 from journeys.kit import Answer, Backend, until
 
-DOCS = Path(__file__).parents[2] / "docs" / "locks.md"
+DOCS = Path(__file__).parents[2] / "docs/how-to/locks.md"
 PATIENCE = 90.0
 
 

@@ -21,7 +21,7 @@ ELSEWHERE = {
     "docs/how-to/caching.md": "tests/journeys/test_group_purges.py",
     "docs/how-to/service-discovery.md": "tests/journeys/test_group_leases.py",
     "docs/tutorials/load-balancing.md": "tests/journeys/test_main_job.py",
-    "docs/how-to/troubleshooting.md": "tests/journeys/test_upgrade.py",
+    "docs/tutorials/cluster.md": "tests/journeys/test_cluster_tutorial.py",
     "docs/how-to/writing-plugins.md": "tests/journeys/test_plugins.py",
     "docs/how-to/external-stores.md": "tests/journeys/test_group_stores.py",
     "docs/how-to/tls.md": "tests/journeys/test_acme.py",
