@@ -14,7 +14,7 @@ import pytest
 from journeys.group_kit import Group, Instance
 from journeys.kit import PATIENCE, ROOT, TOKEN
 
-PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/clustering")
+PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/backup-and-restore", "how-to/clustering")
 # Pages whose commands other tests run, as these do not stand beside each other.
 ELSEWHERE = {
     "README.md": "tests/journeys/test_demo.py",
