@@ -21,11 +21,11 @@ TABLE: Final = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->\n)", re.DO
 
 ADMIN: Final = "127.0.0.1:9900"
 PLACES: Final = {
-    "another machine": "10.0.0.5:80",
-    "this machine's loopback": "127.0.0.1:80",
-    "a socket file": "unix:/run/app.sock",
-    "a cloud's metadata": "169.254.169.254:80",
-    "a member's admin": ADMIN,
+    "Another machine": "10.0.0.5:80",
+    "Loopback": "127.0.0.1:80",
+    "Unix socket": "unix:/run/app.sock",
+    "Cloud metadata service": "169.254.169.254:80",
+    "A member's admin API": ADMIN,
 }
 MARKS: Final = {True: "yes", False: "-"}
 
@@ -46,7 +46,7 @@ def operations() -> str:
         for row in server.operations()
         if row.need is not Need.NOTHING
     ]
-    return table(["operation", *(f"`{role}`" for role in ROLES), ""], rows)
+    return table(["Operation", *(f"`{role}`" for role in ROLES), "Description"], rows)
 
 
 def dials(role: str, endpoint: str) -> bool:
@@ -64,21 +64,21 @@ def reach() -> str:
         [f"`{role}`", *(MARKS[dials(role, endpoint)] for endpoint in PLACES.values())]
         for role in ROLES
     ]
-    return table(["backends that it names may be on", *PLACES], rows)
+    return table(["Role", *PLACES], rows)
 
 
 def roles() -> str:
     """Return what each role covers, in short."""
     needs = {
-        "see status, traffic, events, config": Need.READ,
-        "register backends for a time": Need.REGISTER,
-        "change backends, splits, locks, blocks; purge": Need.WRITE,
-        "reload, stop, roll out, change the group": Need.ADMIN,
+        "Read status, traffic, events and config": Need.READ,
+        "Register backends with a TTL": Need.REGISTER,
+        "Change backends and splits, use locks, block clients, purge the cache": Need.WRITE,
+        "Reload, stop, roll out configs, manage the cluster": Need.ADMIN,
     }
     rows = [
         [f"`{role}`", *(MARKS[need in COVERS[role]] for need in needs.values())] for role in ROLES
     ]
-    return table(["role", *needs], rows)
+    return table(["Role", *needs], rows)
 
 
 TABLES: Final = {"operations": operations, "reach": reach, "roles": roles}
