@@ -77,6 +77,7 @@ def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
         authority.cert_pem.write_to_path(folder / f"{name}-ca.pem")
     for name in ("agent", "ops"):
         (folder / f"{name}.token").write_text(name * 8)
+    (folder / "error.html").write_text("<h1>{status} {reason}</h1>")
     return folder
 
 
