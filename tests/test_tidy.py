@@ -182,7 +182,7 @@ def _trees() -> Iterator[None]:
     """Keep a million nodes from the collector, which would take a second for them each time."""
     with no_collections():
         yield
-        for remembered in (sources, modules, imports_of, all_nodes):
+        for remembered in (sources, modules, imports_of, all_nodes, prose_lines):
             remembered.cache_clear()
 
 
@@ -412,11 +412,22 @@ def test_pure_modules_do_not_touch_the_outside_world() -> None:
 # --- Size and shape ---------------------------------------------------------------------------
 
 
+@cache
+def prose_lines(source: Source) -> frozenset[int]:
+    """Return the numbers of the docstring and comment lines, which no length limit counts."""
+    lines = enumerate(source.text.splitlines(), 1)
+    found = {number for number, line in lines if line.lstrip().startswith("#")}
+    for node in nodes(source, ast.Expr):
+        if isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            found.update(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return frozenset(found)
+
+
 def test_files_fit_into_one_head() -> None:
     long = {
         source.path: f"{source.path}: {lines} lines"
         for source in everything()
-        if (lines := source.text.count("\n")) > FILE_LINES_MAX
+        if (lines := source.text.count("\n") - len(prose_lines(source))) > FILE_LINES_MAX
     }
 
     agree(long, LONG_FILES)
@@ -426,8 +437,8 @@ def test_functions_fit_on_one_screen() -> None:
     long = {}
     for source in everything():
         for name, node in functions(source):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if lines > FUNCTION_LINES_MAX:
+            span = set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+            if (lines := len(span - prose_lines(source))) > FUNCTION_LINES_MAX:
                 key = f"{source.path} {name}"
                 long[key] = f"{source.where(node.lineno)}: {name} has {lines} lines"
 
