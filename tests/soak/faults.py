@@ -1,4 +1,4 @@
-"""Faults of `docs/explanation/failure-modes.md` that can be thrown again and again, and what each excuses."""
+"""Repeatable faults from docs/explanation/failure-modes.md, and the errors that each can cause."""
 
 from __future__ import annotations
 

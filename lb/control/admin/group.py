@@ -42,7 +42,7 @@ RESTORE_BYTES_MAX: Final = 64 << 20
 RESTORE_BODY_SECONDS_MAX: Final = 60.0
 ACT_SECONDS_MAX: Final = 20.0
 LOST_MAX: Final = 16
-HALTED: Final = ("removed", "damaged", "halted")
+HALTED: Final = ("removed", "damaged", "stopped-apply")  # The internal names of these states.
 
 Plain = dict[str, Any]
 

@@ -122,7 +122,7 @@ def test_a_halted_member_is_backed_up_without_secrets(
     office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     standing = office.instance.group.standing
     monkeypatch.setattr(
-        office.instance.group, "standing", lambda: replace(standing(), state="halted")
+        office.instance.group, "standing", lambda: replace(standing(), state="stopped-apply")
     )
     result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": office.address})
     assert "rollouts were left out" in result.stderr

@@ -59,7 +59,7 @@ def test_both_learn_who_the_other_is(mode: Mode) -> None:
 
 
 def test_the_bytes_are_those_of_the_page() -> None:
-    """docs/reference/peer-protocol.md says what they are; whoever changes them changes the protocol."""
+    """These bytes are specified in docs/reference/peer-protocol.md, and must not change."""
     dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
     hello = dialer.hello(Purpose.LINK, SHOWN)
 
