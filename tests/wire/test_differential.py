@@ -1,8 +1,7 @@
 """
-The same octets through Accord, nginx and HAProxy: what each makes of them.
+Send the same bytes through Accord, nginx and HAProxy, and compare the results.
 
-docs/reference/http-conformance.md has the table: for each input what the three do, and why we do what we do. The
-test sees to it that the table is true, and that it leaves out nothing.
+These tests check that the table in docs/reference/http-conformance.md is correct and complete.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """
-Paths go on as they came, while routes match their normal form: can a spelling get around a rule?
+Check whether any spelling of a path can bypass a route that denies `/admin`.
 
-One rule, `/admin` is nobody's, stands before the same backends: Accord's route, and nginx's
-location. Behind them are aiohttp, Python's file server and, where it is installed, Flask, and
-each says whether it took the path for one below /admin. docs/reference/http-conformance.md has the table.
+Accord and nginx apply the same rule in front of aiohttp, Python's file server and, if it is
+installed, Flask. Each backend reports whether it treated the path as being under /admin. The
+results are in docs/reference/http-conformance.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """
-Whatever looks at paths goes through one table of spellings, that of docs/reference/http-conformance.md.
+Test every path check against the spellings in docs/reference/http-conformance.md.
 
-Each is /admin/x to some server. Nobody may get there who would not by the plain path: not past a
-route, a plugin, or whoever is asked; by HTTP/1.1 or 2.
+Some server reads each spelling as /admin/x. None may bypass a route, a plugin or an authorization
+service, over HTTP/1.1 or HTTP/2.
 """
 
 from __future__ import annotations
