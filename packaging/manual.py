@@ -15,13 +15,13 @@ from lb.cli.tree import lb
 from lb.errors import EXIT_CODE_MEANINGS
 
 FILES = """\
-/etc/lb/lb.toml, ./lb.toml: the config file, where neither -c nor $LB_CONFIG names one."""
+./lb.toml, /etc/lb/lb.toml: default config files, used if neither -c nor $LB_CONFIG is set."""
 
 
 def main() -> None:
     """Print the page."""
     lines = [f'.TH LB 1 "" "Accord {__version__}" "User Commands"', ".SH NAME"]
-    lines += ["lb \\- HTTP load balancer whose instances agree on their backends"]
+    lines += ["lb \\- HTTP load balancer with built-in clustering"]
     lines += [".SH SYNOPSIS", ".B lb", ".I COMMAND", "[options] [arguments]", ".SH DESCRIPTION"]
     lines += [*paragraphs(lb.help or ""), ".SH COMMANDS"]
     for command, context in commands(lb, click.Context(lb, info_name="lb")):

@@ -17,30 +17,61 @@ from lb.errors import UsageError
 
 @click.group(cls=CommandGroup)
 def cache() -> None:
-    """Answers that instances keep: void them, on all instances of the group."""
+    """Purge cached responses on all instances.
+
+    \b
+    Examples:
+      lb cache purge --tag product-17
+    """
 
 
 @cache.command()
 @write_options
-@query("--local", is_flag=True, default=None, help="On this instance alone: needs no quorum.")
-@click.option("--tag", multiple=True, metavar="TAG", help="That the backend gave it; any of these.")
-@click.option("--host", metavar="HOST", help="Of this host, or all below *.HOST.")
-@click.option("--path", metavar="PATH", help="This path and all below it; =PATH: nothing below.")
-@click.option("--route", metavar="ROUTE", shell_complete=route_names, help="By this route.")
+@query(
+    "--local",
+    is_flag=True,
+    default=None,
+    help="Purge only this instance's cache. This works without a quorum.",
+)
+@click.option(
+    "--tag",
+    multiple=True,
+    metavar="TAG",
+    help="Cache tag that the backend set on the response. Repeat to match any of several tags.",
+)
+@click.option(
+    "--host", metavar="HOST", help="Host name to purge. Use *.HOST to match its subdomains."
+)
+@click.option(
+    "--path", metavar="PATH", help="Path prefix to purge. Use =PATH to match only that exact path."
+)
+@click.option(
+    "--route",
+    metavar="ROUTE",
+    shell_complete=route_names,
+    help="Name of the route whose cached responses are purged.",
+)
 def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str | None) -> None:
-    """Void answers that fit all that is said; the next request asks a backend.
+    """Purge the cached responses that match all of the given filters.
 
-    So are those that are still on their way. With --wait all, no worker of any instance gives an
-    old answer any more once this has ended with status 0; 1 if somebody has not said so.
+    The next request for a purged response goes to a backend. Matching responses that are still
+    being fetched are invalidated too.
+
+    With --wait all, exit status 0 means that no worker of any instance serves a purged response any
+    more. The exit status is 1 if an instance did not confirm the purge.
 
     \b
-    lb cache purge --tag product-17 --wait all
-    lb cache purge --route shop --path /catalogue/
+    Examples:
+      lb cache purge --tag product-17 --wait all
+      lb cache purge --route shop --path /catalogue/
     """
     given: dict[str, Any] = {"tag": [*tag], "host": host, "path": path, "route": route}
     said = {name: value for name, value in given.items() if value}
     if not said:
-        raise UsageError("nothing is said to purge", "lb cache purge --path / is all there is")
+        raise UsageError(
+            "no purge filter was given",
+            "give --tag, --host, --path or --route; to purge everything, use --path /",
+        )
     words = ", ".join(f"{key} {' or '.join(tag) if key == 'tag' else said[key]}" for key in said)
     written = write("POST", "/v1/cache/purges", said)
     tell(written, f"purged: {words}")

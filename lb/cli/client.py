@@ -47,7 +47,7 @@ class ProblemError(OperatorError):
     """The instance said no, with an RFC 9457 problem; `exit_status` is what that means."""
 
     def __init__(self, status: int, problem: dict[str, Any]) -> None:
-        detail = printable(str(problem.get("detail") or f"it answered {status}"))
+        detail = printable(str(problem.get("detail") or f"the admin API returned status {status}"))
         # Only errors of a config have lines.
         super().__init__(problem.get("text") or detail, printable(str(problem.get("hint") or "")))
         self.status = status
@@ -71,8 +71,9 @@ class Said(dict[str, Any]):
 
     def __missing__(self, name: str) -> Any:
         raise UnreachableError(
-            f'what answers at {self.address} says nothing of "{name}"',
-            "is the address right? an Accord of another version is best asked by its own lb",
+            f'the response from {self.address} has no field "{name}"',
+            "check the address; if the instance runs another version of Accord, use that"
+            " version's `lb`",
         )
 
 
@@ -193,7 +194,8 @@ class Admin:
                 raise self._lost(method, error) from None
             except ValueError:
                 raise UsageError(
-                    "an option has a character that no header can have", "write it in plain letters"
+                    "an option contains a character that is not allowed in an HTTP header",
+                    "use only printable ASCII characters",
                 ) from None
         plain = _parse(raw, self.address)
         if status >= 400:
@@ -222,21 +224,24 @@ class Admin:
         """Say why no connection came about."""
         if isinstance(error, UnicodeError):  # By IDNA, to which each name is put.
             return UnreachableError(
-                f"no host has the name in {self.address}", "a part of a name has 1 to 63 characters"
+                f"the host name in {self.address} is invalid",
+                "each dot-separated part of a host name must have 1 to 63 characters",
             )
         if verify_message := getattr(error, "verify_message", ""):  # TLS's, which few load.
             return UnreachableError(
-                f"the certificate of {self.address} is not believed: {verify_message}",
-                "$LB_CA names the file with its authority; call it by a name that is in it",
+                f"cannot verify the certificate of {self.address}: {verify_message}",
+                "set $LB_CA to the CA certificate file, and use a host name that the certificate"
+                " covers",
             )
         if reason := getattr(error, "reason", ""):
             return UnreachableError(
-                f"no TLS with {self.address}: {reason}",
-                "$LB_CERT and $LB_KEY name a client's certificate, where one is demanded",
+                f"the TLS handshake with {self.address} failed: {reason}",
+                "if a client certificate is required, set $LB_CERT and $LB_KEY",
             )
         return UnreachableError(
-            f"no instance answers at {self.address}: {error.strerror or error}",
-            "is it running? which one is meant: --admin, $LB_ADMIN or admin.address",
+            f"cannot connect to the admin API at {self.address}: {error.strerror or error}",
+            "check that the instance is running, or set its address with --admin, $LB_ADMIN or"
+            " admin.address",
         )
 
     def _knock(self, connection: HttpConnection, headers: dict[str, str]) -> None:
@@ -256,15 +261,19 @@ class Admin:
         if method == "GET":
             hint = ""
             if self.secure:
-                hint = "$LB_CERT names a client's certificate, if one is demanded"
+                hint = "if a client certificate is required, set $LB_CERT and $LB_KEY"
             elif not isinstance(error, TimeoutError):
-                hint = "if it speaks TLS, write https:// before its address"
+                hint = "if the admin API uses TLS, put https:// before its address"
             else:  # The supervisor holds its socket, whatever becomes of the controller.
-                hint = "its controller hangs, or begins anew; clients may be served: see its log"
-            return UnreachableError(f"{self.address} did not answer: {what}", hint)
+                hint = (
+                    "the controller process is stuck or restarting, but the workers may still be"
+                    " serving traffic; check the instance's log"
+                )
+            return UnreachableError(f"{self.address} did not respond: {what}", hint)
         return UnknownOutcomeError(
-            f"{self.address} was asked, and did not answer: {what}",
-            "look with lb status, or repeat it: that is safe",
+            f"{self.address} did not respond, so the change may or may not have been applied:"
+            f" {what}",
+            "check with `lb status`, or repeat the command, which is safe",
         )
 
 
@@ -304,8 +313,8 @@ def tls_context(own_cert: str, ca: str) -> ssl.SSLContext:
             context.load_cert_chain(cert, os.environ.get("LB_KEY") or None)
     except OSError as error:
         raise UnreachableError(
-            f"a certificate cannot be read: {error.strerror or error}",
-            "see --ca, $LB_CA, $LB_CERT and $LB_KEY",
+            f"cannot read a certificate: {error.strerror or error}",
+            "check --ca, $LB_CA, $LB_CERT and $LB_KEY",
         ) from None
     return context
 
@@ -319,7 +328,7 @@ def _parse(raw: bytes, address: str) -> Any:
 
 def _not_ours(address: str) -> UnreachableError:
     return UnreachableError(
-        f"what answers at {address} is not an Accord admin API", "is the address right?"
+        f"the server at {address} is not an Accord admin API", "check the address"
     )
 
 
@@ -327,10 +336,11 @@ def _token() -> str:
     """Return the token; nothing of it is ever shown, as terminals and CI keep what they print."""
     source, token = "$LB_TOKEN", os.environ.get("LB_TOKEN", "").strip()
     if not token:
-        source, token = "the file of $LB_TOKEN_FILE", _token_of_file()
+        source, token = "the file named by $LB_TOKEN_FILE", _token_of_file()
     if not (token.isascii() and token.isprintable()):
         raise UnreachableError(
-            f"{source} has a character that no token has", "was it copied from a formatted text?"
+            f"{source} contains a character that is not allowed in a token",
+            "a token must be printable ASCII; check whether it was copied from formatted text",
         )
     return token
 
@@ -343,7 +353,7 @@ def _token_of_file() -> str:
         with open(path, encoding="utf-8") as file:
             return file.read(TOKEN_BYTES_MAX).strip()
     except (OSError, UnicodeError) as error:
-        raise UnreachableError(f"LB_TOKEN_FILE cannot be read: {error}") from None
+        raise UnreachableError(f"cannot read $LB_TOKEN_FILE: {error}") from None
 
 
 # Which instance
@@ -383,14 +393,15 @@ def admin_address(text: str) -> str:
             parts = urlsplit("")
         if parts.scheme not in ("http", "https"):
             raise UsageError(
-                f'"{text}" is no admin address', "write https://host:port, host:port or unix:/path"
+                f'"{text}" is not a valid admin address',
+                "use https://host:port, host:port or unix:/path",
             )
         text = parts.netloc
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
         host, port = text, DEFAULT_ADMIN.rpartition(":")[2]
     if not port.isdigit() or not 0 < int(port) < 65536:
-        raise UsageError(f'"{text}" is no admin address', "write host:port or unix:/path")
+        raise UsageError(f'"{text}" is not a valid admin address', "use host:port or unix:/path")
     return f"{host or '127.0.0.1'}:{port}"
 
 

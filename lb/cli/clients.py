@@ -18,16 +18,27 @@ from lb.cli.units import DURATION
 
 @click.group(cls=CommandGroup)
 def client() -> None:
-    """Who asks most now; and keep somebody out for a while, on all instances of the group."""
+    """List the busiest clients, and block or unblock clients.
+
+    \b
+    Examples:
+      lb client list
+      lb client block 203.0.113.7 --for 30m
+    """
 
 
 @client.command("list")
 @admin_options
 @output_option
 def list_clients() -> None:
-    """Who asks most now, or holds most connections, of all instances together; who is blocked.
+    """List the busiest clients and the blocked clients.
 
-    By the last ten seconds, as the access log has them.
+    Shows the clients with the most requests or connections, summed over all instances. Rates cover
+    the last ten seconds. Client addresses are the same as in the access log.
+
+    \b
+    Examples:
+      lb client list
     """
     plain = find_admin().get("/v1/clients").plain
     answer(plain, lambda: _print(plain))
@@ -47,20 +58,25 @@ def _print(plain: dict[str, Any]) -> None:
     print_table(("CLIENT", "REQ/S", "FAIL/S", "CONNECTIONS", "BLOCKED"), rows)
     if plain["unreachable"]:
         silent = ", ".join(plain["unreachable"])
-        say(f"not counted, since they are not upgraded yet or do not answer: {silent}")
+        say(
+            "these instances are not counted because they are unreachable or not upgraded yet:"
+            f" {silent}"
+        )
 
 
 @client.command()
 @write_options
-@query("--for", metavar="1h", type=DURATION, default="1h", help="Then it may ask.")
+@query("--for", type=DURATION, default="1h", show_default=True, help="How long the block lasts.")
 @click.argument("client_", metavar="CLIENT")
 def block(client_: str) -> None:
-    """Cut what CLIENT does, an address or a network, and answer it with 403 for a while.
+    """Block a client temporarily on all instances.
 
-    An IPv6 address stands for the /64 that its host has.
+    CLIENT is an IP address or a network in CIDR notation. An IPv6 address blocks its whole /64
+    network. The client's in-flight requests are aborted, and new requests get a 403 response.
 
     \b
-    lb client block 203.0.113.7 --for 30m --note "asks for every page there is"
+    Examples:
+      lb client block 203.0.113.7 --for 30m --note "aggressive crawler"
     """
     tell(write("PUT", _block_of(client_)), f"{client_} is blocked")
 
@@ -69,8 +85,15 @@ def block(client_: str) -> None:
 @write_options
 @click.argument("client_", metavar="CLIENT")
 def unblock(client_: str) -> None:
-    """Take requests of CLIENT again."""
-    tell(write("DELETE", _block_of(client_)), f"{client_} may ask again")
+    """Unblock a client on all instances.
+
+    CLIENT is the IP address or network that was blocked.
+
+    \b
+    Examples:
+      lb client unblock 203.0.113.7
+    """
+    tell(write("DELETE", _block_of(client_)), f"{client_} is unblocked")
 
 
 def _block_of(client: str) -> str:

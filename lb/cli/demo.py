@@ -47,7 +47,7 @@ CONFIG = """\
 [node]
 name = "{name}"
 data_dir = "{folder}/{name}"
-workers = 1  # Each worker takes turns by itself: with two, a b c would come mixed.
+workers = 1  # With one worker, round robin visits a, b and c in order.
 shutdown_delay = "0s"
 drain_timeout = "1s"
 
@@ -78,30 +78,30 @@ secret_file = "{folder}/secret"
 """
 
 ADVICE = """
-  Accord is running: three toy backends, a, b and c, behind one address.
+  Accord is running: one proxy in front of three sample backends (a, b and c).
 
     proxy      {proxy}
     dashboard  {dashboard}
 
-  Try, in another terminal:
+  Try these commands in another terminal:
 
     for i in 1 2 3 4 5 6; do curl -s {proxy}; done
     {lb} backend list demo{first}
     {lb} backend drain demo b{first}
     {lb} backend enable demo b{first}
     {lb} explain GET {proxy}{first}
-    kill {toy}   (backend c ends; it is back after {rest:.0f} s)
+    kill {toy}   # stops backend c, which restarts after {rest:.0f} s
 
   Logs and data are in {folder}.
-  Ctrl-C stops everything.
+  Press Ctrl-C to stop the demo.
 """
 
 GROUP_ADVICE = """
-  Accord is running: three instances, a, b and c, that agree on one set of backends.
+  Accord is running: a cluster of three instances (a, b and c) that share their backends.
 
 {table}
 
-  Try, in another terminal:
+  Try these commands in another terminal:
 
     {lb} cluster status{first}
     {lb} backend add demo 127.0.0.1:{spare} --name d --wait all{first}
@@ -109,10 +109,10 @@ GROUP_ADVICE = """
     {loop}
     {lb} backend drain demo b{last}
     {lb} events -f{first}
-    kill -9 {victim}   ({leader} leads; another takes over, and {leader} is back after {rest:.0f} s)
+    kill -9 {victim}   # kills the leader, {leader}, which restarts after {rest:.0f} s
 
   Logs and data are in {folder}.
-  Ctrl-C stops everything.
+  Press Ctrl-C to stop the demo.
 """
 
 
@@ -131,7 +131,10 @@ def run(proxy: int, admin: int, first_toy: int, *, group: bool) -> int:
     names = MEMBERS if group else ["demo"]
     fixed = {first + index for first in (proxy, admin) for index in range(len(names))}
     if len(fixed) < 2 * len(names) or max(fixed) > 65535:
-        raise StartError("three ports from each on are needed", "choose others, ten apart")
+        raise StartError(
+            "--port and --admin-port each need three consecutive ports",
+            "choose ports below 65534 that are at least ten apart",
+        )
     peers = free_ports(admin + 10, len(names), taken=fixed) if group else (0,)
     letters = LETTERS + SPARE if group else LETTERS
     toys = dict(zip(letters, free_ports(first_toy, len(letters), {*fixed, *peers}), strict=True))
@@ -161,12 +164,12 @@ def refuse_taken(places: Sequence[DemoInstance], command: str) -> None:
             if asyncio.run(answer_of(place.admin, "/livez")) is not None:
                 where = f"http://127.0.0.1:{place.admin}/"
                 raise StartError(
-                    f"Accord runs here already, perhaps another demo: see {where}",
-                    f"end it with Ctrl-C where it was started, or write: {others}",
+                    f"Accord is already running here, possibly as another demo: see {where}",
+                    f"stop it with Ctrl-C in its terminal, or use other ports: {others}",
                 )
             raise StartError(
-                f"another program listens on 127.0.0.1:{port}",
-                f"find it with `ss -ltnp`, or write: {others}",
+                f"another program is listening on 127.0.0.1:{port}",
+                f"find it with `ss -ltnp`, or use other ports: {others}",
             )
 
 
@@ -207,7 +210,8 @@ def free_ports(first: int, count: int, taken: set[int]) -> tuple[int, ...]:
         if len(found) == count:
             return tuple(found)
     raise StartError(
-        f"there are no {count} free ports from {first} on", "choose others with --backend-port"
+        f"cannot find {count} free ports starting at {first}",
+        "choose another range with --backend-port",
     )
 
 
@@ -283,10 +287,10 @@ class Keeper:
                 self._failed = status
                 self._stop.set()
                 return
-            say(f"{kind} {name} is gone; it comes back in {REST_SECONDS:.0f} s")
+            say(f"{kind} {name} exited; restarting it in {REST_SECONDS:.0f} s")
             await asyncio.sleep(REST_SECONDS)
             running[name] = await start(name)
-            say(f"{kind} {name} is back; kill -9 {running[name].pid} ends it again")
+            say(f"{kind} {name} restarted; to kill it again: kill -9 {running[name].pid}")
 
     async def _trickle(self, place: DemoInstance) -> None:
         while True:
@@ -304,9 +308,12 @@ class Keeper:
                     print(self._advice(leader), file=sys.stderr, flush=True)
                     greeted = True
             elif leader and leader != self._leader:
-                say(f"instance {leader} leads now; kill -9 {self._instances[leader].pid} ends it")
+                say(
+                    f"instance {leader} is now the leader; to kill it: kill -9"
+                    f" {self._instances[leader].pid}"
+                )
             elif not greeted and loop.time() - started > START_SECONDS_MAX:
-                say(f"nothing is served yet; logs are in {self._folder}")
+                say(f"the demo is not ready yet; logs are in {self._folder}")
                 started = loop.time()
             self._leader = leader or self._leader
             await asyncio.sleep(WATCH_SECONDS if greeted else LOOK_SECONDS)
@@ -326,7 +333,7 @@ class Keeper:
         rows = [("instance", "proxy", "dashboard")]
         rows += [
             (
-                each.name + (" (leads)" if each.name == leader else ""),
+                each.name + (" (leader)" if each.name == leader else ""),
                 f"http://127.0.0.1:{each.proxy}/",
                 f"http://127.0.0.1:{each.admin}/",
             )

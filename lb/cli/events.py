@@ -27,20 +27,30 @@ CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events 
 @click.command()
 @admin_options
 @output_option
-@click.option("-f", "--follow", is_flag=True, help="Go on with what is to come, until Ctrl-C.")
-@click.option("--from", "first", type=click.IntRange(0), metavar="N", help="From this revision on.")
-@click.option("--since", metavar="2h", type=DURATION, help="No older ones.")
+@click.option("-f", "--follow", is_flag=True, help="Print new events as they happen, until Ctrl-C.")
+@click.option(
+    "--from", "first", type=click.IntRange(0), metavar="N", help="Registry revision to start from."
+)
+@click.option(
+    "--since",
+    type=DURATION,
+    help="Maximum age of the changes to list, such as 2h. Ignored with --follow or --from.",
+)
 def events(follow: bool, first: int | None, since: float | None) -> None:
-    """What changed, when and by whom: here and in the group, for a month back.
+    """Show recent changes, or follow changes as they happen.
 
-    With -f what is to come of the registry, with --from what is remembered of that since a
-    revision: one event a revision. With -o json one object a line.
+    Without options, lists the past month's changes to this instance and its cluster, with the time
+    and author of each.
+
+    With --follow or --from, prints one event per revision of the registry (the replicated record of
+    backends and their state). With -o json, prints one JSON object per line.
 
     \b
-    lb events
-    lb events --since 2h
-    lb events -f
-    lb events -f --from 17 -o json | while read -r line; do ...; done
+    Examples:
+      lb events
+      lb events --since 2h
+      lb events -f
+      lb events -f --from 17 -o json
     """
     instance = find_admin()
     try:
@@ -80,7 +90,7 @@ def _follow(instance: Admin, first: int | None) -> None:
         why = _until_it_ends(instance, place)
         tries = 0 if place.next != before else tries + 1
         if tries <= 1:
-            say(f"{why}; going on{place.in_words()}")
+            say(f"{why}; reconnecting{place.in_words()}")
         time.sleep(AGAIN_SECONDS[min(tries, len(AGAIN_SECONDS) - 1)])
 
 
@@ -117,7 +127,7 @@ def _show(instance: Admin, first: int) -> None:
     except StreamEndedError as error:
         raise UnreachableError(
             f"the stream ended before revision {newest}: {error}",
-            f"go on with --from {place.next}",
+            f"to continue, use --from {place.next}",
         ) from None
 
 
@@ -204,10 +214,10 @@ def _kind(plain: dict[str, Any]) -> str:
     """Say what an event is about that changed no backend: a split, a client, a purge, a member."""
     if "shares" in plain:
         shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in plain["shares"].items())
-        return f"route {plain['route']} is shared out {shares or 'as the file says'}"
+        return f"route {plain['route']} is split {shares or 'as in the config file'}"
     if "client" in plain:
         until = plain["until"] and f"blocked until {utc_time(plain['until'])}"
-        return f"client {plain['client']} is {until or 'let in'}"
+        return f"client {plain['client']} is {until or 'unblocked'}"
     if "purged" in plain:
         said = {**plain["purged"], "tag": " or ".join(plain["purged"]["tag"])}
         return f"purged: {', '.join(f'{key} {text}' for key, text in said.items() if text)}"
@@ -217,7 +227,7 @@ def _kind(plain: dict[str, Any]) -> str:
 
 def _field(name: str, value: Any) -> str:
     if name == "until":
-        return f"until {'it is changed' if value is None else utc_time(value)}"
+        return f"until {'further notice' if value is None else utc_time(value)}"
     if name == "labels":
         value = " ".join(f"{label}={text}" for label, text in (value or {}).items()) or "none"
     return f"{name} {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
@@ -231,12 +241,12 @@ def intent_of(backend: dict[str, Any]) -> str:
     said = f"{backend['state']} for {span(age)} {whose(changed['by'])}".rstrip()
     if backend.get("until"):
         return f"{said}, until {utc_time(backend['until'])}"
-    return f"{said}; forgotten?" if age > FORGOTTEN_SECONDS else said
+    return f"{said}; is this still intended?" if age > FORGOTTEN_SECONDS else said
 
 
 def whose(by: dict[str, Any]) -> str:
     """Return who made a write, in words: `(ops through a: more load)`."""
     who = by.get("token") or by.get("source") or ""
-    through = f" through {by['member']}" if by.get("member") else ""
+    through = f" via {by['member']}" if by.get("member") else ""
     note = f": {by['note']}" if by.get("note") else ""
     return f"({who}{through}{note})" if who or through or note else ""

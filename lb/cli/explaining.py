@@ -15,9 +15,24 @@ from lb.cli.units import HEADER
 @click.command()
 @admin_options
 @output_option
-@click.option("-H", "--header", "headers", type=HEADER, multiple=True, help="A request header.")
-@click.option("--listener", metavar="NAME", help="Through which listener; else by the URL's port.")
-@click.option("--client", metavar="ADDRESS", help="From where, for splits and plugins.")
+@click.option(
+    "-H",
+    "--header",
+    "headers",
+    type=HEADER,
+    multiple=True,
+    help="Request header, written as 'Name: value'. Can be repeated.",
+)
+@click.option(
+    "--listener",
+    metavar="NAME",
+    help="Listener that receives the request. By default, the URL's port selects it.",
+)
+@click.option(
+    "--client",
+    metavar="ADDRESS",
+    help="Client IP address to assume for traffic splits and plugins.",
+)
 @click.argument("method", metavar="METHOD|URL|ID")
 @click.argument("url", required=False)
 def explain(
@@ -27,15 +42,19 @@ def explain(
     listener: str | None,
     client: str | None,
 ) -> None:
-    """Why a request would go where it goes, or what became of a recent one.
+    """Explain how a request would be routed, or how a recent request was handled.
+
+    Given a URL, shows the listener, route, plugins and backends that would handle the request.
+    METHOD defaults to GET. No request is sent to a backend.
+
+    Given a request ID, shows what happened to that request. The ID is the value of the X-Request-Id
+    header, or the "id" field in the access log.
 
     \b
-    lb explain http://api.example.com/v1/users -H 'x-canary: 1'
-    lb explain POST http://api.example.com/v1/users
-    lb explain 9f3c21aa5d0e7b81c400000000000042
-
-    Without METHOD: GET. Nothing is sent to any backend. An ID is X-Request-Id, or "id" in the
-    access log.
+    Examples:
+      lb explain http://api.example.com/v1/users -H 'x-canary: 1'
+      lb explain POST http://api.example.com/v1/users
+      lb explain 9f3c21aa5d0e7b81c400000000000042
     """
     if url is None and (method.startswith("/") or "://" in method):
         method, url = "GET", method
@@ -62,7 +81,7 @@ def _print(plain: dict[str, Any]) -> None:
     for plugin in plain["plugins"]:
         put(f"plugin    {plugin['name']} ({plugin['at']}) {plugin['says']}")
     status = f"{plain['status']}: " if plain["status"] else ""
-    put(f"so        {status}{plain['reason']}")
+    put(f"result    {status}{plain['reason']}")
     for worker in plain.get("cache") or ():
         put(f"cache     worker {worker['worker']}: {_of_cache(worker)}")
     if plain["upstream"] is None:
@@ -78,12 +97,12 @@ def _print_exchange(plain: dict[str, Any]) -> None:
     query = f"?{plain['query']}" if plain["query"] else ""
     asked = f"{plain['method']} {plain['host'] or '(no host)'}{plain['path']}{query}"
     put(asked)
-    by = f"{plain['listener']} in {plain['proto']}"
-    put(f"at        {plain['ts']}, from {plain['client']}, by {by}")
-    put(f"through   {plain['node']}, worker {plain['worker']}")
-    put(f"answer    {plain['status']}, {plain['outcome']}, in {plain['duration_ms']:.1f} ms")
+    by = f"{plain['listener']} over {plain['proto']}"
+    put(f"received  {plain['ts']}, from {plain['client']}, on listener {by}")
+    put(f"instance  {plain['node']}, worker {plain['worker']}")
+    put(f"response  {plain['status']}, {plain['outcome']}, in {plain['duration_ms']:.1f} ms")
     if plain.get("plugin"):
-        put(f"plugin    {plain['plugin']} answered")
+        put(f"plugin    {plain['plugin']} sent the response")
     if plain.get("cache"):
         put(f"cache     {plain['cache']}")
     why = f": {plain['reason']}" if plain["reason"] else ""
@@ -91,10 +110,10 @@ def _print_exchange(plain: dict[str, Any]) -> None:
     for each in plain["tries"]:
         at = f" at {each['endpoint']}" if "endpoint" in each else ""
         put(
-            f"try       {each['backend']}{at}: {each['outcome']} after {each['duration_ms']:.1f} ms"
+            f"attempt   {each['backend']}{at}: {each['outcome']} after {each['duration_ms']:.1f} ms"
         )
     if plain["upstream"] and plain["candidates"]:
-        put(f"upstream  {plain['upstream']}, {_how(plain)}; as it was then:")
+        put(f"upstream  {plain['upstream']}, {_how(plain)}; backends at the time of the request:")
         _print_candidates(plain)
 
 
@@ -102,20 +121,22 @@ def _of_cache(worker: dict[str, Any]) -> str:
     """Say whether a worker has the answer, or why not."""
     for each in worker["kept"]:
         left = each["left_s"]
-        rest = f"good for {left} s" if left > 0 else "over: its backend will be asked about it"
-        return f"has it, {each['age_s']} s old, {rest}"
+        rest = (
+            f"fresh for another {left} s" if left > 0 else "stale: the next request revalidates it"
+        )
+        return f"cached, {each['age_s']} s old, {rest}"
     if worker["reason"]:
-        return f"the last answer was not kept: {'; '.join(worker['reason'])}"
-    return "nobody has asked for it yet"
+        return f"the last response was not cached: {'; '.join(worker['reason'])}"
+    return "not cached: not requested yet"
 
 
 def _how(plain: dict[str, Any]) -> str:
-    return f"{plain['balance']}{', in HTTP/2' if plain.get('protocol') == 'h2' else ''}"
+    return f"{plain['balance']}{', over HTTP/2' if plain.get('protocol') == 'h2' else ''}"
 
 
 def _print_candidates(plain: dict[str, Any]) -> None:
     if plain["panic"]:
-        say("too few backends are healthy: health is ignored (panic)")
+        say("panic mode: too few backends are healthy, so health status is ignored")
     rows = [
         (
             each["backend"],
@@ -128,6 +149,6 @@ def _print_candidates(plain: dict[str, Any]) -> None:
         for each in plain["candidates"]
     ]
     if rows:
-        print_table(("BACKEND", "ADDRESS", "WEIGHT", "STATE", "HEALTH", "MAY BE CHOSEN"), rows)
+        print_table(("BACKEND", "ADDRESS", "WEIGHT", "STATE", "HEALTH", "ELIGIBLE"), rows)
     else:
-        say("it has no backends")
+        say("the upstream has no backends")

@@ -9,7 +9,7 @@ import click
 
 from lb.cli.client import find_admin, write
 from lb.cli.instance import print_changes, print_reload
-from lb.cli.options import admin_options, output_option, query, said
+from lb.cli.options import CONFIG_HELP, admin_options, output_option, query, said
 from lb.cli.output import answer, print_json, put, put_text, say, wants_json
 from lb.cli.tree import CommandGroup
 from lb.config.diff import diff as compare
@@ -32,7 +32,16 @@ class ExistsError(OperatorError):
 @click.command()
 @click.argument("file", default="lb.toml")
 def init(file: str) -> None:
-    """Write an annotated config file, FILE or ./lb.toml; "-" prints it."""
+    """Write a sample config file with explanatory comments.
+
+    FILE defaults to ./lb.toml. An existing file is never overwritten. If FILE is "-", the sample is
+    printed to standard output.
+
+    \b
+    Examples:
+      lb init
+      lb init /etc/lb/lb.toml
+    """
     if file == "-":
         put_text(sample())
         return
@@ -41,28 +50,41 @@ def init(file: str) -> None:
             out.write(sample())
     except FileExistsError:
         raise ExistsError(
-            f"{file} is there already", "name another file, or move it away"
+            f"{file} already exists", "choose another file name, or move the existing file"
         ) from None
     except OSError as error:
-        raise OperatorError(f"{file} cannot be written: {error.strerror}") from None
-    say(f"wrote {file}; next: lb check -c {file}, then lb run -c {file}")
+        raise OperatorError(f"cannot write {file}: {error.strerror}") from None
+    say(f"wrote {file}; validate it with `lb check -c {file}`, then start with `lb run -c {file}`")
 
 
 @click.command()
-@click.option("-c", "--config", metavar="FILE", help="The config file.")
+@click.option("-c", "--config", metavar="FILE", help=CONFIG_HELP)
 @click.option(
     "--as",
     "place",
-    metavar="PLACE",
-    help="Judge FILE as if it lay at PLACE already, alone or as a part of -c.",
+    metavar="PATH",
+    help=(
+        "Validate FILE as if it were installed at PATH, either as the main config file or as a"
+        " file that the config given with -c includes."
+    ),
 )
 @click.argument("file", required=False)
 @output_option
 @click.pass_context
 def check(ctx: click.Context, config: str | None, place: str | None, file: str | None) -> None:
-    """Check a config file; all errors at once, each with its place."""
+    """Validate a config file and report all errors.
+
+    Each error is reported with its position in the file. The exit status is 3 if the config is
+    invalid. When run as root, this command also checks that the service user can read the files
+    that the config refers to.
+
+    \b
+    Examples:
+      lb check lb.toml
+      lb check new.toml --as /etc/lb/lb.toml
+    """
     if place and not (file and os.path.exists(file)):
-        raise click.UsageError("--as wants a FILE that exists, to be judged as if it lay there")
+        raise click.UsageError("--as requires an existing FILE to validate")
     path = find_config(config or place or file, os.environ)
     try:
         loaded = load(path, os.environ, draft=Draft(place, file) if place and file else None)
@@ -107,14 +129,27 @@ def _judge_as_service(path: str, config: Config) -> list[str]:
 
 @click.group(cls=CommandGroup)
 def config() -> None:
-    """Show, compare and explain configuration."""
+    """Show, compare and look up configuration settings.
+
+    \b
+    Examples:
+      lb config diff
+      lb config doc listener.timeouts.idle
+    """
 
 
 @config.command()
-@click.option("-c", "--config", "path", metavar="FILE", help="The config file.")
+@click.option("-c", "--config", "path", metavar="FILE", help=CONFIG_HELP)
 @output_option
 def show(path: str | None) -> None:
-    """The config with every default filled in; secrets as ***."""
+    """Print the config file with all defaults filled in.
+
+    Secrets are shown as ***.
+
+    \b
+    Examples:
+      lb config show -c /etc/lb/lb.toml
+    """
     loaded = load(find_config(path, os.environ), os.environ)
     _say_warnings(loaded)
     answer(without_secrets(loaded.config), lambda: put_text(as_toml(loaded.config)))
@@ -124,10 +159,18 @@ def show(path: str | None) -> None:
 @admin_options
 @output_option
 def diff() -> None:
-    """What the file would change in the running instance, secrets aside; exit status 1 if any.
+    """Compare the config file with the running config.
 
-    Without -c the file is the one that the instance runs by, also while a rollout replaces most
-    of it. Also where backends are not as the file has them by now, and who has changed them.
+    The exit status is 1 if they differ. Secrets are not compared. The output also lists backends
+    that were changed at runtime, and who changed them.
+
+    Without -c, the instance's own config file is compared, even while a rollout overrides most of
+    that file.
+
+    \b
+    Examples:
+      lb config diff
+      lb config diff -c new.toml
     """
     instance = find_admin()
     in_force = instance.get("/v1/config").plain
@@ -150,7 +193,14 @@ def diff() -> None:
 @config.command()
 @output_option
 def schema() -> None:
-    """The JSON Schema of the config file, for editors; JSON in any case."""
+    """Print the JSON Schema of the config file.
+
+    Editors can use the schema for completion and validation. The output is always JSON.
+
+    \b
+    Examples:
+      lb config schema > lb.schema.json
+    """
     print_json(json_schema())
 
 
@@ -158,7 +208,13 @@ def schema() -> None:
 @click.argument("key", required=False, default="")
 @output_option
 def doc(key: str) -> None:
-    """What KEY means: lb config doc listener.timeouts.idle."""
+    """Show the documentation of a config key or section.
+
+    \b
+    Examples:
+      lb config doc listener.timeouts.idle
+      lb config doc upstream
+    """
     text = describe(key).rstrip("\n")
     answer({"key": key, "text": text}, lambda: put_text(text))
 
@@ -166,9 +222,19 @@ def doc(key: str) -> None:
 @config.command()
 @admin_options
 @output_option
-@query("--dry-run", expose=True, is_flag=True, help="Only say what would change.")
+@query("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
 def sync(dry_run: bool) -> None:
-    """Make the group's view of the file what this instance's file says."""
+    """Apply the backends in this instance's config file to the cluster.
+
+    Use this command if a reload reports that the file's backends differ from the registry (the
+    replicated record of backends and their state). This instance's file becomes the cluster's
+    last-applied config.
+
+    \b
+    Examples:
+      lb config sync --dry-run
+      lb config sync
+    """
     plain = write("POST", "/v1/config/sync").plain
     status = ExitCode.REFUSED if plain.get("refused") else ExitCode.OK
     answer(plain, lambda: print_reload(plain, dry_run), status=status)
@@ -185,4 +251,4 @@ def _summary(loaded: Config) -> str:
         (len(loaded.route), "route"),
         (len(loaded.upstream), "upstream"),
     )
-    return "good: " + ", ".join(f"{n} {word}{'' if n == 1 else 's'}" for n, word in counts)
+    return "valid: " + ", ".join(f"{n} {word}{'' if n == 1 else 's'}" for n, word in counts)

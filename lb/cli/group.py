@@ -22,37 +22,57 @@ class GroupCommands(LazyGroup):
     """`lb cluster`."""
 
     PLACES: ClassVar[dict[str, tuple[str, str]]] = {
-        "status": ("group:status", "The members, how far they are, and what is going on."),
-        "add": ("group:add", "Invite an instance that waits to join."),
-        "remove": ("group:remove", "Take a member out for good."),
-        "transfer-leader": ("group:transfer", "Hand leadership to another member."),
-        "ok-to-stop": ("group:ok_to_stop", "Whether the group can do without this instance."),
-        "backup": ("group_files:backup", "Write all that the registry holds to a file."),
-        "restore": ("group_files:restore", "Make the registry what a backup says."),
-        "cert": ("group_cert:cert", "Make a member's certificate, and the group's authority."),
-        "bootstrap": ("group:found", "Found the group though not all of its members are here."),
-        "recover": ("group:recover", "After a disaster: go on from this instance alone."),
+        "status": ("group:status", "Show the cluster's health, leader and members."),
+        "add": ("group:add", "Add an instance that is waiting to join the cluster."),
+        "remove": ("group:remove", "Remove a member from the cluster permanently."),
+        "transfer-leader": ("group:transfer", "Transfer leadership to another member."),
+        "ok-to-stop": (
+            "group:ok_to_stop",
+            "Check whether the cluster keeps its quorum if this instance stops.",
+        ),
+        "backup": ("group_files:backup", "Back up the registry to a file."),
+        "restore": ("group_files:restore", "Restore the registry from a backup file."),
+        "cert": ("group_cert:cert", "Create a TLS certificate for a cluster member."),
+        "bootstrap": (
+            "group:found",
+            "Start a new cluster without waiting for all configured members.",
+        ),
+        "recover": (
+            "group:recover",
+            "Rebuild the cluster from this instance after a permanent loss of quorum.",
+        ),
         "bump-revision": (
             "group:renumber",
-            "After machines were put back: revisions go on far above.",
+            "Bump the revision after restoring machines from snapshots.",
         ),
     }
 
 
 @click.group("cluster", cls=GroupCommands)
 def group() -> None:
-    """The instances that agree: show, add, remove, hand over, back up, recover."""
+    """Inspect the cluster, manage its members, and back up or recover it.
+
+    \b
+    Examples:
+      lb cluster status
+      lb cluster backup registry.json
+    """
 
 
 @click.command()
 @admin_options
 @output_option
 def status() -> None:
-    """The members, how far they are, and what is going on. Exit status 1 if it is not well.
+    """Show the cluster's health, leader and members.
+
+    The exit status is 1 if the cluster needs attention. In the table, MATCH is the last log entry
+    that a member has stored, LAG is the number of entries that it is behind, and CONFIG is a hash
+    of its config.
 
     \b
-    lb cluster status
-    lb cluster status -o json | jq -r .leader
+    Examples:
+      lb cluster status
+      lb cluster status -o json | jq -r .leader
     """
     plain = find_admin().get("/v1/cluster").plain
     answer(plain, lambda: _print_group(plain), status=0 if is_well(plain) else 1)
@@ -65,33 +85,44 @@ def status() -> None:
 @click.argument("name", shell_complete=member_names)
 @click.argument("address")
 def add(name: str, address: str) -> None:
-    """Invite an instance called NAME that waits at ADDRESS, where the others reach it.
+    """Add an instance that is waiting to join the cluster.
 
-    One that has the group's addresses in cluster.join comes in by itself. It learns what the
-    others know, and votes once it is caught up and a voter is missing.
+    NAME is the instance's name, and ADDRESS is the address at which the other members can reach it.
+    The new member first catches up as a learner, and becomes a voter if the cluster needs one.
+
+    An instance that lists existing members in cluster.join joins automatically and does not need
+    this command.
 
     \b
-    lb cluster add d 10.0.0.4:9901
+    Examples:
+      lb cluster add d 10.0.0.4:9901
     """
     plain = _act("PUT", path_of("v1", "cluster", "members", name), {"address": address})
-    done = f"invited {name}, at {address}; lb cluster status shows how far it is"
-    answer(plain, f"{name} is a member already" if plain.get("state") == "member" else done)
+    done = f"invited {name} at {address}; run `lb cluster status` to see its progress"
+    answer(plain, f"{name} is already a member" if plain.get("state") == "member" else done)
 
 
 @click.command()
 @admin_options
 @output_option
 @note_option
-@query("--force", is_flag=True, help="Even if it is alive, or the rest is thin without it.")
+@query(
+    "--force",
+    is_flag=True,
+    help="Remove the member even if the remaining voters would have no quorum.",
+)
 @click.argument("name", shell_complete=member_names)
 def remove(name: str) -> None:
-    """Take a member out for good. Its address may be given to another afterwards.
+    """Remove a member from the cluster permanently.
+
+    Afterwards, another instance can use the removed member's address.
 
     \b
-    lb cluster remove c
+    Examples:
+      lb cluster remove c
     """
     plain = _act("DELETE", path_of("v1", "cluster", "members", name))
-    answer(plain, f"removed {name}; to let it join again, remove raft/ in its data_dir")
+    answer(plain, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
 
 
 @click.command("transfer-leader")
@@ -100,30 +131,38 @@ def remove(name: str) -> None:
 @note_option
 @click.argument("name", required=False, shell_complete=member_names)
 def transfer(name: str | None) -> None:
-    """Hand leadership to NAME, or to the member that is furthest.
+    """Transfer leadership to another member.
+
+    Without NAME, the most up-to-date member becomes the leader.
 
     \b
-    lb cluster transfer-leader b
+    Examples:
+      lb cluster transfer-leader b
     """
     plain = _act("POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
-    answer(plain, f"{plain['leader']} leads now")
+    answer(plain, f"{plain['leader']} is now the leader")
 
 
 @click.command("ok-to-stop")
 @admin_options
 @output_option
 def ok_to_stop() -> None:
-    """Whether the group keeps its quorum without this instance: exit status 0 if it does.
+    """Check whether the cluster keeps its quorum if this instance stops.
 
-    For a rolling restart, one instance after another:
+    The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling
+    restart, run the example on one instance at a time.
 
     \b
-    lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
+    Examples:
+      lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
     """
     plain = find_admin().get("/v1/cluster/ok-to-stop").plain
-    told = plain.get("reason") or "it may be stopped"
+    told = plain.get("reason") or "it is safe to stop this instance"
     if not plain["ok"]:
-        told = f"do not stop it now: {plain.get('reason') or 'the group would lose its quorum'}"
+        told = (
+            "do not stop this instance now:"
+            f" {plain.get('reason') or 'the cluster would lose its quorum'}"
+        )
     answer(plain, told, status=0 if plain["ok"] else 1)
 
 
@@ -133,22 +172,25 @@ def ok_to_stop() -> None:
 @yes_option
 @note_option
 def found(yes: bool) -> None:
-    """Found the group now, of this instance alone, though not every listed member answered.
+    """Start a new cluster without waiting for all configured members.
 
-    Only for a first start: where any of the others ever was in a group, two groups would serve
-    the same traffic by two registries.
+    This instance becomes the first member, and the others join when they start.
+
+    Use this command only on the very first start. If any other member already belongs to a cluster,
+    you get two independent clusters that serve the same traffic.
 
     \b
-    lb cluster bootstrap
+    Examples:
+      lb cluster bootstrap
     """
     missing = _named(find_admin().get("/v1/cluster").plain.get("waiting_for") or [])
     confirm(
-        f"This founds a new group without {missing or 'those that have not answered'}."
-        " If one of them holds a group already, there will be two.",
+        f"This starts a new cluster without {missing or 'the members that have not responded'}. If"
+        " any of them already belongs to a cluster, there will be two independent clusters.",
         yes,
     )
     plain = _act("POST", "/v1/cluster/bootstrap", {})
-    answer(plain, "founded; those that are still to come will join it by themselves")
+    answer(plain, "bootstrapped the cluster; the remaining members will join automatically")
 
 
 @click.command()
@@ -156,28 +198,41 @@ def found(yes: bool) -> None:
 @output_option
 @yes_option
 @note_option
-@click.option("--lost", required=True, metavar="b,c", help="Every other voter, each of them lost.")
+@click.option(
+    "--lost",
+    required=True,
+    metavar="NAME,...",
+    help="Comma-separated names of all other voters, which must be permanently lost.",
+)
 def recover(lost: str, yes: bool) -> None:
-    """After a disaster: make what this instance knows a new group of one.
+    """Rebuild the cluster from this instance after a permanent loss of quorum.
 
-    Every other voter must be named, and must not answer. Traffic is not touched. Choose the
-    survivor that is furthest (lb cluster status: applied): what only the lost ones knew is lost.
+    Creates a new single-member cluster from this instance's data. Traffic is not interrupted. You
+    must list all other voters in --lost, and none of them may still be able to vote.
+
+    Changes that only the lost members had stored are lost. Run this command on the most up-to-date
+    survivor, which has the highest "applied" value in `lb cluster status -o json`.
 
     \b
-    lb cluster recover --lost b,c
+    Examples:
+      lb cluster recover --lost b,c
     """
     names = [name.strip() for name in lost.split(",") if name.strip()]
     confirm(
-        f"This gives up {_named(names)} for good and makes what this instance knows a new group,"
-        " with a new id and its revision raised by 1,000,000 and more. What only they knew is lost;"
-        " none of them may join before raft/ in its data_dir is removed.",
+        f"This permanently removes {_named(names)} and creates a new cluster from this instance's"
+        " data, with a new ID and a revision that is at least 1,000,000 higher. Changes that only"
+        " the removed members had stored are lost. Before one of them can rejoin, you must delete"
+        " raft/ in its data_dir.",
         yes,
     )
     plain = _act("POST", "/v1/cluster/recover", {"lost": names})
-    done = f"a group of one now; {_named(names)} may join once raft/ in their data_dir is removed"
+    done = (
+        f"recovered as a single-member cluster; {_named(names)} can rejoin after you delete raft/"
+        " in their data_dir"
+    )
     alive = plain.get("alive", {}).items()
     answer(
-        plain, done, *(f"{name} runs, and could not vote any more: {why}" for name, why in alive)
+        plain, done, *(f"{name} is running but could no longer vote: {why}" for name, why in alive)
     )
 
 
@@ -186,16 +241,18 @@ def recover(lost: str, yes: bool) -> None:
 @output_option
 @note_option
 def renumber() -> None:
-    """After machines were put back to older images: have revisions go on far above.
+    """Bump the revision after restoring machines from snapshots.
 
-    Where all went back to the same minute, none of them can notice, and would give revisions,
-    and locks their tokens, a second time. All ETags and If-Match of before are void then.
+    If all members are restored to the same point in time, they cannot detect it, and would reuse
+    revision numbers and lock fencing tokens. This command raises the revision far above any value
+    used before. All earlier ETag and If-Match values become invalid.
 
     \b
-    lb cluster bump-revision
+    Examples:
+      lb cluster bump-revision
     """
     plain = _act("POST", "/v1/cluster/bump-revision", {})
-    answer(plain, f"the registry goes on from revision {plain['revision']}")
+    answer(plain, f"bumped the registry to revision {plain['revision']}")
 
 
 def is_well(plain: dict[str, Any]) -> bool:
@@ -207,8 +264,8 @@ def is_well(plain: dict[str, Any]) -> bool:
 def _print_group(plain: dict[str, Any]) -> None:
     state = "ok" if is_well(plain) else plain["state"]
     put(
-        f"group {plain['id'] or '(none yet)'}  {colour(state)}"
-        f"  leader {plain['leader'] or 'none'}, term {plain['term']}, revision {plain['revision']}"
+        f"cluster {plain['id'] or '(none yet)'}  {colour(state)}  leader"
+        f" {plain['leader'] or 'none'}, term {plain['term']}, revision {plain['revision']}"
     )
     for line in in_words(plain):
         put(f"  {line}")

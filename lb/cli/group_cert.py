@@ -40,27 +40,40 @@ PRIVATE_FOLDER = 0o700
 
 @click.command()
 @output_option
-@click.option("--ca-dir", required=True, metavar="DIR", help="Where the authority is, or will be.")
+@click.option(
+    "--ca-dir",
+    required=True,
+    metavar="DIR",
+    help="Directory of the cluster CA. It is created if it does not exist.",
+)
 @click.option(
     "--days",
     type=click.IntRange(1, CA_DAYS),
     default=MEMBER_DAYS,
     show_default=True,
-    help="How long the member's certificate holds.",
+    help="Number of days for which the certificate is valid.",
 )
-@click.option("--renew", is_flag=True, help="Replace the member's certificate and key.")
+@click.option("--renew", is_flag=True, help="Replace the member's existing certificate and key.")
 @click.argument("name")
 def cert(name: str, ca_dir: str, days: int, renew: bool) -> None:
-    """Make NAME's certificate in DIR, and the group's authority if there is none yet.
+    """Create a TLS certificate for a cluster member.
 
-    Keep cluster-ca.key away from the instances: whoever has it can make a member.
+    Writes NAME.pem and NAME.key to the CA directory. If the directory has no cluster CA yet, the CA
+    is created first.
+
+    Do not copy cluster-ca.key to the instances: anyone who has that key can create a member
+    certificate.
 
     \b
-    lb cluster cert a --ca-dir cluster-ca
-    lb cluster cert a --ca-dir cluster-ca --renew
+    Examples:
+      lb cluster cert a --ca-dir cluster-ca
+      lb cluster cert a --ca-dir cluster-ca --renew
     """
     if NAME.fullmatch(name) is None or name == AUTHORITY:
-        raise UsageError(f'"{name}" is no name of a member', "letters, digits, and _ - .")
+        raise UsageError(
+            f'"{name}" is not a valid member name',
+            f"use 1 to 63 letters, digits, underscores, hyphens or dots; {AUTHORITY} is reserved",
+        )
     folder = Path(ca_dir)
     made = _make_authority(folder)
     expires = _make_member(folder, name, days, renew)
@@ -71,11 +84,14 @@ def cert(name: str, ca_dir: str, days: int, renew: bool) -> None:
         return
     if made:
         say(
-            f"made the group's authority: {folder}/cluster-ca.pem and cluster-ca.key"
-            " (keep that one)"
+            f"created the cluster CA: {folder}/cluster-ca.pem and cluster-ca.key (keep this key"
+            " secret)"
         )
-    say(f"made {files['cert']} and {files['key']}, good until {expires:%Y-%m-%d}")
-    say(f"copy {name}.pem, {name}.key and cluster-ca.pem to {name}, and put into its config file:")
+    say(f"created {files['cert']} and {files['key']}, valid until {expires:%Y-%m-%d}")
+    say(
+        f"copy {name}.pem, {name}.key and cluster-ca.pem to {name}, and add this to its config"
+        " file:"
+    )
     tls = ", ".join(
         f"{word} = {json.dumps(os.path.basename(path))}" for word, path in files.items()
     )
@@ -94,13 +110,13 @@ def _make_authority(folder: Path) -> bool:
     if pem.exists() or key.exists():
         missing = key if pem.exists() else pem
         raise OperatorError(
-            f"{missing} is missing, and its counterpart is there",
-            "bring it back, or take another folder for a new authority",
+            f"{missing} is missing; the CA needs both its certificate and its key",
+            "restore the file, or use another directory to create a new CA",
         )
     try:
         folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
     except OSError as error:
-        raise OperatorError(f"{folder} cannot be made: {error.strerror}") from None
+        raise OperatorError(f"cannot create {folder}: {error.strerror}") from None
     own = new_key()
     certificate = _authority(own)
     save(key, key_pem(own), OWNER_ONLY)
@@ -113,8 +129,9 @@ def _make_member(folder: Path, name: str, days: int, renew: bool) -> datetime:
     ca_pem, ca_key = _load_authority(folder)
     if ca_pem.not_valid_after_utc < datetime.now(UTC):
         raise OperatorError(
-            f"the authority in {folder} ended on {ca_pem.not_valid_after_utc:%Y-%m-%d}",
-            "take another folder for a new one, and put both into each member's ca file first",
+            f"the CA in {folder} expired on {ca_pem.not_valid_after_utc:%Y-%m-%d}",
+            "create a new CA in another directory, and add both CA certificates to each member's"
+            " cluster.tls.ca file before you switch",
         )
     certificate = _member(name, own, ca_pem, ca_key, days)
     contents = {
@@ -123,7 +140,7 @@ def _make_member(folder: Path, name: str, days: int, renew: bool) -> datetime:
     }
     for path in contents:
         if path.exists() and not renew:
-            raise ExistsError(f"{path} is there already", "lb cluster cert --renew replaces it")
+            raise ExistsError(f"{path} already exists", "use --renew to replace it")
     for path, (content, mode) in contents.items():
         save(path, content, mode)
     return certificate.not_valid_after_utc
@@ -134,13 +151,14 @@ def _load_authority(folder: Path) -> tuple[x509.Certificate, EllipticCurvePrivat
         certificate = x509.load_pem_x509_certificate((folder / "cluster-ca.pem").read_bytes())
         key = serialization.load_pem_private_key((folder / "cluster-ca.key").read_bytes(), None)
     except (OSError, ValueError, TypeError) as error:
-        raise OperatorError(f"the authority in {folder} cannot be read: {error}") from None
+        raise OperatorError(f"cannot read the CA in {folder}: {error}") from None
     if not isinstance(key, EllipticCurvePrivateKey):
         raise OperatorError(
-            f"{folder}/cluster-ca.key is of another kind", "lb cluster cert made none"
+            f"{folder}/cluster-ca.key is not an elliptic curve key",
+            "use a CA that `lb cluster cert` created",
         )
     if certificate.public_key() != key.public_key():
-        raise OperatorError(f"cluster-ca.pem and cluster-ca.key in {folder} do not belong together")
+        raise OperatorError(f"cluster-ca.pem and cluster-ca.key in {folder} do not match")
     return certificate, key
 
 

@@ -24,23 +24,31 @@ UNTOLD = ("changed", "revision", "lease")  # What a restore does not bring back.
 @output_option
 @click.argument("file")
 def backup(file: str) -> None:
-    """Write all that the registry holds to FILE, as this instance knows it; "-" prints it.
+    """Back up the registry to a file.
 
-    Needs a token or the Unix socket, but no quorum.
-    FILE is replaced in one step, and only its owner may read it.
+    The registry is the replicated record of backends and their state. This command saves this
+    instance's copy, so it works without a quorum. It requires an API token or the admin Unix
+    socket.
+
+    FILE is replaced atomically and is readable only by its owner. If FILE is "-", the backup is
+    printed to standard output.
 
     \b
-    lb cluster backup registry-$(date +%F).json
+    Examples:
+      lb cluster backup registry-$(date +%F).json
     """
     plain = find_admin().get("/v1/cluster/backup").plain
     if plain.get("rollouts") == []:
-        say("rollouts were left out because no token was sent; keep rollout.toml of the data_dir")
+        say(
+            "rollouts were left out because no token was sent; back up rollout.toml from the"
+            " data_dir separately"
+        )
     if file == "-":
         print_json(plain)
         return
     save(file, json.dumps(plain, indent=1, ensure_ascii=False).encode() + b"\n")
     told = {"file": file, "cluster": plain["id"], "revision": plain["revision"]}
-    revision = f"revision {plain['revision']} of group {plain['id']}"
+    revision = f"revision {plain['revision']} of cluster {plain['id']}"
     answer(told, f"wrote {file}: {_count(plain)}, {revision}")
 
 
@@ -48,31 +56,42 @@ def backup(file: str) -> None:
 @admin_options
 @output_option
 @yes_option
-@click.option("--dry-run", is_flag=True, help="Only say what would change.")
+@click.option("--dry-run", is_flag=True, help="Show what would change without applying it.")
 @note_option
 @click.argument("file")
 def restore(file: str, dry_run: bool, yes: bool) -> None:
-    """Bring back what FILE has: upstreams and their backends, splits, blocked clients, rollouts.
+    """Restore the registry from a backup file.
 
-    An ordinary write, in one new revision far above all before; the group, its members and locks
-    stay, and so do rollouts where there are any. Says what changes first.
+    Restores upstreams, backends, traffic splits and blocked clients in a single new revision.
+    Rollouts are restored only if the cluster has none. Cluster membership and locks are not
+    changed.
+
+    The command lists the changes and asks for confirmation before it applies them.
 
     \b
-    lb cluster restore registry-2026-11-24.json --dry-run
+    Examples:
+      lb cluster restore registry-2026-11-24.json --dry-run
+      lb cluster restore registry-2026-11-24.json
     """
     kept = _read(file)
     changes = list(differences(find_admin().get("/v1/cluster/backup").plain, kept))
     for line in () if wants_json() else changes:
         put(line)
     if dry_run or not changes:
-        done = "nothing was changed: this was a dry run" if changes else "nothing differs"
+        done = (
+            "nothing was changed: this was a dry run"
+            if changes
+            else "the registry already matches the backup"
+        )
         answer({"changes": changes, "dry_run": dry_run}, done)
         return
-    confirm(f"The registry becomes what {file} says: {_count(kept)}.", yes)
+    confirm(f"This replaces the registry with the contents of {file}: {_count(kept)}.", yes)
     plain = write("POST", "/v1/cluster/restore", kept, seconds=RESTORE_SECONDS_MAX).plain
     told = [f"restored (revision {plain['revision']})"]
     if kept.get("locks"):
-        told.append(f"not restored: {len(kept['locks'])} locks; whoever held one takes it anew")
+        told.append(
+            f"not restored: {len(kept['locks'])} locks; their owners must acquire them again"
+        )
     answer({**plain, "changes": changes}, *told)
 
 
@@ -88,7 +107,7 @@ def differences(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
         yield from _of_backends(name, _backends(old.get(name)), _backends(new[name]))
     yield from _of_others(now, kept)
     if kept.get("id") != now["id"] or kept["revision"] > now["revision"]:
-        yield "~ revisions go on far above: nobody can tell which were given since the backup"
+        yield "~ the revision is bumped, so that revisions issued since the backup are not reused"
 
 
 def _of_others(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
@@ -99,7 +118,7 @@ def _of_others(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
         if before != after:
             yield f"~ route {route} is split: {before} -> {after}"
     for client in sorted(set(kept.get("blocks", {})) - set(now.get("blocks", {}))):
-        yield f"+ client {client} is blocked, if its time is not over"
+        yield f"+ client {client} is blocked, unless the block has expired"
     if not now.get("rollouts"):
         for each in kept.get("rollouts", ()):
             yield f"+ rollout {each['id']} ({each['name']}): {public_name(each['stage'])}"
@@ -107,7 +126,9 @@ def _of_others(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
 
 def _shares(split: dict[str, Any] | None) -> str:
     shares = split["shares"] if split else ()
-    return ", ".join(f"{name}={share * 100:g}%" for name, share in shares) or "as the file says"
+    return (
+        ", ".join(f"{name}={share * 100:g}%" for name, share in shares) or "as in the config file"
+    )
 
 
 def _of_backends(
@@ -142,15 +163,20 @@ def _read(file: str) -> dict[str, Any]:
         with open(file, "rb") as opened:
             raw = opened.read(ANSWER_BYTES_MAX + 1)
     except OSError as error:
-        raise OperatorError(f"{file} cannot be read: {error.strerror}") from None
+        raise OperatorError(f"cannot read {file}: {error.strerror}") from None
     if len(raw) > ANSWER_BYTES_MAX:
-        raise UsageError(f"{file} is too large for a backup")
+        raise UsageError(f"{file} is too large to be a backup")
     try:
         plain = json.loads(raw)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{file} is no backup: {error}", "see lb cluster backup") from None
+        raise UsageError(
+            f"{file} is not a valid backup: {error}", "use a file written by `lb cluster backup`"
+        ) from None
     if not isinstance(plain, dict) or not isinstance(plain.get("upstreams"), dict):
-        raise UsageError(f"{file} is no backup: it has no upstreams", "see lb cluster backup")
+        raise UsageError(
+            f"{file} is not a valid backup: it has no upstreams",
+            "use a file written by `lb cluster backup`",
+        )
     return plain
 
 

@@ -21,27 +21,36 @@ def in_words(plain: dict[str, Any]) -> Iterator[str]:
         case "no-quorum":
             yield from _no_quorum(plain)
         case "removed":
-            yield "this instance was removed from its group: it is not ready, and takes no writes"
+            yield "this instance was removed from the cluster: it is not ready and refuses writes"
             yield (
                 plain.get("detail")
-                or "to bring it back: stop it, remove raft/ in its data_dir, and start it again"
+                or "to rejoin, stop the instance, delete raft/ in its data_dir, and start it again"
             )
         case "damaged":
-            yield f"its log is damaged: {plain.get('detail') or 'the daemon log says where'}"
+            yield (
+                "this instance's write-ahead log is damaged:"
+                f" {plain.get('detail') or 'see the instance log for details'}"
+            )
             yield from _served(plain)
-            yield "stop it, remove raft/ in its data_dir, start it: it joins the group anew"
+            yield "to rejoin, stop the instance, delete raft/ in its data_dir, and start it again"
         case "halted":
-            yield f"it has stopped following the group: {plain.get('detail') or 'see its log'}"
+            yield (
+                "this instance has stopped applying cluster changes:"
+                f" {plain.get('detail') or 'see its log'}"
+            )
             yield from _served(plain)
         case other:
-            yield f"{other}: {plain.get('detail') or 'this lb does not know that state'}"
+            yield (
+                f"{other}:"
+                f" {plain.get('detail') or 'this version of the CLI does not recognize that state'}"
+            )
 
 
 def in_short(group: dict[str, Any]) -> str:
     """Say how the group is in one line, as `lb status` does."""
     revision = f"revision {group['revision']}"
     if group["state"] == "alone":
-        return f"alone, {revision}"
+        return f"standalone, {revision}"
     leader = f"leader {group['leader'] or 'none'}, term {group['term']}"
     role, state = group["role"], group["state"]
     return f"{role if role == state else f'{role} ({state})'}, {leader}, {revision}"
@@ -54,31 +63,32 @@ def alarms(group: dict[str, Any]) -> Iterator[str]:
         yield from filter(None, [group.get("detail")])
         return
     if state == "forming" and group["revision"]:
-        yield f"no place in its group: it serves the LAST GOOD registry, {_age(group)}"
-        yield "lb cluster status says why"
+        yield f"not joined to the cluster: routing with the LAST KNOWN backends, {_age(group)}"
+        yield "run `lb cluster status` to see why"
         return
     if state == "forming":
         yield (
-            "no group yet: this instance serves its file; lb cluster status says whom it waits for"
+            "no cluster yet: routing with the backends in the config file; run `lb cluster"
+            " status` to see which members are missing"
         )
         return
-    what = _ALARMS.get(state, f"THE GROUP IS NOT WELL ({state})")
-    yield f"{what}: it serves the LAST GOOD registry, {_age(group)}, and takes no writes"
-    yield "lb cluster status says what to do"
+    what = _ALARMS.get(state, f"CLUSTER IS UNHEALTHY ({state})")
+    yield f"{what}: routing with the LAST KNOWN backends, {_age(group)}; writes are refused"
+    yield "run `lb cluster status` to see what to do"
 
 
 _ALARMS = {
     "ok": "NO QUORUM",
     "no-quorum": "NO QUORUM",
-    "removed": "REMOVED FROM ITS GROUP",
-    "damaged": "ITS LOG IS DAMAGED",
-    "halted": "IT HAS STOPPED FOLLOWING THE GROUP",
+    "removed": "REMOVED FROM THE CLUSTER",
+    "damaged": "WRITE-AHEAD LOG IS DAMAGED",
+    "halted": "STOPPED APPLYING CLUSTER CHANGES",
 }
 
 
 def _age(group: dict[str, Any]) -> str:
     age = group.get("age_s") or 0.0
-    return f"known to be current {span(age)} ago" if age >= 1 else "a moment old"
+    return f"last confirmed {span(age)} ago" if age >= 1 else "last confirmed less than 1s ago"
 
 
 def members_of(plain: dict[str, Any]) -> list[dict[str, Any]]:
@@ -93,15 +103,15 @@ def _well(plain: dict[str, Any]) -> Iterator[str]:
     spare = plain.get("failure_tolerance", (len(voters) - 1) // 2)
     match len(voters):
         case 0 if plain.get("store"):
-            yield f"what is agreed on is in {plain['store']}"
+            yield f"the registry is stored in {plain['store']}"
         case 0 | 1:
-            yield "one voter: it agrees with itself, and nothing is lost if it stays"
+            yield "one voter: the registry is available only while that voter is running"
         case 2:
-            yield "two voters: neither may be lost; a third makes the group safe"
+            yield "two voters: the cluster cannot tolerate a failure; add a third voter"
         case count:
             full = [each["name"] for each in voters if "disk-full" in (each.get("alarms") or {})]
-            lost = f"{count} voters: {f'any {spare}' if spare else 'none'} of them may be lost"
-            yield lost + (f", and {', '.join(full)} may be the next: no room on disk" * bool(full))
+            lost = f"{count} voters: the cluster can tolerate {spare} failure{'s' * (spare != 1)}"
+            yield lost + (f", but the disk is full on {', '.join(full)}" * bool(full))
     for each in members:
         yield from _about(each)
         for text in (each.get("alarms") or {}).values():
@@ -111,48 +121,57 @@ def _well(plain: dict[str, Any]) -> Iterator[str]:
     yield from filter(None, [plain.get("detail")])
     if left := plain.get("downgrade_window_s"):
         yield (
-            f"the last upgrade can be taken back for {span(left)} more, "
-            "while nobody uses what is new in it"
+            f"the last upgrade can be rolled back for another {span(left)}, as long as none of its"
+            " new features are used"
         )
     hashes = {each.get("config_hash") for each in members if each.get("config_hash")}
     if len(hashes) > 1:
-        yield "their configs differ: an address, or a reload that did not get everywhere (CONFIG)"
+        yield (
+            "the members' configs differ (see CONFIG): an address may differ, or a member may not"
+            " have been reloaded"
+        )
 
 
 def _about(member: dict[str, Any]) -> Iterator[str]:
     contact, lag = member.get("last_contact_ms"), member.get("lag")
     if contact is not None and contact > SILENCE_TOLD_MS:
-        yield f"{member['name']} has not been heard for {span(contact / 1000)}"
+        yield f"{member['name']} has not responded for {span(contact / 1000)}"
     elif member["role"] == "learner":
         behind = f", {lag} entries behind" if lag else ""
-        yield f"{member['name']} is a learner{behind}: it follows, and does not vote"
+        yield f"{member['name']} is a learner{behind}: it replicates the log but does not vote"
     elif lag is not None and lag > LAG_TOLD_MIN:
         yield f"{member['name']} is {lag} entries behind"
 
 
 def _forming(plain: dict[str, Any]) -> Iterator[str]:
     if plain.get("store"):
-        yield f"no place in {plain['store']} yet; traffic goes on by what this instance has"
+        yield (
+            f"not registered in {plain['store']} yet; this instance keeps routing with its current"
+            " backends"
+        )
         yield from filter(None, [plain.get("detail")])
         return
-    waiting = ", ".join(plain.get("waiting_for") or []) or "the others"
-    yield f"no group yet: waiting for {waiting}; until then this instance serves its file"
+    waiting = ", ".join(plain.get("waiting_for") or []) or "the other members"
+    yield (
+        f"no cluster yet: waiting for {waiting}; until then, this instance uses the backends in"
+        " its config file"
+    )
     if plain.get("detail"):
         yield plain["detail"]
         return
     yield (
-        "start them; if one will never come, lb cluster bootstrap goes on without"
-        " (first start only)"
+        "start the missing members; if one will never start, run `lb cluster bootstrap` to"
+        " continue without it (on the first start only)"
     )
 
 
 def _no_quorum(plain: dict[str, Any]) -> Iterator[str]:
     if plain.get("store"):
-        yield f"{plain['store']} can't be used, so nothing can be changed"
+        yield f"{plain['store']} is unavailable, so writes are refused"
         yield from filter(None, [plain.get("detail")])
         yield from _served(plain)
         return
-    yield "no quorum: too few voters reach each other, so nothing can be changed"
+    yield "no quorum: too few voters can reach each other, so writes are refused"
     yield from filter(None, [plain.get("detail")])
     yield from _served(plain)
     silent = [
@@ -161,16 +180,20 @@ def _no_quorum(plain: dict[str, Any]) -> Iterator[str]:
         if each["role"] == "voter" and each.get("live") is False
     ]
     if silent:
-        yield f"not heard: {', '.join(silent)}"
+        yield f"not responding: {', '.join(silent)}"
     if ": " in plain.get("detail", ""):
         return  # They refuse us, and it says what is to be done.
-    yield "start the others, or look what keeps them apart"
+    yield "start the other members, or check the network between them"
     yield (
-        "if most voters are gone for good: lb cluster recover --lost NAME,NAME on the best survivor"
+        "if a majority of voters is permanently lost, run `lb cluster recover --lost NAME,NAME`"
+        " on the most up-to-date survivor"
     )
 
 
 def _served(plain: dict[str, Any]) -> Iterator[str]:
     age = plain.get("age_s") or 0.0
-    known = f", as it was {span(age)} ago" if age >= 1 else ""
-    yield f"traffic goes on by the last good registry{known} (revision {plain['revision']})"
+    known = f", last confirmed {span(age)} ago" if age >= 1 else ""
+    yield (
+        f"traffic is still routed with the last known backends{known} (revision"
+        f" {plain['revision']})"
+    )

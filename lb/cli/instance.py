@@ -25,7 +25,7 @@ STOP_MARGIN = 10.0  # Past grace and drain, what a stop may still take.
 READY_SECONDS = 60.0
 RELOAD_SECONDS_MAX = 60.0  # Parsing, binding, names, and workers: each has its own bound.
 CHECKED_SECONDS = 1.5  # After a reload, for the first checks of backends that it brought.
-BACK = "; lb reload --undo goes back to what was in force before"
+BACK = "; to restore the previous config, run `lb reload --undo`"
 ELSEWHERE_MAX = 6  # Lines about other members.
 BACKENDS_NAMED_MAX = 10  # Of those that are not well; the rest is counted.
 CERTIFICATES_NAMED_MAX = 10  # The same: there may be hundreds of names that lead elsewhere by now.
@@ -34,17 +34,28 @@ CERTIFICATES_NAMED_MAX = 10  # The same: there may be hundreds of names that lea
 @click.command()
 @admin_options
 @output_option
-@click.option("--wait", metavar="ready", type=click.Choice(["ready"]), help="Wait until it is.")
+@click.option(
+    "--wait",
+    metavar="ready",
+    type=click.Choice(["ready"]),
+    help="Wait up to DURATION (default: 60s) until the instance is ready.",
+)
 @click.argument("within", metavar="[DURATION]", type=DURATION, required=False)
 def status(wait: str | None, within: float | None) -> None:
-    """How the instance is. Exit status 1 if it is not ready.
+    """Show the status of the instance, or wait until it is ready.
+
+    Shows readiness, config, workers, cluster state, traffic, and any backends with problems. The
+    exit status is 1 if the instance is not ready.
 
     \b
-    lb status
-    lb status --wait ready 60s
+    Examples:
+      lb status
+      lb status --wait ready 60s
     """
     if within is not None and wait is None:
-        raise UsageError("a duration goes with --wait ready", "lb status --wait ready 60s")
+        raise UsageError(
+            "a duration requires --wait ready", "for example: lb status --wait ready 60s"
+        )
     instance = find_admin()
     if wait:
         wait_until_ready(instance, READY_SECONDS if within is None else within)
@@ -59,17 +70,32 @@ def status(wait: str | None, within: float | None) -> None:
 @click.command()
 @admin_options
 @output_option
-@query("--dry-run", expose=True, is_flag=True, help="Only say what would change.")
+@query("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
 @query(
-    "--undo", expose=True, is_flag=True, help="Go back to what was in force before the last one."
+    "--undo",
+    expose=True,
+    is_flag=True,
+    help="Restore the config that was active before the last reload.",
 )
-@query("--force", is_flag=True, help="Even if an upstream keeps no active backend.")
+@query(
+    "--force",
+    is_flag=True,
+    help="Reload even if that leaves an upstream without an active backend.",
+)
 @note_option
 def reload(dry_run: bool, undo: bool) -> None:
-    """Reload the instance's config file. A bad one changes nothing and is explained.
+    """Reload the config file without dropping requests.
 
-    If it was the wrong file: `lb reload --undo` has what was in force before serve again, backends
-    included. The file stays as it is: put it right before the next reload or start.
+    If the file is invalid, the errors are reported and the running config stays active.
+
+    To revert a reload, use --undo, which restores the previous config and its backends. It does not
+    change the file, so fix the file before the next reload or restart.
+
+    \b
+    Examples:
+      lb reload --dry-run
+      lb reload
+      lb reload --undo
     """
     try:
         plain = write("POST", "/v1/config/reload", seconds=RELOAD_SECONDS_MAX).plain
@@ -81,17 +107,34 @@ def reload(dry_run: bool, undo: bool) -> None:
     if plain.get("changed") and not dry_run and not wants_json():
         _say_what_is_down(find_admin(), "" if undo else BACK)
     if undo and not dry_run:
-        say("the file is as it was: put it right before the next reload or start")
+        say("the config file was not changed: fix it before the next reload or restart")
     click.get_current_context().exit(5 if plain.get("refused") else 0)
 
 
 @click.command()
 @admin_options
 @output_option
-@click.option("--drain", type=DURATION, help="How long what runs may take; as configured if unset.")
-@click.option("--no-wait", is_flag=True, help="Do not wait for the end.")
+@click.option(
+    "--drain",
+    type=DURATION,
+    help="Maximum time to wait for in-flight requests. Defaults to node.drain_timeout.",
+)
+@click.option(
+    "--no-wait",
+    is_flag=True,
+    help="Return immediately instead of waiting for the instance to exit.",
+)
 def stop(drain: float | None, no_wait: bool) -> None:
-    """Stop the instance: not ready, then no new connections, then what runs, then the end."""
+    """Shut down the instance gracefully.
+
+    The instance fails its readiness check, stops accepting connections, finishes in-flight
+    requests, and exits.
+
+    \b
+    Examples:
+      lb stop
+      lb stop --drain 10s
+    """
     instance = find_admin()
     body = {} if drain is None else {"drain": in_units(drain)}
     plain = instance.ask("POST", "/v1/stop", body).plain
@@ -101,13 +144,13 @@ def stop(drain: float | None, no_wait: bool) -> None:
     # Soon after an upgrade, what runs in the program before has `drain` first.
     seconds = plain["grace_s"] + 2 * plain["drain_s"] + STOP_MARGIN
     if not wait_for(lambda: _is_gone(instance, plain["pid"]), seconds):
-        raise OperatorError(f"it is still running after {seconds:.0f} s", "look into its log")
+        raise OperatorError(f"the instance is still running after {seconds:.0f} s", "check its log")
     say("stopped")
 
 
 def wait_until_ready(instance: Admin, seconds: float) -> None:
     """Return once the instance is ready; while it does not answer, it may be starting."""
-    last = ["it does not answer"]
+    last = ["the instance does not respond"]
     unreachable: list[UnreachableError] = []
 
     def ready() -> bool:
@@ -151,11 +194,14 @@ def print_reload(plain: dict[str, Any], dry_run: bool) -> None:
     for line in plain.get("warnings", []):
         say(f"warning: {line}")
     for each in plain.get("stale", []):
-        say(f"{each['upstream']}: {each['backend']} was skipped, the file is behind (stale-file)")
+        say(
+            f"{each['upstream']}: {each['backend']} was skipped because this config file is older"
+            " than the registry (stale-file)"
+        )
     for each in plain.get("differs", []):
         say(
-            f"{each['upstream']}: {each['backend']} differs from the registry,"
-            " and this file is new here; see lb config sync"
+            f"{each['upstream']}: {each['backend']} differs from the registry, and this file has"
+            " not been applied here before; to apply it, run `lb config sync`"
         )
     for each in plain.get("refused", []):
         say(f"refused: {each['upstream']} keeps its backends: {each.get('detail', each['reason'])}")
@@ -163,7 +209,7 @@ def print_reload(plain: dict[str, Any], dry_run: bool) -> None:
         say(f"pending: backends of {', '.join(pending['upstreams'])}: {pending['reason']}")
     done = "done" if plain.get("changed") else "done, nothing changed in the config"
     if plain.get("refused"):
-        done = "done, except for what was refused"
+        done = "done, except for the refused changes"
     say("nothing was changed: this was a dry run" if dry_run else done)
 
 
@@ -183,7 +229,7 @@ def _say_what_is_down(instance: Admin, back: str) -> None:
             and each["backends"]
             and not any(b["usable"] for b in each["backends"])
         ):
-            say(f"warning: {each['name']} has no usable backend now, see lb status{back}")
+            say(f"warning: {each['name']} has no usable backend now (see `lb status`){back}")
 
 
 def _is_gone(instance: Admin, pid: int) -> bool:
@@ -214,8 +260,8 @@ def runs_here(pid: int) -> bool:
 def _print_status(plain: dict[str, Any], upstreams: list[dict[str, Any]]) -> None:
     state = "stopping" if plain["stopping"] else "ready" if plain["ready"] else "not ready"
     put(
-        f"{plain['name']}  {colour(state)}  version {plain['version']}"
-        f"  up {span(plain['uptime_s'])}"
+        f"{plain['name']}  {colour(state)}  version {plain['version']}  up"
+        f" {span(plain['uptime_s'])}"
     )
     if plain["not_ready_reason"]:
         put(f"  not ready: {plain['not_ready_reason']}")
@@ -237,9 +283,12 @@ def _print_status(plain: dict[str, Any], upstreams: list[dict[str, Any]]) -> Non
     for line in (*alarmed, *refused[:CERTIFICATES_NAMED_MAX]):
         put(f"  {line}")
     if len(refused) > CERTIFICATES_NAMED_MAX:
-        put(f"  and {len(refused) - CERTIFICATES_NAMED_MAX} more certificates: lb status -o json")
+        put(
+            f"  and {len(refused) - CERTIFICATES_NAMED_MAX} more certificates; see `lb status -o"
+            " json`"
+        )
     for each in plain["forced"]:
-        put(f"  {each['upstream']}/{each['backend']} is forced {each['to']} on this instance alone")
+        put(f"  {each['upstream']}/{each['backend']} is forced {each['to']} on this instance only")
     for upstream in upstreams:
         _print_upstream(upstream)
 
@@ -254,7 +303,7 @@ def _print_config(plain: dict[str, Any]) -> None:
     if rolled_out:
         _print_own_file(config)
     if plain.get("upgrade") and plain["upgrade"]["error"]:
-        put(f"upgrade    the last one failed: {plain['upgrade']['error']}")
+        put(f"upgrade    the last upgrade failed: {plain['upgrade']['error']}")
     if config["error"]:
         put("  the last reload failed:")
         for line in config["error"].splitlines():
@@ -263,10 +312,13 @@ def _print_config(plain: dict[str, Any]) -> None:
 
 def _print_own_file(config: dict[str, Any]) -> None:
     """Say what becomes of an instance's own file while a rollout is in force."""
-    says = "says the same"
+    says = "match the rollout"
     if config["own_file_differs"]:
-        says = "differs in what the rollout shares: lb config diff says how"
-    put(f"  {config['files'][0]} does not count but for what is this instance's own; it {says}")
+        says = "differ from the rollout (see `lb config diff`)"
+    put(
+        f"  only the per-instance sections of {config['files'][0]} are used; its other settings"
+        f" {says}"
+    )
     if config["on_disk"] not in ("same", "changed"):
         put(f"  that file is {config['on_disk']}")
 
@@ -274,7 +326,7 @@ def _print_own_file(config: dict[str, Any]) -> None:
 def _print_changed(changes: list[dict[str, Any]]) -> None:
     """Print the last changes of each kind."""
     for at, each in enumerate(changes):
-        more = "; more: lb events" if each is changes[-1] else ""
+        more = "; see `lb events` for more" if each is changes[-1] else ""
         put(f"{'' if at else 'changed':<10} {span(now() - each['at'])} ago: {told_of(each)}{more}")
 
 
@@ -285,38 +337,39 @@ def _print_group(plain: dict[str, Any]) -> None:
     for line in (*alarms(plain["cluster"]), *elsewhere[:ELSEWHERE_MAX]):
         put(f"  {line}")
     if len(elsewhere) > ELSEWHERE_MAX:
-        put(f"  and {len(elsewhere) - ELSEWHERE_MAX} more; see lb cluster status")
+        put(f"  and {len(elsewhere) - ELSEWHERE_MAX} more; see `lb cluster status`")
 
 
 def _of_split(split: dict[str, Any]) -> str:
     shares = ", ".join(f"{100 * share:.4g}% to {name}" for name, share in split["shares"].items())
-    since = intent_of({"state": f"shared out {shares}", "changed": split["changed"]})
-    return f"route {split['route']} is {since}; lb split reset {split['route']} ends that"
+    since = intent_of({"state": f"split {shares}", "changed": split["changed"]})
+    return f"route {split['route']} is {since}; to undo, run `lb split reset {split['route']}`"
 
 
 def _print_traffic(traffic: dict[str, Any]) -> None:
     latency = traffic["latency_ms"]
     put(
         f"traffic    {traffic['requests']} requests, {traffic['errors']} errors,"
-        f" {traffic['connections']} connections,"
-        f" p50 {milliseconds(latency['p50'])}, p99 {milliseconds(latency['p99'])}"
+        f" {traffic['connections']} connections, p50 {milliseconds(latency['p50'])}, p99"
+        f" {milliseconds(latency['p99'])}"
     )
     if failures := traffic.get("failures"):
         put(f"  {failures}")
     if blocked := traffic.get("clients_blocked"):
-        put(f"  clients that are blocked for a while: {blocked}; see lb client list")
+        put(f"  blocked clients: {blocked}; see `lb client list`")
 
 
 def _print_upstream(upstream: dict[str, Any]) -> None:
     backends = upstream["backends"]
     usable = sum(backend["usable"] for backend in backends)
     line = f"upstream   {upstream['name']}: {usable} of {len(backends)} backends usable"
-    put(line + (", in panic: health is ignored" if upstream["panic"] else ""))
+    put(line + (", panic mode: health status is ignored" if upstream["panic"] else ""))
     silent = [backend["name"] or backend["address"] for backend in backends if backend["suspect"]]
     if silent:
         put(
-            f"  not renewed, and still routed: {', '.join(silent[:BACKENDS_NAMED_MAX])}; too many"
-            " fell silent at once. They end one by one while others are renewed"
+            "  lease expired, but still receiving traffic:"
+            f" {', '.join(silent[:BACKENDS_NAMED_MAX])}; too many leases expired together, so"
+            " these backends are removed one at a time while other leases are being renewed"
         )
     troubled = sorted(
         (each for each in backends if each["reason"]), key=lambda each: each["usable"]

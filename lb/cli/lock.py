@@ -49,28 +49,65 @@ PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 @click.group(cls=CommandGroup)
 def lock() -> None:
-    """Have one of many machines do something, and the others not."""
+    """Manage distributed locks.
+
+    Use a lock to run a job on only one of several machines at a time.
+
+    \b
+    Examples:
+      lb lock run nightly -- /usr/local/bin/backup
+      lb lock list
+    """
 
 
 @lock.command()
 @admin_options
-@click.option("--ttl", type=DURATION, default="30s", help="Lost after so long without renewal.")
-@click.option("--wait", type=DURATION, default="0s", help="Stand in line for it so long.")
-@click.option("--hold", type=DURATION, default="0s", help="Keep it, and stay, at least so long.")
-@click.option("--owner", metavar="TEXT", help="What others are told; else this host's name.")
-@click.option("-q", "--quiet", is_flag=True, help="Say nothing if somebody else has it.")
+@click.option(
+    "--ttl",
+    type=DURATION,
+    default="30s",
+    show_default=True,
+    help="Time after which the lock expires if it is not renewed.",
+)
+@click.option(
+    "--wait",
+    type=DURATION,
+    default="0s",
+    show_default=True,
+    help="Maximum time to wait for the lock if another owner holds it.",
+)
+@click.option(
+    "--hold",
+    type=DURATION,
+    default="0s",
+    show_default=True,
+    help="Minimum time to hold the lock before exiting, even if COMMAND finishes earlier.",
+)
+@click.option(
+    "--owner",
+    metavar="TEXT",
+    help="Owner name to show in lock listings. Defaults to the host name and COMMAND.",
+)
+@click.option("-q", "--quiet", is_flag=True, help="Print no error if another owner holds the lock.")
 @click.argument("name", shell_complete=lock_names)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.pass_context
 def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any) -> None:
-    """Run COMMAND while holding the lock NAME; exit status 8 if somebody else has it.
+    """Run a command while holding a distributed lock.
 
-    The lock's fencing token is in $LB_LOCK_TOKEN. When the lock can't be renewed, COMMAND gets
-    TERM, then KILL, before anybody else can have it. --hold keeps a machine whose clock is late
-    from doing a short job once more.
+    Acquires the lock NAME, runs COMMAND, and releases the lock. The exit status is that of COMMAND,
+    or 8 if another owner holds the lock. COMMAND receives the lock's fencing token in
+    $LB_LOCK_TOKEN.
+
+    If the lock cannot be renewed, COMMAND is sent SIGTERM and then SIGKILL before another owner can
+    acquire the lock.
+
+    For a short scheduled job, use --hold so that a machine whose clock is behind does not run the
+    job a second time.
 
     \b
-    lb lock run nightly --quiet --hold 5m -- /usr/local/bin/backup
+    Examples:
+      lb lock run nightly --quiet --hold 5m -- /usr/local/bin/backup
     """
     held = Held(find_admin(), name, words["ttl"])
     try:
@@ -144,7 +181,10 @@ class Held:
         try:
             self._instance.ask("DELETE", self._path, query=query, seconds=left)
         except AccordError as error:
-            say(f"{self._name} could not be given up, and ends by itself: {error.message}")
+            say(
+                f"cannot release lock {self._name}, so it is held until its TTL expires:"
+                f" {error.message}"
+            )
 
     def _renew(self) -> None:
         began = now()
@@ -176,7 +216,7 @@ def _run(held: Held, command: tuple[str, ...]) -> int:
         process = subprocess.Popen(command, env=environment, process_group=group)
     except OSError as error:
         held.give_up()
-        raise OperatorError(f"{command[0]} cannot be run: {error.strerror}") from None
+        raise OperatorError(f"cannot run {command[0]}: {error.strerror}") from None
 
     def send(number: int) -> None:
         if group is None:
@@ -196,7 +236,7 @@ def _run(held: Held, command: tuple[str, ...]) -> int:
             if (held.lost or age > held.ttl * TERM_SHARE) and not told:
                 say(
                     held.lost
-                    or f"the lock could not be renewed for {age:.0f} s: ending {command[0]}"
+                    or f"the lock could not be renewed for {age:.0f} s: terminating {command[0]}"
                 )
                 send(signal.SIGTERM)
                 told = True
@@ -235,7 +275,12 @@ def _passing_on(send: Any) -> Iterator[None]:
 @admin_options
 @output_option
 def list_locks() -> None:
-    """Who holds which lock, and who waits."""
+    """List the locks with their owners and waiters.
+
+    \b
+    Examples:
+      lb lock list
+    """
     plain = find_admin().get("/v1/locks").plain
     rows = [
         (
@@ -258,13 +303,18 @@ def list_locks() -> None:
 @note_option
 @click.argument("name", shell_complete=lock_names)
 def break_(name: str, yes: bool) -> None:
-    """End a lock, whoever holds it; the first in line has it then.
+    """Release a lock by force, regardless of its owner.
 
-    A holder that is still at work learns of it only when it next renews.
+    The first waiter then acquires the lock. The previous owner may keep running until its next
+    renewal fails.
+
+    \b
+    Examples:
+      lb lock break nightly
     """
     path = path_of("v1", "locks", name)
     owner = find_admin().get(path).plain["owner"]
-    confirm(f"{name} is held by {owner}, which may still be at work.", yes)
+    confirm(f"{name} is held by {owner}, which may still be running.", yes)
     revision = write("POST", f"{path}/break").plain["revision"]
     say(f"{name} is no longer held by {owner} (revision {revision})")
 

@@ -31,14 +31,14 @@ HEADERS = (
     "P50",
     "P99",
     "SOURCE",
-    "WHY",
+    "REASON",
 )
 
 
-AWAY: Final = "perhaps some (no answer)"
+AWAY: Final = "possibly some requests (no response)"
 AWAY_SECONDS: Final = 5.0  # Who is silent for longer is down, and must not hold up a deploy.
 COUNTED_SECONDS: Final = 0.5  # Workers tell what runs a few times a second: a request may be new.
-PERHAPS: Final = "perhaps some"  # Of a member that has yet to hear of a drain.
+PERHAPS: Final = "possibly some requests"  # Of a member that has yet to hear of a drain.
 
 
 class BackendGroup(CommandGroup):
@@ -61,32 +61,77 @@ class BackendGroup(CommandGroup):
 
 @click.group(cls=CommandGroup)
 def upstream() -> None:
-    """List, show, export or remove upstreams."""
+    """List, show, export or remove upstreams.
+
+    \b
+    Examples:
+      lb upstream list
+      lb upstream show app
+    """
 
 
 @click.group(cls=BackendGroup)
 def backend() -> None:
-    """Add, change, drain or remove backends, live, on all instances of the group."""
+    """Add, change, drain or remove backends at runtime.
+
+    Changes apply to all instances of the cluster and need no reload. In these commands, ADDRESS is
+    the backend's name if it has one, and otherwise its address.
+
+    \b
+    Examples:
+      lb backend add app 10.0.0.4:8080
+      lb backend drain app 10.0.0.4:8080 --wait 60s
+    """
 
 
 read_options = all_of(
     admin_options,
     output_option,
-    click.option("--view", type=click.Choice(["cluster"]), help="As each member sees it."),
-    click.option("--consistent", is_flag=True, help="As of now in the whole group: ask it."),
+    click.option(
+        "--view",
+        type=click.Choice(["cluster"]),
+        help="Show each backend's health as seen by each cluster member.",
+    ),
+    click.option(
+        "--consistent",
+        is_flag=True,
+        help=(
+            "Read the cluster's latest committed state instead of this instance's copy. This"
+            " requires a quorum."
+        ),
+    ),
 )
 wait_option = query(
     "--wait",
     type=click.Choice(["all"]),
-    help="Until all live members route by it, or say who does not.",
+    help=(
+        "Wait until all live cluster members have applied the change, and report any that have not."
+    ),
 )
-for_option = query("--for", metavar="30m", type=DURATION, help="Then it is as before, by itself.")
+for_option = query(
+    "--for", type=DURATION, help="Revert the change automatically after this duration, such as 30m."
+)
 write_options = all_of(
     admin_options,
     output_option,
-    query("--force", is_flag=True, help="Even if no active backend is left."),
-    query("--idempotency-key", metavar="KEY", help="Repeated with it, acts once."),
-    query("--if-match", metavar="REVISION", help="Only if it has not changed since."),
+    query(
+        "--force",
+        is_flag=True,
+        help="Apply the change even if it leaves an upstream without an active backend.",
+    ),
+    query(
+        "--idempotency-key",
+        metavar="KEY",
+        help=(
+            "Unique key that makes retries safe: repeating the command with the same key applies"
+            " the change only once."
+        ),
+    ),
+    query(
+        "--if-match",
+        metavar="REVISION",
+        help="Apply the change only if the target has not changed since this revision.",
+    ),
     note_option,
 )
 
@@ -95,7 +140,12 @@ write_options = all_of(
 @admin_options
 @output_option
 def list_upstreams() -> None:
-    """All upstreams, one a line."""
+    """List all upstreams with their backend and request counts.
+
+    \b
+    Examples:
+      lb upstream list
+    """
     plain = find_admin().get("/v1/upstreams").plain
     rows = []
     for each in plain["upstreams"]:
@@ -113,11 +163,15 @@ def list_upstreams() -> None:
 @read_options
 @click.argument("upstream", required=False, shell_complete=upstream_names)
 def show(upstream: str | None, consistent: bool, view: str | None) -> None:
-    """One upstream with its backends, or all.
+    """Show the backends of one upstream, or of all upstreams.
+
+    `lb backend list` and `lb upstream show` are the same command.
 
     \b
-    lb backend list
-    lb backend list app --view cluster
+    Examples:
+      lb upstream show app
+      lb backend list
+      lb backend list app --view cluster
     """
     path = path_of("v1", "upstreams", *([upstream] if upstream else []))
     plain = find_admin().get(path, consistent=consistent, view=view).plain
@@ -135,7 +189,7 @@ def _print_upstreams(plain: dict[str, Any], view: str | None) -> None:
 
 def _print_upstream(plain: dict[str, Any], view: str | None) -> None:
     if plain["panic"]:
-        say("too few backends are healthy: health is ignored (panic)")
+        say("panic mode: too few backends are healthy, so health status is ignored")
     if view:
         _print_members(plain)
     else:
@@ -145,7 +199,7 @@ def _print_upstream(plain: dict[str, Any], view: str | None) -> None:
         if each.get("changed") and (each["state"] != "active" or each.get("until")):
             say(f"{each['name'] or each['address']} is {intent_of(each)}")
     for each in plain["leaving"]:
-        say(f"leaving: {each['address']}, {each['in_flight']} requests left")
+        say(f"being removed: {each['address']}, {each['in_flight']} requests in flight")
 
 
 @upstream.command()
@@ -153,7 +207,14 @@ def _print_upstream(plain: dict[str, Any], view: str | None) -> None:
 @output_option
 @click.argument("upstream", shell_complete=upstream_names)
 def export(upstream: str) -> None:
-    """The backends as they stand, as TOML to put into the file."""
+    """Print an upstream's current backends as TOML for the config file.
+
+    Backend states such as "draining" are not exported.
+
+    \b
+    Examples:
+      lb upstream export app
+    """
     plain = find_admin().get(path_of("v1", "upstreams", upstream)).plain
     entries = []
     for each in plain["backends"]:
@@ -173,37 +234,82 @@ def export(upstream: str) -> None:
     put("]")
     for each in plain["backends"]:
         if each["state"] != "active":
-            say(f"{each['name'] or each['address']} is {each['state']}; a file holds no state")
+            say(f"{each['name'] or each['address']} is {each['state']}; the state is not exported")
 
 
 @upstream.command("remove")
 @write_options
 @click.argument("upstream", shell_complete=upstream_names)
 def remove_upstream(upstream: str) -> None:
-    """Forget an upstream that no config names any more."""
+    """Remove an upstream that is no longer in any config file.
+
+    \b
+    Examples:
+      lb upstream remove old-app
+    """
     tell(write("DELETE", path_of("v1", "upstreams", upstream)), f"removed upstream {upstream}")
 
 
 @backend.command()
 @write_options
 @wait_option
-@click.option("--ttl", metavar="15s", type=DURATION, help="Gone by itself unless renewed so often.")
-@click.option("--weight", type=click.IntRange(0, 1000), help="Its share; 1 if unset.")
-@click.option("--backup", is_flag=True, default=None, help="Used only when no other is left.")
-@click.option("--name", help="A stable identity: the key in URLs, metrics and hashing.")
-@click.option("--state", type=click.Choice(["active", "draining", "disabled"]))
-@click.option("--label", "labels", type=LABEL, multiple=True, help="key=value; may be repeated.")
-@click.option("--new", is_flag=True, help="Refuse if it is there already.")
+@click.option(
+    "--ttl",
+    type=DURATION,
+    help=(
+        "Lease duration, such as 15s. The backend is removed unless its lease is renewed within"
+        " this time."
+    ),
+)
+@click.option(
+    "--weight",
+    type=click.IntRange(0, 1000),
+    help="Relative share of the upstream's traffic. Defaults to 1.",
+)
+@click.option(
+    "--backup",
+    is_flag=True,
+    default=None,
+    help="Use the backend only when no primary backend is available.",
+)
+@click.option(
+    "--name",
+    help=(
+        "Stable name that identifies the backend in commands, API URLs, metrics and hashing."
+        " Defaults to the address."
+    ),
+)
+@click.option(
+    "--state",
+    type=click.Choice(["active", "draining", "disabled"]),
+    help="State of the backend. A new backend is active by default.",
+)
+@click.option(
+    "--label",
+    "labels",
+    type=LABEL,
+    multiple=True,
+    help="Label, written as key=value. Can be repeated.",
+)
+@click.option("--new", is_flag=True, help="Fail if the backend already exists.")
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) -> None:
-    """Add a backend; for one that is there, replace what is said of it."""
+    """Add a backend to an upstream.
+
+    If the backend already exists, its settings are replaced.
+
+    \b
+    Examples:
+      lb backend add app 10.0.0.4:8080
+      lb backend add app 10.0.0.5:8080 --name web-2 --weight 2 --wait all
+    """
     body = _said(words)
     if name:
         body["address"] = address
     headers = {"If-None-Match": "*"} if new else {}
     written = write("PUT", _path(upstream, name or address), body, headers=headers)
-    done = "added" if written.status == 201 else "it is there already, now as said:"
+    done = "added" if written.status == 201 else "updated existing backend"
     tell(written, f"{done} {name or address}")
 
 
@@ -211,15 +317,44 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
 @write_options
 @for_option
 @wait_option
-@click.option("--ttl", metavar="15s", type=DURATION, help="Gone by itself unless renewed so often.")
-@click.option("--weight", type=click.IntRange(0, 1000), help="Its share of the traffic.")
-@click.option("--backup/--no-backup", default=None, help="Used only when no other is left.")
-@click.option("--address", "moved", metavar="ADDRESS", help="Where the named backend now is.")
-@click.option("--label", "labels", type=LABEL, multiple=True, help="key=value; key= takes away.")
+@click.option(
+    "--ttl",
+    type=DURATION,
+    help=(
+        "Lease duration, such as 15s. The backend is removed unless its lease is renewed within"
+        " this time."
+    ),
+)
+@click.option(
+    "--weight", type=click.IntRange(0, 1000), help="Relative share of the upstream's traffic."
+)
+@click.option(
+    "--backup/--no-backup",
+    default=None,
+    help="Use the backend only when no primary backend is available.",
+)
+@click.option(
+    "--address", "moved", metavar="ADDRESS", help="New address for a backend that has a name."
+)
+@click.option(
+    "--label",
+    "labels",
+    type=LABEL,
+    multiple=True,
+    help="Label to set, written as key=value. Use key= to remove a label. Can be repeated.",
+)
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
-    """Change what is named, and nothing else."""
+    """Change a backend's weight, address or other settings.
+
+    Settings that you do not specify are not changed. ADDRESS is the backend's name or address.
+
+    \b
+    Examples:
+      lb backend set app web-2 --weight 5
+      lb backend set app web-2 --weight 1 --for 30m
+    """
     body = _said(words) | ({"address": moved} if moved else {})
     if not body:
         raise UsageError("nothing to set", "add --weight, --backup, --address, --ttl or --label")
@@ -232,12 +367,24 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
 @click.option(
     "--wait",
     type=DURATION_OR_ALL,
-    help="Until its last request here is done, at most so long; all: until all members drain it.",
+    help=(
+        "Wait up to DURATION until no instance has requests in flight to the backend. With 'all',"
+        " wait only until all live members have applied the change."
+    ),
+    metavar="DURATION|all",
 )
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def drain(upstream: str, address: str, wait: float | str | None) -> None:
-    """No new requests; what runs is finished."""
+    """Stop sending new requests to a backend, and let in-flight requests finish.
+
+    ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
+
+    \b
+    Examples:
+      lb backend drain app 10.0.0.4:8080 --wait 60s
+      lb backend drain app web-2 --for 30m --note "kernel update"
+    """
     everywhere = "all" if wait == "all" else None
     written = _set_state(upstream, address, "draining", wait=everywhere)
     tell(written, f"draining {address}")
@@ -252,7 +399,14 @@ def drain(upstream: str, address: str, wait: float | str | None) -> None:
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def enable(upstream: str, address: str) -> None:
-    """Let it take requests again."""
+    """Resume sending requests to a drained or disabled backend.
+
+    ADDRESS is the backend's name or address.
+
+    \b
+    Examples:
+      lb backend enable app 10.0.0.4:8080
+    """
     tell(_set_state(upstream, address, "active"), f"enabled {address}")
 
 
@@ -263,18 +417,33 @@ def enable(upstream: str, address: str) -> None:
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def disable(upstream: str, address: str) -> None:
-    """Take it out without removing it: no requests at all."""
+    """Stop sending any requests to a backend, without removing it.
+
+    ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
+
+    \b
+    Examples:
+      lb backend disable app 10.0.0.4:8080 --note "disk failure"
+    """
     tell(_set_state(upstream, address, "disabled"), f"disabled {address}")
 
 
 @backend.command()
 @write_options
 @wait_option
-@query("--now", is_flag=True, help="Cut what runs there.")
+@query("--now", is_flag=True, help="Abort the backend's in-flight requests.")
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def remove(upstream: str, address: str) -> None:
-    """Take it out of the registry; what runs is finished, or cut with --now."""
+    """Remove a backend from an upstream.
+
+    ADDRESS is the backend's name or address. In-flight requests are allowed to finish unless you
+    use --now.
+
+    \b
+    Examples:
+      lb backend remove app 10.0.0.4:8080
+    """
     tell(write("DELETE", _path(upstream, address)), f"removed {address}")
 
 
@@ -286,16 +455,21 @@ def remove(upstream: str, address: str) -> None:
 @click.argument("upstream", shell_complete=upstream_names)
 @click.argument("address", shell_complete=backend_names)
 def force(to: str, upstream: str, address: str) -> None:
-    """Have a backend up or down on this instance alone, whatever group and checks say.
+    """Force a backend up or down on this instance only.
 
-    It needs no quorum, no other instance learns of it, and it is gone after a restart.
-    `auto` ends it.
+    The override takes precedence over health checks and over the backend's state in the cluster. It
+    works without a quorum, is not replicated, and is lost on restart. Use "auto" to clear it.
+
+    \b
+    Examples:
+      lb backend force down app 10.0.0.4:8080
+      lb backend force auto app 10.0.0.4:8080
     """
     plain = write("POST", f"{_path(upstream, address)}/force", {"to": to}).plain
-    where = f"on instance {plain['member']} alone"
-    done = f"{address} is forced {to}, {where}; lb backend force auto ends it"
+    where = f"on instance {plain['member']} only"
+    done = f"{address} is forced {to} {where}; to undo, use `lb backend force auto`"
     if to == "auto":
-        done = f"{address} is as the group sees it again, {where}"
+        done = f"{address} is no longer forced on instance {plain['member']}"
     answer(plain, done)
 
 
@@ -305,7 +479,10 @@ def _set_state(upstream: str, address: str, state: str, **more: Any) -> Answer:
     except ProblemError as error:
         if error.code == "no-quorum":
             to = "up" if state == "active" else "down"
-            force = f"`lb backend force {to} {upstream} {address}` does without, on one instance"
+            force = (
+                f"`lb backend force {to} {upstream} {address}` works without a quorum, on one"
+                " instance"
+            )
             error.hint = "; ".join(filter(None, (error.hint, force)))
         raise
 
@@ -318,16 +495,18 @@ def tell(written: Answer, done: str) -> None:
 
 def _say_who_is_behind(plain: dict[str, Any]) -> None:
     if behind := plain.get("behind"):
-        say(f"committed, but not every worker of these routes by it yet: {', '.join(behind)}")
+        say(
+            f"committed, but not yet applied by all workers of these instances: {', '.join(behind)}"
+        )
     if unreachable := plain.get("unreachable"):
-        say(f"committed; these could not be asked: {', '.join(unreachable)}")
+        say(f"committed, but these instances are unreachable: {', '.join(unreachable)}")
     if behind or unreachable:
         return
     own = plain.get("backend") or {}
     if "expires" in own and own["reason"]:  # As a register token is told.
-        say(f"nothing is sent there: {own['reason']}")
+        say(f"the backend receives no traffic: {own['reason']}")
     elif not plain["routed"]:
-        say("committed, but not every worker routes by it yet; lb status shows why")
+        say("committed, but not yet applied by all workers; run `lb status` to see why")
 
 
 def _wait_drained(
@@ -351,11 +530,14 @@ def _wait_drained(
 
     if not wait_for(drained, max(seconds, 2 * COUNTED_SECONDS)) and shown:
         places = ", ".join(f"{what} on {member}" for member, what in shown.items())
-        hint = "wait longer, or cut them: lb backend remove --now"
+        hint = "wait longer, or abort the requests with `lb backend remove --now`"
         if {PERHAPS, AWAY} & {*shown.values()}:
-            hint = "who cannot be asked may still send it some: see lb cluster status"
+            hint = (
+                "instances that have not confirmed the drain may still send requests; see `lb"
+                " cluster status`"
+            )
         raise OperatorError(f"{address} is not drained after {seconds:g} s: {places}", hint)
-    unasked = f"; not asked, as silent: {', '.join(shown)}" if shown else ""
+    unasked = f"; unreachable instances were not checked: {', '.join(shown)}" if shown else ""
     say(f"{address} has no requests left{unasked}")
 
 
@@ -428,14 +610,17 @@ def _print_members(plain: dict[str, Any]) -> None:
         if "error" in said:
             say(f"{name}: {said['error']}")
         elif said["revision"] < plain["revision"]:
-            say(f"{name} routes by revision {said['revision']}, this is of {plain['revision']}")
+            say(
+                f"{name} is still at revision {said['revision']}; this listing is from revision"
+                f" {plain['revision']}"
+            )
 
 
 def seen_by(said: dict[str, Any] | None) -> str:
     """Say how a member finds a backend."""
     if not said or not said.get("health"):
         return "-"
-    how = said["health"] if said["usable"] else f"out: {said['reason']}"
+    how = said["health"] if said["usable"] else f"unusable: {said['reason']}"
     return f"{how}, {said['in_flight']} in flight" if said["in_flight"] else how
 
 

@@ -18,6 +18,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 KEPT: Final = "lb.cli.kept."  # In click's notes of one call: what such an option said.
 QUERY: Final = "lb.cli.query"
+CONFIG_HELP: Final = (
+    "Path of the config file. Defaults to $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."
+)
 
 
 def said(name: str) -> Any:
@@ -58,12 +61,24 @@ def all_of(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 
 
 admin_options = all_of(
-    kept("--admin", metavar="URL", help="The instance: http(s)://host:port or unix:/path."),
-    kept("-c", "--config", metavar="FILE", help="The config file whose admin.address is meant."),
+    kept(
+        "--admin",
+        metavar="URL",
+        help="Address of the admin API: http(s)://host:port or unix:/path.",
+    ),
+    kept(
+        "-c",
+        "--config",
+        metavar="FILE",
+        help="Config file from which to read the admin API address (admin.address).",
+    ),
     kept(
         "--ca",
         metavar="FILE",
-        help="Whose certificate over TLS to believe; else $LB_CA, or the system's authorities.",
+        help=(
+            "CA certificates (PEM) for verifying the admin API. Defaults to $LB_CA or the"
+            " system's CAs."
+        ),
     ),
 )
 output_option = kept(
@@ -71,7 +86,13 @@ output_option = kept(
     "--output",
     type=click.Choice(["text", "json"]),
     default="text",
-    help="How to print what was found.",
+    show_default=True,
+    help="Output format.",
 )
-note_option = query("--note", default="", metavar="TEXT", help="Why, for those who look later.")
-yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask first.")
+note_option = query(
+    "--note",
+    default="",
+    metavar="TEXT",
+    help="Reason for the change, recorded in the change history.",
+)
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")

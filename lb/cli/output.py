@@ -68,9 +68,11 @@ def confirm(what: str, yes: bool) -> None:
         return
     say(what)
     if not sys.stdin.isatty():
-        raise UsageError("nobody is there to be asked", "add --yes if that is what you want")
-    if not click.confirm("Go on?", err=True):
-        raise OperatorError("nothing was done")
+        raise UsageError(
+            "cannot ask for confirmation: standard input is not a terminal", "add --yes to confirm"
+        )
+    if not click.confirm("Continue?", err=True):
+        raise OperatorError("cancelled; nothing was changed")
 
 
 def utc_time(at: float) -> str:

@@ -46,12 +46,14 @@ def named_by_config(given: str | None) -> Named | None:
             named = named_in(path, ours=path == HERE != meant)
             if path == meant or path != HERE or not (reason := _why_not(path, named)):
                 return named
-            say(f"./{path} {reason}, so it is left alone: name it with -c if it is meant")
+            say(f"ignoring ./{path} because it {reason}; to use it anyway, pass it with -c")
         except (OSError, UnicodeError) as error:
             if path == given:
-                raise UsageError(f"{path} cannot be read: {error}", "see -c") from None
+                raise UsageError(
+                    f"cannot read {path}: {error}", "check the path given with -c"
+                ) from None
             if not isinstance(error, FileNotFoundError):
-                say(f"{path} cannot be read, so its admin.address is not known: {error}")
+                say(f"cannot read admin.address from {path}: {error}")
             if path == os.environ.get("LB_CONFIG"):
                 return None  # The file that is meant is known; others are not.
     return None
@@ -67,7 +69,7 @@ def _why_not(path: str, named: Named | None) -> str:
     if reason := foreign(os.stat(path)):
         return reason
     if named is not None and not _is_here(named.address):
-        return f"names an admin that is elsewhere, {named.address}"
+        return f"sets admin.address to another host ({named.address})"
     return ""
 
 
@@ -75,7 +77,7 @@ def foreign(status: os.stat_result) -> str:
     """Say why a file may hold what somebody else wants; nothing if it is ours."""
     if status.st_uid not in (0, os.geteuid()):
         return "belongs to another user"
-    return "may be written by everybody" if status.st_mode & stat.S_IWOTH else ""
+    return "is world-writable" if status.st_mode & stat.S_IWOTH else ""
 
 
 def _is_here(address: str) -> bool:

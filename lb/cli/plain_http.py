@@ -65,7 +65,7 @@ class HttpConnection:
             named["Content-Length"] = str(len(body))
         lines = [f"{method} {target} HTTP/1.1", *(f"{name}: {named[name]}" for name in named)]
         if any(ord(each) < 0x20 for line in lines for each in line):
-            raise ValueError("no header may have a line's end in it")
+            raise ValueError("a header must not contain control characters")
         self._sock.sendall("\r\n".join([*lines, "", ""]).encode("latin-1") + body)
         status, fields = 100, dict[str, str]()
         while status < 200:
@@ -84,7 +84,7 @@ class HttpConnection:
         version, _, rest = self._line().partition(" ")
         status = rest[:3]
         if not version.startswith("HTTP/1.") or not (status.isascii() and status.isdigit()):
-            raise NotHttpError("what came is not HTTP")
+            raise NotHttpError("the response is not valid HTTP")
         fields = {"connection": "close"} if version == "HTTP/1.0" else dict[str, str]()
         for _ in range(LINES_MAX):
             line = self._line()
@@ -92,13 +92,13 @@ class HttpConnection:
                 return int(status), fields
             name, _, value = line.partition(":")
             fields[name.lower()] = value.strip()
-        raise NotHttpError("the head of the answer does not end")
+        raise NotHttpError("the response has too many headers")
 
     def _chunks(self, most: int) -> bytes:
         pieces, left = [], most
         while size := _number(self._line().partition(";")[0], 16):
             if size > left:
-                raise NotHttpError("the answer is too long")
+                raise NotHttpError("the response is too large")
             pieces.append(self._take(size))
             left -= size
             self._line()
@@ -109,15 +109,15 @@ class HttpConnection:
     def _line(self) -> str:
         line = self._answers.readline(LINE_BYTES_MAX)
         if not line:
-            raise ConnectionResetError("it closed the connection without an answer")
+            raise ConnectionResetError("the server closed the connection without a response")
         if not line.endswith(b"\n"):
-            raise NotHttpError("what came is not HTTP")
+            raise NotHttpError("the response is not valid HTTP")
         return line.rstrip(b"\r\n").decode("latin-1")
 
     def _take(self, size: int) -> bytes:
         data = self._answers.read(size)
         if len(data) < size:
-            raise NotHttpError("the connection ended within the answer")
+            raise NotHttpError("the connection closed in the middle of the response")
         return data
 
     def close(self) -> None:
@@ -130,4 +130,4 @@ def _number(text: str, base: int) -> int:
     try:
         return int(text.strip(), base)
     except ValueError:
-        raise NotHttpError("what came is not HTTP") from None
+        raise NotHttpError("the response is not valid HTTP") from None

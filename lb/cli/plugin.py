@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from lb.cli.options import output_option
+from lb.cli.options import CONFIG_HELP, output_option
 from lb.cli.output import answer, print_json, print_table, put, say, wants_json
 from lb.cli.tree import CommandGroup
 from lb.config.find import find_config
@@ -46,14 +46,27 @@ ANSWERS = (
 
 @click.group(cls=CommandGroup)
 def plugin() -> None:
-    """List, check and begin plugins."""
+    """List, test and create plugins.
+
+    \b
+    Examples:
+      lb plugin list
+      lb plugin new my_filter
+    """
 
 
 @plugin.command(name="list")
-@click.option("-c", "--config", "path", metavar="FILE", help="The config file.")
+@click.option("-c", "--config", "path", metavar="FILE", help=CONFIG_HELP)
 @output_option
 def list_(path: str | None) -> None:
-    """All plugins that could be used: those that come with Accord, of folders, of packages."""
+    """List the available plugins and where the config uses them.
+
+    Includes built-in plugins, plugins in plugins.dirs, and enabled plugins from installed packages.
+
+    \b
+    Examples:
+      lb plugin list -c lb.toml
+    """
     folders: list[str] = []
     enable: list[str] = []
     used: dict[str, list[str]] = {}
@@ -63,7 +76,10 @@ def list_(path: str | None) -> None:
         except ConfigErrors as error:  # Most likely of a plugin, whose name is looked for here.
             if path is not None:
                 raise
-            say(f"warning: only those that come with Accord: {error.problems[0].file} has errors")
+            say(
+                f"warning: listing only built-in plugins because {error.problems[0].file} has"
+                " errors"
+            )
         else:
             folders, enable = config.plugins.dirs, config.plugins.enable
             for place, use in uses_in(config.plugins, config.listener, config.route):
@@ -83,32 +99,50 @@ def list_(path: str | None) -> None:
                 {
                     "name": name,
                     "kind": sort.replace("_", " "),
-                    "from": "comes with Accord" if own else code["file"],
+                    "from": "built-in" if own else code["file"],
                     "used": sorted(set(used.get(name, []))) if sort == "plugin" else [],
                     "about": _about(code, sort, name),
                 }
             )
     table = [(r["name"], r["kind"], r["from"], ", ".join(r["used"]), r["about"]) for r in rows]
-    headers = ("NAME", "KIND", "FROM", "USED", "ABOUT")
+    headers = ("NAME", "KIND", "FROM", "USED BY", "DESCRIPTION")
     answer({"plugins": rows}, lambda: print_table(headers, table))
 
 
 @plugin.command()
 @click.argument("file")
-@click.option("--settings", metavar="TOML", default="", help="What is to stand beside `use`.")
+@click.option(
+    "--settings",
+    metavar="TOML",
+    default="",
+    help=(
+        "Plugin settings in TOML, as in the config file. Separate several settings with semicolons."
+    ),
+)
 @output_option
 def check(file: str, settings: str) -> None:
-    """Load FILE, make its plugin, and send recorded requests through it."""
+    """Load a plugin file and test it with sample requests.
+
+    Reports errors and the average time that each synchronous hook takes.
+
+    \b
+    Examples:
+      lb plugin check plugins/my_filter.py
+      lb plugin check plugins/my_filter.py --settings 'blocked = ["/admin"]'
+    """
     try:
         found = read(file, own=True)
         module = module_of(found.as_plain())
         names = [name for sort, name in found.names if sort == "plugin"]
         others = [each for each in found.names if each[0] != "plugin"]
         if not names and not others:
-            raise PluginError("there is no plugin in it", "write a class with Plugin as base", file)
+            raise PluginError("the file defines no plugin", "define a subclass of Plugin", file)
         for sort, name in others:
             if name not in registered_in(module, sort):
-                raise PluginError(f"{name} is not what it is said to be", file=file)
+                raise PluginError(
+                    f"{name} is declared in the file, but loading the file does not register it",
+                    file=file,
+                )
         cls = class_of(found.as_plain(), names[0]) if names else None
         said = None if cls is None else _tried(cls, _settings(settings), file)
     except PluginError as error:
@@ -117,27 +151,47 @@ def check(file: str, settings: str) -> None:
         print_json({"ok": True, "file": file, "names": list(found.names), "hooks": said or {}})
         return
     for sort, name in found.names:
-        put(f"{file}: {sort.replace('_', ' ')} {name}: good")
+        put(f"{file}: {sort.replace('_', ' ')} {name}: ok")
     for hook, (calls, seconds) in (said or {}).items():
         put(f"  {hook}: {calls} calls, {seconds / calls * 1e6:.1f} us each")
         if seconds / calls > SLOW_S:
-            say(f"warning: {hook} keeps all other requests waiting; make it async, or faster")
+            say(
+                f"warning: {hook} is slow and blocks all other requests in its worker; make it"
+                " async or faster"
+            )
 
 
 @plugin.command()
 @click.argument("name")
-@click.option("--dir", "folder", default="plugins", help="Where to write it.")
+@click.option(
+    "--dir",
+    "folder",
+    metavar="DIR",
+    default="plugins",
+    show_default=True,
+    help="Directory in which to create the files.",
+)
 def new(name: str, folder: str) -> None:
-    """Write plugins/NAME.py, a plugin that works, and a test of it."""
+    """Create a working plugin and its test from a template.
+
+    Writes NAME.py and test_NAME.py to the plugin directory.
+
+    \b
+    Examples:
+      lb plugin new my_filter
+    """
     if NAME.fullmatch(name) is None or not name.replace("-", "_").isidentifier():
-        raise OperatorError(f'"{name}" is not a name for a plugin', "letters, digits and _")
+        raise OperatorError(
+            f'"{name}" is not a valid plugin name',
+            "use letters, digits and underscores, and start with a letter",
+        )
     stem = name.replace("-", "_")
     cls = "".join(part.capitalize() for part in stem.split("_"))
     place = Path(folder)
     files = {place / f"{stem}.py": SKELETON, place / f"test_{stem}.py": TEST}
     there = [str(each) for each in files if each.exists()]
     if there:
-        raise OperatorError(f"{there[0]} is there already", "choose another name")
+        raise OperatorError(f"{there[0]} already exists", "choose another name")
     try:
         place.mkdir(mode=0o755, parents=True, exist_ok=True)
         for each, text in files.items():
@@ -145,10 +199,10 @@ def new(name: str, folder: str) -> None:
             each.write_text(words, encoding="utf-8")
             each.chmod(0o644)
     except OSError as error:
-        raise OperatorError(f"{place} cannot be written: {error.strerror}") from None
+        raise OperatorError(f"cannot write to {place}: {error.strerror}") from None
     say(f"wrote {', '.join(map(str, files))}")
-    say(f"next: lb plugin check {place / f'{stem}.py'}; python -m pytest {place}")
-    say(f'then in lb.toml: [plugins] dirs = ["{folder}"], and plugins = ["{name}"] in a route')
+    say(f"test it with `lb plugin check {place / f'{stem}.py'}` and `python -m pytest {place}`")
+    say(f'to use it, set dirs = ["{folder}"] in [plugins] and plugins = ["{name}"] in a route')
 
 
 def _about(code: dict[str, str], sort: str, name: str) -> str:
@@ -166,7 +220,9 @@ def _settings(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text.replace(";", "\n"))
     except tomllib.TOMLDecodeError as error:
-        raise OperatorError(f"--settings is not TOML: {error}", "like 'rate = \"1/s\"'") from None
+        raise OperatorError(
+            f"--settings is not valid TOML: {error}", "for example: 'rate = \"1/s\"'"
+        ) from None
 
 
 def _tried(
@@ -180,7 +236,9 @@ def _tried(
         first = values[0]
         key = ".".join(map(str, first["loc"]))
         said = f"{key}: {first['msg']}" if key else first["msg"]
-        raise PluginError(f"settings: {said}", "say them: --settings 'key = \"value\"'", file)
+        raise PluginError(
+            f"settings: {said}", "pass settings with --settings 'key = \"value\"'", file
+        )
     took: dict[str, tuple[int, float]] = {}
     head = TRIED[0]
 
@@ -205,7 +263,10 @@ def _tried(
     ) as error:  # fmt: skip
         first_line = head.partition("\n")[0]
         raise PluginError(
-            f'it failed on "{first_line}": {described(error)}', "", file, line_in(error, file)
+            f'the plugin failed on the request "{first_line}": {described(error)}',
+            "",
+            file,
+            line_in(error, file),
         ) from None
     return took
 
@@ -222,7 +283,7 @@ def _timed(hook: Any, name: str, took: dict[str, tuple[int, float]]) -> Any:
     return timed
 
 
-SKELETON = '''"""Say here in one line what NAME does: `lb plugin list` shows it."""
+SKELETON = '''"""Describe NAME in one line here. `lb plugin list` shows this line."""
 
 from __future__ import annotations
 
@@ -232,29 +293,29 @@ from lb.plugin import Plugin, Reply, Request, Response, option, reply
 
 
 class CLASS(Plugin["CLASS.Config"]):
-    """What it is for, and for whom."""
+    """Reject requests for blocked paths, and add a header to responses."""
 
     name = "NAME"
 
     @dataclass
     class Config:
-        """What may stand beside `use = "NAME"`."""
+        """Settings that the config file can specify next to `use = "NAME"`."""
 
-        blocked: list[str] = option("Paths to refuse.", [])
-        header: str = option("What responses carry.", "X-CLASS")
+        blocked: list[str] = option("Request paths to reject with 403.", [])
+        header: str = option("Name of the header to add to responses.", "X-CLASS")
 
     def on_request(self, req: Request) -> Reply | None:
-        """Refuse some; the rest goes on."""
+        """Return a reply to reject the request, or None to forward it."""
         if req.path in self.config.blocked:
             return reply(403)
         return None
 
     def on_response(self, req: Request, res: Response) -> None:
-        """Mark what comes back."""
+        """Add the header before the response is sent to the client."""
         res.headers.set(self.config.header, "seen")
 '''
 
-TEST = '''"""Run it with: python -m pytest."""
+TEST = '''"""Tests for the NAME plugin. Run them with `python -m pytest`."""
 
 from pathlib import Path
 
@@ -263,14 +324,14 @@ from lb.testing import call
 PLUGIN = Path(__file__).with_name("STEM.py")
 
 
-def test_what_is_blocked_is_refused() -> None:
+def test_blocked_path_is_rejected() -> None:
     outcome = call(PLUGIN, "GET /secret", config={"blocked": ["/secret"]})
 
     assert outcome.got.status == 403
     assert outcome.sent is None
 
 
-def test_the_rest_goes_on_and_is_marked() -> None:
+def test_other_paths_are_forwarded_and_get_the_header() -> None:
     outcome = call(PLUGIN, "GET /", response="200 OK", response_body=b"hello")
 
     assert outcome.reply is None

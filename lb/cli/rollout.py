@@ -29,7 +29,13 @@ class RolloutGroup(CommandGroup):
 
 @click.group(cls=RolloutGroup)
 def rollout() -> None:
-    """One config for all instances: everywhere, or nowhere."""
+    """Roll out one config to all instances, or roll it back.
+
+    \b
+    Examples:
+      lb rollout apply new.toml
+      lb rollout rollback
+    """
 
 
 @rollout.command()
@@ -39,20 +45,27 @@ def rollout() -> None:
 @click.option(
     "--confirm-within",
     type=DURATION,
-    metavar="TIME",
-    help="Revert after so long, unless lb rollout confirm comes first.",
+    help="Revert the rollout automatically unless `lb rollout confirm` is run within this time.",
 )
-@query("--force", is_flag=True, help="Even if an upstream keeps no active backend.")
+@query(
+    "--force",
+    is_flag=True,
+    help="Apply the config even if it leaves an upstream without an active backend.",
+)
 @click.argument("file", type=click.Path(dir_okay=False))
 def apply(file: str, confirm_within: float | None) -> None:
-    """Put a config in force on all instances, or on none.
+    """Apply a config file to all instances, or to none if any instance rejects it.
 
-    Each of them reads FILE with its own variables and certificates, and says yes or no; one no
-    is enough. What it says in [node] [cluster] [admin] [log] [access_log] is left out: that stays
-    each instance's own.
+    Each instance validates FILE with its own environment variables and certificates, and then
+    votes. A single rejection cancels the rollout.
+
+    The [node], [cluster], [admin], [log] and [access_log] sections are not rolled out. Each
+    instance keeps reading them from its own config file.
 
     \b
-    lb rollout apply --confirm-within 5m new.toml
+    Examples:
+      lb rollout apply new.toml
+      lb rollout apply --confirm-within 5m new.toml
     """
     body: Plain = {"config": _text(file), "name": os.path.basename(file)}
     if confirm_within:
@@ -63,10 +76,13 @@ def apply(file: str, confirm_within: float | None) -> None:
         problem = error.problem
         answer(problem, lambda: _print_votes(problem.get("rollout") or {}))
         raise
-    left_out = [f"[{each}] was left out: it is each instance's own" for each in plain["left_out"]]
-    since = f", as of revision {plain['revision']}"
-    replaced = f", and was {plain['state']} since: {plain['reason']}" if plain["ended"] else ""
-    done = f"rollout {plain['id']} is in force{since}{replaced}"
+    left_out = [
+        f"[{each}] was not rolled out: each instance reads it from its own config file"
+        for each in plain["left_out"]
+    ]
+    since = f" as of revision {plain['revision']}"
+    replaced = f", but has since been {plain['state']}: {plain['reason']}" if plain["ended"] else ""
+    done = f"rollout {plain['id']} became active{since}{replaced}"
     answer(plain, *left_out, done, lambda: _say_how_long(plain))
     if not plain["ended"]:
         _exit_by(plain["members"], plain["id"])
@@ -76,10 +92,14 @@ def apply(file: str, confirm_within: float | None) -> None:
 @admin_options
 @output_option
 def status() -> None:
-    """What is in force, and which instances go by it. Exit status 1 if one of them does not.
+    """Show the active rollout and which instances use it.
+
+    The exit status is 1 if an instance does not use the active rollout.
 
     \b
-    lb rollout status -o json | jq .active
+    Examples:
+      lb rollout status
+      lb rollout status -o json | jq .active
     """
     plain = find_admin().get("/v1/rollouts").plain
     answer(plain, lambda: _print_status(plain))
@@ -90,7 +110,12 @@ def status() -> None:
 @admin_options
 @output_option
 def history() -> None:
-    """What was rolled out, by whom, and what became of it; the newest first."""
+    """List past rollouts with their authors and results, newest first.
+
+    \b
+    Examples:
+      lb rollout history
+    """
     rollouts = find_admin().get("/v1/rollouts").plain["rollouts"]
     rows = [
         (
@@ -106,7 +131,7 @@ def history() -> None:
     ]
     answer(
         rollouts,
-        lambda: print_table(("ID", "OFFERED", "STATE", "FILE", "BY", "WHY", "CHANGED"), rows),
+        lambda: print_table(("ID", "STARTED", "STATE", "FILE", "BY", "REASON", "CHANGED"), rows),
     )
 
 
@@ -115,9 +140,16 @@ def history() -> None:
 @output_option
 @note_option
 def confirm() -> None:
-    """Let a rollout stay that would revert by itself."""
+    """Confirm the active rollout so that it is not reverted automatically.
+
+    This is needed only for a rollout that was applied with --confirm-within.
+
+    \b
+    Examples:
+      lb rollout confirm
+    """
     plain = _end("confirm")
-    answer(plain, f"rollout {plain['id']} stays")
+    answer(plain, f"rollout {plain['id']} is confirmed")
 
 
 @rollout.command()
@@ -125,9 +157,13 @@ def confirm() -> None:
 @output_option
 @note_option
 def rollback() -> None:
-    """Go back, on all instances, to what was in force before; or call off a vote.
+    """Restore the previous config on all instances, or cancel a pending rollout.
 
-    Backends become what they were, too. Nobody votes: it was good before.
+    The previous backends are restored too. The instances do not vote on a rollback.
+
+    \b
+    Examples:
+      lb rollout rollback --note "error rate increased"
     """
     plain = _end("rollback")
     answer(plain, f"rollout {plain['id']} is {plain['state']}")
@@ -138,13 +174,21 @@ def rollback() -> None:
 @output_option
 @note_option
 def detach() -> None:
-    """Let each instance's own file count again, from its next reload or start on.
+    """Return control of the config to each instance's own config file.
 
-    Nothing changes by this alone. Bring the files up to date first: what is in force lies in
-    each data_dir as rollout.toml.
+    The running config does not change until an instance is reloaded or restarted. Update the config
+    files first. The rolled-out config is stored as rollout.toml in each instance's data_dir.
+
+    \b
+    Examples:
+      lb rollout detach
     """
     plain = _end("detach")
-    answer(plain, f"rollout {plain['id']} is detached; lb reload reads the file")
+    answer(
+        plain,
+        f"rollout {plain['id']} is detached; run `lb reload` on each instance to load its own"
+        " config file",
+    )
 
 
 def _end(how: str) -> Plain:
@@ -152,7 +196,7 @@ def _end(how: str) -> Plain:
     known = find_admin().get("/v1/rollouts").plain
     id_ = (known["voting"] if how == "rollback" else None) or known["active"]
     if id_ is None:
-        raise OperatorError(f"nothing is rolled out: there is nothing to {how}")
+        raise OperatorError(f"`lb rollout {how}` requires an active rollout, but there is none")
     return _post(f"/{id_}/{how}", {})
 
 
@@ -163,7 +207,7 @@ def _post(path: str, body: Plain) -> Plain:
 def _print_status(plain: Plain) -> None:
     active = _find(plain, plain["active"])
     if active is None:
-        say("nothing is rolled out: each instance goes by its own file")
+        say("no rollout is active: each instance uses its own config file")
     else:
         put(f"rollout {active['id']}  {active['state']}  {active['name']}, {_whose(active)}")
         if active["changed"]:
@@ -173,7 +217,7 @@ def _print_status(plain: Plain) -> None:
         put(f"rollout {voting['id']}  voting  {voting['name']}, {_whose(voting)}")
         _print_votes(voting)
     rows = [(name, _source(each), _problem(each)) for name, each in plain["members"].items()]
-    print_table(("INSTANCE", "GOES BY", "PROBLEM"), rows)
+    print_table(("INSTANCE", "CONFIG SOURCE", "PROBLEM"), rows)
 
 
 def _text(file: str) -> str:
@@ -181,11 +225,11 @@ def _text(file: str) -> str:
     try:
         return joined(file)
     except UnicodeDecodeError:
-        raise OperatorError(f"{file} cannot be read: it is not UTF-8") from None
+        raise OperatorError(f"cannot read {file}: it is not valid UTF-8") from None
     except ValueError as error:
         raise OperatorError(str(error)) from None
     except OSError as error:
-        raise OperatorError(f"{error.filename} cannot be read: {error.strerror}") from None
+        raise OperatorError(f"cannot read {error.filename}: {error.strerror}") from None
 
 
 def _find(plain: Plain, id_: int | None) -> Plain | None:
@@ -202,21 +246,21 @@ def _say_how_long(shown: Plain) -> None:
     if "confirm_by" in shown:
         left = span(max(shown["confirm_by"] - datetime.now().timestamp(), 0))
         at = utc_time(shown["confirm_by"])
-        say(f"it reverts in {left}, at {at}, unless: lb rollout confirm")
+        say(f"the rollout reverts in {left}, at {at}, unless you run `lb rollout confirm`")
 
 
 def _exit_by(members: Plain, wanted: int, *, aloud: bool = True) -> None:
     """End with status 1 if an instance does not go by what is in force."""
     behind = {name: each for name, each in members.items() if each.get("rollout") != wanted}
     for name, each in behind.items() if aloud else ():
-        say(f"{name} does not go by it: {_problem(each) or 'not yet'}")
+        say(f"{name} has not applied the rollout: {_problem(each) or 'still pending'}")
     click.get_current_context().exit(1 if behind else 0)
 
 
 def _source(member: Plain) -> str:
     if "rollout" not in member:
         return "?"
-    return f"rollout {member['rollout']}" if member["rollout"] else "its own file"
+    return f"rollout {member['rollout']}" if member["rollout"] else "local file"
 
 
 def _problem(member: Plain) -> str:

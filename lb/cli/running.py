@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from lb import supervisor
+from lb.cli.options import CONFIG_HELP
 from lb.config.addresses import BadAddressError, backend_address, listen_address
 from lb.config.find import find_config
 from lb.errors import StartError, UsageError, reason_of
@@ -26,24 +27,52 @@ PORT = click.IntRange(1, 65535)
 
 
 @click.command()
-@click.option("-c", "--config", metavar="FILE", help="The config file.")
-@click.option("--listen", metavar="ADDRESS", multiple=True, help="No file: accept here.")
-@click.option("--to", metavar="ADDRESS", multiple=True, help="No file: a backend; may be repeated.")
-@click.option("--admin", metavar="ADDRESS", help="No file: where the admin API is.")
+@click.option("-c", "--config", metavar="FILE", help=CONFIG_HELP)
+@click.option(
+    "--listen",
+    metavar="ADDRESS",
+    multiple=True,
+    help="Address to listen on, such as :8080. Can be repeated.",
+)
+@click.option(
+    "--to",
+    metavar="ADDRESS",
+    multiple=True,
+    help="Address of a backend. Can be repeated, or followed by more addresses.",
+)
+@click.option(
+    "--admin",
+    metavar="ADDRESS",
+    help="Address for the admin API to listen on, when no config file is used.",
+)
 @click.option(
     "--files",
     metavar="DIR",
     default="",
-    help="No file: serve this folder; what is not in it is for --to, if there is one.",
+    help=(
+        "Directory of static files to serve. With --to, requests that match no file are forwarded"
+        " to the backends."
+    ),
 )
 @click.option(
     "--tls",
     metavar="DOMAIN",
     multiple=True,
-    help="No file: serve it by https, at :443, with a certificate that is ordered.",
+    help=(
+        "Domain to serve over HTTPS, on :443 by default. The certificate is obtained"
+        " automatically, or self-signed for a private name. Can be repeated."
+    ),
 )
-@click.option("--http", metavar="ADDRESS", help="With --tls: what stands for :80.")
-@click.option("--acme", metavar="URL", help="With --tls: the authority, if not Let's Encrypt.")
+@click.option(
+    "--http",
+    metavar="ADDRESS",
+    help="Plain HTTP address for redirects and ACME challenges, instead of :80. Requires --tls.",
+)
+@click.option(
+    "--acme",
+    metavar="URL",
+    help="Directory URL of an ACME CA to use instead of Let's Encrypt. Requires --tls.",
+)
 @click.option("--fd", type=int, hidden=True)  # An upgrade's: the way to who started us.
 @click.argument("more", metavar="[ADDRESS]...", nargs=-1)
 @click.pass_context
@@ -57,13 +86,17 @@ def run(
     more: tuple[str, ...],
     **words: Any,
 ) -> None:
-    """Start this instance, in the foreground.
+    """Start an instance in the foreground.
+
+    The instance reads a config file. For a simple setup, you can use --listen, --to, --files and
+    --tls instead of a config file. These options cannot be combined with -c.
 
     \b
-    lb run -c lb.toml
-    lb run --listen :8080 --to 10.0.0.4:80 10.0.0.5:80
-    lb run --listen :8080 --files public
-    lb run --tls www.example.com --to 10.0.0.4:80
+    Examples:
+      lb run -c lb.toml
+      lb run --listen :8080 --to 10.0.0.4:80 10.0.0.5:80
+      lb run --listen :8080 --files public
+      lb run --tls www.example.com --to 10.0.0.4:80
     """
     fd, files = words.pop("fd"), words.pop("files")
     refuse_mixtures(config, listen, to or ((files,) if files else ()), admin, more, **words)
@@ -74,25 +107,41 @@ def run(
 
 
 @click.command()
-@click.option("--port", type=PORT, default=8080, show_default=True, help="The proxy's port.")
-@click.option("--admin-port", type=PORT, default=9900, show_default=True, help="The admin's port.")
+@click.option("--port", type=PORT, default=8080, show_default=True, help="Port of the proxy.")
+@click.option(
+    "--admin-port",
+    type=PORT,
+    default=9900,
+    show_default=True,
+    help="Port of the admin API and the dashboard.",
+)
 @click.option(
     "--backend-port",
     type=PORT,
     default=9001,
     show_default=True,
-    help="Where to look for three free ports for the backends.",
+    help="First port to try when looking for free ports for the backends.",
 )
 @click.option(
-    "--cluster", "group", is_flag=True, help="Three instances that agree, on three ports each."
+    "--cluster",
+    "group",
+    is_flag=True,
+    help=(
+        "Run a cluster of three instances, on consecutive ports starting at --port and"
+        " --admin-port."
+    ),
 )
 @click.pass_context
 def demo(ctx: click.Context, port: int, admin_port: int, backend_port: int, group: bool) -> None:
-    """Three toy backends, the proxy, the dashboard and a trickle of load, to try things out.
+    """Run a local demo with sample backends, traffic and the dashboard.
+
+    Starts the proxy with three backends, sends it a few requests per second, and suggests commands
+    to try. Press Ctrl-C to stop the demo and delete its data.
 
     \b
-    lb demo
-    lb demo --cluster
+    Examples:
+      lb demo
+      lb demo --cluster
     """
     from lb.cli import demo as lb_demo  # noqa: PLC0415 - an instance would carry it all its life
 
@@ -113,27 +162,29 @@ def refuse_mixtures(
     tls = words["tls"]
     if config and (listen or to or admin or tls):
         raise UsageError(
-            "-c names a file, --listen, --to, --files and --tls do without one",
-            "use one or the other",
+            "-c cannot be combined with --listen, --to, --files, --tls or --admin",
+            "use either a config file or these options",
         )
     if more and not to:
         raise UsageError(
-            f'"{more[0]}" is not expected here',
-            f"write -c {more[0]} to run that file, or --listen :8080 --to {more[0]}",
+            f'unexpected argument "{more[0]}"',
+            f"use -c {more[0]} for a config file, or --listen :8080 --to {more[0]} for a backend",
         )
     if listen and not to:
         raise UsageError("--listen needs a backend", "add --to HOST:PORT, or --files DIR")
     if tls and not to:
         raise UsageError("--tls needs a backend", "add --to HOST:PORT, or --files DIR")
     if not tls and (words["http"] or words["acme"]):
-        raise UsageError("--http and --acme go with --tls", "add --tls DOMAIN")
+        raise UsageError("--http and --acme require --tls", "add --tls DOMAIN")
     if to and not listen and not tls:
         raise UsageError(
-            "--to needs an address to accept on, and so does --files",
+            "--to and --files need an address to listen on",
             "add --listen :8080, or --tls DOMAIN",
         )
     if admin and not to:
-        raise UsageError("--admin goes with --listen and --to", "in a file it is admin.address")
+        raise UsageError(
+            "--admin requires --to or --files", "with a config file, set admin.address instead"
+        )
 
 
 def _secured(listen: tuple[str, ...], **words: Any) -> Secured:
@@ -188,8 +239,8 @@ def _written(text: str, folder: str) -> Path:
 
 def _no_place(error: OSError) -> StartError:
     return StartError(
-        f"there is no place for what is kept while it runs: {reason_of(error)}",
-        "let $TMPDIR name a folder that it can write to",
+        f"cannot create a temporary data directory: {reason_of(error)}",
+        "set $TMPDIR to a writable directory",
     )
 
 
@@ -216,7 +267,7 @@ def config_text(
     lines += [tls.certificates(), ""] if tls else [""]
     if files:
         if not os.path.isdir(files):
-            raise UsageError(f"{files} is no folder", "name one that is there")
+            raise UsageError(f"{files} is not a directory", "pass an existing directory to --files")
         lines += ["[route.files]", f"files = {json.dumps(os.path.abspath(files))}"]
         lines += ['upstream = "main"', ""] if to else [""]
     if to:

@@ -66,8 +66,8 @@ class Secured:
             (data_dir / "acme").symlink_to(kept.absolute())
         except OSError as error:
             raise StartError(
-                f"certificates cannot be kept in {self.state}: {reason_of(error)}",
-                "let XDG_STATE_HOME name a folder that this user can write to",
+                f"cannot store certificates in {self.state}: {reason_of(error)}",
+                "set $XDG_STATE_HOME to a directory that this user can write to",
             ) from None
         for name in self.own:
             cert, key = self._files(name)
@@ -75,10 +75,16 @@ class Secured:
             done = subprocess.run(words, env=environment(), capture_output=True, check=False)
             if done.returncode:
                 raise StartError(done.stderr.decode(errors="replace").strip().removeprefix("lb: "))
-            say(f"{name}: no public authority gives certificates for it, so this one is self-made,")
-            say(f"    and clients have to be told to take it: curl --cacert {cert}")
+            say(
+                f"{name}: using a self-signed certificate, because public CAs do not issue for"
+                " this name"
+            )
+            say(f"    clients must trust it explicitly, for example: curl --cacert {cert}")
         if self.ordered:
-            say(f"{', '.join(self.ordered)}: certificates are ordered, and kept in {kept}")
+            say(
+                f"{', '.join(self.ordered)}: certificates are obtained automatically and stored in"
+                f" {kept}"
+            )
 
     def _files(self, name: str) -> tuple[Path, Path]:
         place = self.state / "self-signed" / name.replace("*", "_")
@@ -105,14 +111,17 @@ def secured(
     ordered = tuple(each for each in read if each not in own)
     if own and ordered:  # Or who asks for one that has not come yet would be shown the other.
         raise UsageError(
-            f"{own[0]} gets a certificate of our own, and {ordered[0]} an authority's: not both",
-            "run each by itself, with --listen and --http for one of them, or write a file",
+            f"cannot combine {own[0]}, which needs a self-signed certificate, with {ordered[0]},"
+            " which gets one from a CA",
+            "run a separate instance for each, with different --listen and --http addresses, or"
+            " use a config file",
         )
     for name in ordered:
         if name.startswith("*."):
             raise UsageError(
-                f'"{name}" has to be proved by DNS, which is not done here',
-                "write each name, or have certbot order it: docs/how-to/tls.md",
+                f'"{name}" is a wildcard and needs the ACME DNS challenge,'
+                " which Accord does not support",
+                "list each name, or obtain the certificate with certbot; see docs/how-to/tls.md",
             )
     try:
         plain = str(listen_address(http)) if http else None
@@ -146,7 +155,11 @@ def _read(text: str) -> str:
             return name
     host = name.partition("://")[2] or name
     host = host.partition("/")[0].partition(":")[0]
-    hint = "write its xn-- form" if not name.isascii() else "a name, as in --tls www.example.com"
+    hint = (
+        "use the Punycode (xn--) form of the name"
+        if not name.isascii()
+        else "give a domain name, such as --tls www.example.com"
+    )
     if host != name and is_host_name(host):
-        hint = f"write --tls {host}; ports are for --listen"
-    raise UsageError(f'"{text}" is no name to have a certificate for', hint)
+        hint = f"use --tls {host}, and set the port with --listen"
+    raise UsageError(f'"{text}" is not a valid name for a certificate', hint)

@@ -33,4 +33,4 @@ def save(path: str | Path, content: bytes, mode: int = OWNER_ONLY) -> None:
                 os.unlink(beside)
             raise
     except OSError as error:
-        raise OperatorError(f"{target} cannot be written: {error.strerror}") from None
+        raise OperatorError(f"cannot write {target}: {error.strerror}") from None

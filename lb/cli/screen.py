@@ -13,7 +13,7 @@ from lb.cli.members import seen_by
 from lb.cli.output import milliseconds, span, utc_time
 
 KEYS: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
-CLIENT_KEYS: Final = "enter details  b block for an hour  u let in  c backends  q quit"
+CLIENT_KEYS: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
 NAME_MIN: Final = 16
 WHY_MAX: Final = 24  # Columns that say little give way to names, and to so much of what is wrong.
 EVER: Final = "requests", "errors", "retries", "ejections"
@@ -94,20 +94,21 @@ class Screen:
             return
         state = "stopping" if told["stopping"] else "ready" if told["ready"] else "not ready"
         group = told["cluster"]
-        leads = "leads" if group["role"] == "leader" else f"leader {group['leader'] or 'none'}"
+        leads = (
+            "is the leader" if group["role"] == "leader" else f"leader {group['leader'] or 'none'}"
+        )
         tone = "good" if told["ready"] and group["quorum"] else "bad"
-        quorum = "" if group["quorum"] else ", no quorum: nothing can be changed"
+        quorum = "" if group["quorum"] else ", no quorum: writes are refused"
         yield Line(f"{told['name']}  {state}  {leads}{quorum}  up {span(told['uptime_s'])}", tone)
         traffic = told["traffic"]
         total = sum(traffic[each] for each in ("2xx", "3xx", "4xx", "5xx"))
-        http2 = f" ({traffic['http2']:.1f} in HTTP/2)" if traffic.get("http2") else ""
+        http2 = f" ({traffic['http2']:.1f} over HTTP/2)" if traffic.get("http2") else ""
         kept = sum(route.get("kept", 0.0) for route in told.get("routes", ()))
         hits = f", {min(kept / total, 1):.0%} from the cache" if kept and total else ""
         yield Line(
-            f"{total:.1f} requests/s{http2}{hits}"
-            f"  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f} 5xx"
-            f"  p50 {milliseconds(traffic['p50_ms'])}  p99 {milliseconds(traffic['p99_ms'])}"
-            f"  {traffic['connections']} connections"
+            f"{total:.1f} requests/s{http2}{hits}  {traffic['4xx']:.1f} 4xx  {traffic['5xx']:.1f}"
+            f" 5xx  p50 {milliseconds(traffic['p50_ms'])}  p99 {milliseconds(traffic['p99_ms'])} "
+            f" {traffic['connections']} connections"
         )
         if failures := traffic.get("failures"):
             yield Line(failures, "warn")
@@ -170,9 +171,9 @@ class Screen:
             if self.find and not upstream["found"]:
                 continue
             total = sum(upstream[each] for each in ("2xx", "3xx", "4xx", "5xx"))
-            more = " in HTTP/2" if upstream.get("protocol") == "h2" else ""
-            more += f", {upstream['queue']} waiting" if upstream["queue"] else ""
-            more += ", panic: health is ignored" if upstream["panic"] else ""
+            more = " over HTTP/2" if upstream.get("protocol") == "h2" else ""
+            more += f", {upstream['queue']} queued" if upstream["queue"] else ""
+            more += ", panic mode: health status is ignored" if upstream["panic"] else ""
             yield Line(
                 f"{upstream['name']}  {upstream['usable']} of {upstream['all']} usable,"
                 f" {total:.1f} requests/s{more}",
@@ -182,7 +183,7 @@ class Screen:
                 text = table.row(backend["key"], backend, _trouble(backend))
                 yield Line(text, _tone(backend), (upstream["name"], backend["key"]))
             if (left := upstream["found"] - len(upstream["backends"])) > 0:
-                yield Line(f"  and {left} more: / finds them", "faint")
+                yield Line(f"  and {left} more: press / to search", "faint")
 
     def _row(self) -> Plain | None:
         """Return what is known of the chosen one, if it is still there."""
@@ -198,15 +199,20 @@ class Screen:
 
     def _open(self, opened: bool) -> None:
         if opened and self.chosen is None:
-            self.note = "choose one first, with the arrow keys"
+            self.note = "select a row with the arrow keys first"
             return
         self.opened = opened
 
     def _steer_client(self, key: str, client: str) -> Act:
         path = path_of("v1", "clients", client, "block")
         if key == "b":
-            return "PUT", path, None, f"{client} is blocked for an hour, and what it did is cut"
-        return "DELETE", path, None, f"{client} may ask again"
+            return (
+                "PUT",
+                path,
+                None,
+                f"{client} is blocked for an hour; its in-flight requests were aborted",
+            )
+        return "DELETE", path, None, f"{client} is unblocked"
 
     def _type(self, key: str) -> None:
         if key == "enter":
@@ -231,7 +237,7 @@ class Screen:
     def _act(self, key: str) -> Act | None:
         row = self._row()
         if self.chosen is None or row is None:
-            self.note = "choose a backend first, with the arrow keys"
+            self.note = "select a backend with the arrow keys first"
             return None
         upstream, name = self.chosen
         path = path_of("v1", "upstreams", upstream, "backends", name)
@@ -239,7 +245,7 @@ class Screen:
             weight = max(0, min(1000, row["weight"] + (1 if key == "+" else -1)))
             return "PATCH", path, {"weight": weight}, f"{name} has weight {weight}"
         state, done = {
-            "d": ("draining", "drains"),
+            "d": ("draining", "is draining"),
             "e": ("active", "is active"),
             "x": ("disabled", "is disabled"),
         }[key]
@@ -309,7 +315,7 @@ def _client(client: Plain, width: int) -> Iterator[Line]:
         {
             "client": client["client"],
             "requests": f"{client['requests_per_s']:.1f}/s,"
-            f" {client['failures_per_s']:.1f}/s of them errors",
+            f" {client['failures_per_s']:.1f}/s failing",
             "connections": str(client["connections"]),
             "blocked": until,
         },
@@ -326,15 +332,15 @@ def _backend(row: Plain, more: Plain, width: int) -> Iterator[Line]:
             "backend": row["key"],
             "address": row["address"],
             "state": intent_of(more or row),
-            "weight": f"{row['weight']}{', a backup' if row['backup'] else ''}",
+            "weight": f"{row['weight']}{', backup' if row['backup'] else ''}",
             "health": f"{row['health']}{', ejected' if row['ejected'] else ''}",
             "last check": f"{check['reason']}, at {utc_time(check['at'])}" if check else "",
-            "trouble": row["reason"],
-            "unlike others": "; ".join(row.get("unlike", {}).values()),
-            "requests": f"{row['requests_per_s']:.1f}/s, {row['failures_per_s']:.1f}/s fail",
+            "problem": row["reason"],
+            "anomalies": "; ".join(row.get("unlike", {}).values()),
+            "requests": f"{row['requests_per_s']:.1f}/s, {row['failures_per_s']:.1f}/s failing",
             "in flight": str(row["in_flight"]),
-            "times": f"p50 {milliseconds(row['p50_ms'])}, p99 {milliseconds(row['p99_ms'])}",
-            "ever": ", ".join(f"{row[each]} {each}" for each in EVER),
+            "latency": f"p50 {milliseconds(row['p50_ms'])}, p99 {milliseconds(row['p99_ms'])}",
+            "totals": ", ".join(f"{row[each]} {each}" for each in EVER),
             "downtime": span(row["down_s"]),
             **{f"seen by {name}": said.get("error") or seen_by(said) for name, said in members},
         },

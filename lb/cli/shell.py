@@ -45,7 +45,14 @@ class Bash(BashComplete):
 @click.command()
 @output_option
 def version() -> None:
-    """Print the version, whether the data path is compiled, and what it runs on."""
+    """Print the version and build information.
+
+    Shows whether this build is compiled or pure Python, and the Python and OpenSSL versions.
+
+    \b
+    Examples:
+      lb version
+    """
     python, compiled = platform.python_version(), is_compiled()
     tls = " ".join(OPENSSL_VERSION.split()[:2])  # Without its date.
     kind = "compiled" if compiled else "pure Python"
@@ -58,6 +65,15 @@ def version() -> None:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
-    """Print the completion script: eval "$(lb completion bash)"."""
+    """Print a shell completion script.
+
+    To enable completion, add the example for your shell to its startup file.
+
+    \b
+    Examples:
+      eval "$(lb completion bash)"
+      eval "$(lb completion zsh)"
+      lb completion fish | source
+    """
     made = {"bash": Bash, "zsh": ZshComplete, "fish": FishComplete}[shell]
     click.echo(made(ctx.find_root().command, {}, "lb", "_LB_COMPLETE").source())

@@ -16,7 +16,16 @@ from lb.errors import UsageError
 
 @click.group(cls=CommandGroup)
 def split() -> None:
-    """Share a route's requests out among upstreams, live, on all instances of the group."""
+    """Split a route's traffic between upstreams at runtime.
+
+    Use traffic splits for canary and blue-green deployments. Changes apply to all instances of the
+    cluster.
+
+    \b
+    Examples:
+      lb split set shop api=99% canary=1%
+      lb split reset shop
+    """
 
 
 write_options = all_of(admin_options, output_option, wait_option, note_option)
@@ -27,36 +36,54 @@ write_options = all_of(admin_options, output_option, wait_option, note_option)
 @click.argument("route", shell_complete=route_names)
 @click.argument("shares", metavar="UPSTREAM=SHARE...", nargs=-1, required=True)
 def set_(route: str, shares: tuple[str, ...]) -> None:
-    """Share a route's requests out, until lb split reset.
+    """Set the percentage of a route's traffic that each upstream receives.
 
-    Clients stay where they are, but for those whose share moves.
+    The split overrides the config file until you run `lb split reset`. When the percentages change,
+    only the clients in the reassigned portion move to another upstream.
 
     \b
-    lb split set shop api=99% canary=1%
+    Examples:
+      lb split set shop api=99% canary=1%
     """
     said = {}
     for text in shares:
         name, equals, share = text.partition("=")
         if not equals or not name or name in said:
-            raise UsageError(f'"{text}" is not a share', "write each once, like api=99%")
+            raise UsageError(
+                f'"{text}" is not a valid share',
+                "list each upstream once with its percentage, such as api=99%",
+            )
         said[name] = share
     written = write("PUT", path_of("v1", "splits", route), {"shares": said})
-    tell(written, f"{route} is shared out: {' '.join(shares)}")
+    tell(written, f"{route} is now split: {' '.join(shares)}")
 
 
 @split.command()
 @write_options
 @click.argument("route", shell_complete=route_names)
 def reset(route: str) -> None:
-    """Share a route's requests out as the file says again."""
-    tell(write("DELETE", path_of("v1", "splits", route)), f"{route} goes by its file again")
+    """Restore a route's traffic split to the one in the config file.
+
+    \b
+    Examples:
+      lb split reset shop
+    """
+    tell(
+        write("DELETE", path_of("v1", "splits", route)),
+        f"{route} uses the split from the config file again",
+    )
 
 
 @split.command("list")
 @admin_options
 @output_option
 def list_splits() -> None:
-    """How routes share their requests out, and who has said so."""
+    """List the traffic splits and who set them.
+
+    \b
+    Examples:
+      lb split list
+    """
     plain = find_admin().get("/v1/splits").plain
     rows = [
         (

@@ -34,17 +34,32 @@ from lb.raft.messages import ConfState, Entry, HardState
 
 @click.group("wal", cls=CommandGroup)
 def storage() -> None:
-    """What a member's log on disk holds. DIR is a data_dir, or the log's directory in it."""
+    """Verify or print a member's write-ahead log (WAL).
+
+    These commands read the cluster log from disk and never modify it. DIR is a data_dir, or the log
+    directory inside it.
+
+    \b
+    Examples:
+      lb wal verify /var/lib/lb
+    """
 
 
 @storage.command()
 @click.argument("directory", metavar="DIR")
 @output_option
 def verify(directory: str) -> None:
-    """Read all of a log and its snapshots, and say whether every byte is as it was written.
+    """Check the write-ahead log and its snapshots for corruption.
 
-    A torn tail is what a power cut leaves of a write that nobody was told of: no damage. While
-    the daemon runs, its newest write may look like one.
+    DIR is a data_dir, or the log directory inside it. The exit status is 1 if corruption is found.
+
+    A torn tail is an incomplete last write, for example after a power failure. That write was never
+    acknowledged, so it does not count as corruption. While the instance is running, its latest
+    write can look like a torn tail.
+
+    \b
+    Examples:
+      lb wal verify /var/lib/lb
     """
     files, path = RealFileSystem(), _log_directory(directory)
     problems: list[DamagedLog] = []
@@ -63,11 +78,21 @@ def verify(directory: str) -> None:
 
 @storage.command()
 @click.argument("directory", metavar="DIR")
-@click.option("--data", is_flag=True, help="The entries' data too; it may hold secrets.")
+@click.option(
+    "--data", is_flag=True, help="Also print the data of each entry, which may contain secrets."
+)
 @output_option
 @click.pass_context
 def dump(ctx: click.Context, directory: str, data: bool) -> None:
-    """Print every record of a log in order, up to the first damage if there is any."""
+    """Print the records of the write-ahead log in order.
+
+    DIR is a data_dir, or the log directory inside it. If the log is corrupt, the output stops at
+    that point and the exit status is 1.
+
+    \b
+    Examples:
+      lb wal dump /var/lib/lb
+    """
     files, path = RealFileSystem(), _log_directory(directory)
     segments, damage = _read_what_can_be_read(files, path)
     if wants_json():
@@ -89,7 +114,7 @@ def _log_directory(given: str) -> str:
     if files.exists(inner):
         return inner
     if not files.exists(given):
-        raise OperatorError(f"there is no {given}", "name a data_dir")
+        raise OperatorError(f"{given} does not exist", "give the path of a data_dir")
     return given.rstrip("/") or "/"
 
 
@@ -132,18 +157,18 @@ def _verdict(found: FoundLog | None, problems: list[DamagedLog]) -> dict[str, An
 def _tell_verdict(found: FoundLog | None, problems: list[DamagedLog]) -> None:
     plain = _verdict(found, problems)
     if found is not None:
-        put(f"group {plain['cluster']}, member {plain['member']}")
+        put(f"cluster {plain['cluster']}, member {plain['member']}")
         put(f"term {plain['term']}, vote {plain['vote']}, commit {plain['commit']}")
         put(
-            f"entries {plain['first']} to {plain['last']}, snapshot {plain['snapshot']}, "
-            f"{plain['segments']} segments, {plain['frames']} frames"
+            f"entries {plain['first']} to {plain['last']}, snapshot {plain['snapshot']},"
+            f" {plain['segments']} segments, {plain['frames']} frames"
         )
         for note in found.recovered.notes:
             say(f"note: {note}")
     for problem in problems:
         say(f"lb: damaged: {problem.message}")
     if not problems:
-        put("whole")
+        put("no damage found")
 
 
 def _plain_damage(error: DamagedLog) -> dict[str, Any]:
@@ -172,8 +197,8 @@ def _read_what_can_be_read(files: FileSystem, path: str) -> tuple[list[Segment],
 def _print_segment(segment: Segment, data: bool) -> None:
     header = segment.header
     put(
-        f"{segment.name} group={header.identity.group.hex()} member={header.identity.member} "
-        f"size={header.size} first={header.first_index}"
+        f"{segment.name} cluster={header.identity.group.hex()} member={header.identity.member}"
+        f" size={header.size} first={header.first_index}"
     )
     for frame in segment.frames:
         put(f"  frame {frame.seq} at={frame.offset} crc={frame.crc:08x}")

@@ -16,43 +16,72 @@ SECONDS_MAX = 25.0
 
 @click.group(cls=CommandGroup)
 def store() -> None:
-    """Where a group keeps what it agrees on: copy it into a store, or back."""
+    """Migrate the cluster's registry to or from an external store.
+
+    \b
+    Examples:
+      lb store migrate --to etcd://10.0.0.9
+    """
 
 
 @store.command()
 @admin_options
 @output_option
-@click.option("--to", metavar="URL", help='Like etcd://10.0.0.9; "members": back into their logs.')
-@click.option("--undo", is_flag=True, help="Write here again: no instance has gone over yet.")
+@click.option(
+    "--to",
+    metavar="URL",
+    help=(
+        "URL of the destination store, such as etcd://10.0.0.9, or 'members' for the embedded log."
+    ),
+)
+@click.option(
+    "--undo",
+    is_flag=True,
+    help=(
+        "Cancel the migration and accept writes again. This is possible only if no instance has"
+        " switched yet."
+    ),
+)
 @click.option(
     "--password-file",
     metavar="FILE",
-    help="Holds the password of the name in URL; for --undo, of the one that it was copied to.",
+    help=(
+        "File that contains the password of the user in the store URL. With --undo, the password"
+        " for the cancelled migration's destination."
+    ),
 )
 @note_option
 def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
-    """Copy a running group's registry, and have it written to there from now on.
+    """Move a running cluster's registry to an external store, or back to the embedded log.
 
-    Until each instance's file names the new place and is reloaded, writes are refused, and all
-    route by what they have. Workers are not touched.
+    The registry is the replicated record of backends and their state. After it is copied, update
+    cluster.store in each instance's config file and reload the instance.
+
+    Until then, writes are refused and the instances keep routing with their current backends.
+    Traffic is not interrupted.
 
     \b
-    lb store migrate --to etcd://10.0.0.9,10.0.0.10,10.0.0.11
-    lb store migrate --to etcd://accord@10.0.0.9/lb --password-file store.password
-    lb store migrate --to members
+    Examples:
+      lb store migrate --to etcd://10.0.0.9,10.0.0.10,10.0.0.11
+      lb store migrate --to etcd://accord@10.0.0.9/lb --password-file store.password
+      lb store migrate --to members
     """
     if (to is None) != undo:
-        raise UsageError("say --to URL, or --undo")
+        raise UsageError("give either --to URL or --undo")
     body = {"to": to or ""}
     if password_file is not None:
         try:
             body["password"] = read_file(password_file).strip()
         except (OSError, ValueError) as error:
-            raise UsageError(f"{password_file} cannot be read: {error}") from None
+            raise UsageError(f"cannot read {password_file}: {error}") from None
     plain = write("POST", "/v1/store/migrate", body, seconds=SECONDS_MAX).plain
-    done = f'now, on each instance: store = "{to}" in [cluster], and lb reload'
+    done = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if undo:
-        done = f"the registry stays where it is, at revision {plain['revision']}"
+        done = (
+            f"migration cancelled: the registry stays where it is, at revision {plain['revision']}"
+        )
     elif to == "members":
-        done = "now, on each instance: take store out of [cluster], keep members, and lb reload"
+        done = (
+            "next, on each instance: remove store from [cluster], keep members, and run `lb reload`"
+        )
     answer(plain, done)

@@ -55,11 +55,11 @@ def _line(response: HTTPResponse) -> str:
     try:
         raw = response.readline(LINE_BYTES_MAX)
     except TimeoutError:
-        raise StreamEndedError("nothing came for too long") from None
+        raise StreamEndedError("timed out waiting for data") from None
     except (OSError, HTTPException, ValueError) as error:
         raise StreamEndedError(str(error) or type(error).__name__) from None
     if not raw.endswith(b"\n"):
-        raise StreamEndedError("the connection ended")
+        raise StreamEndedError("the connection was closed")
     return raw.rstrip(b"\r\n").decode(errors="replace")
 
 
@@ -67,5 +67,5 @@ def _object(data: str) -> dict[str, Any]:
     try:
         plain = json.loads(data)
     except ValueError:
-        raise StreamEndedError("what came is not JSON") from None
+        raise StreamEndedError("an event is not valid JSON") from None
     return plain if isinstance(plain, dict) else {"data": plain}

@@ -28,17 +28,25 @@ ROWS_MAX: Final = 2_000
 @click.command()
 @admin_options
 def top() -> None:
-    """What goes through, and how backends are, as it changes; with keys to steer them.
+    """Monitor traffic and manage backends in an interactive terminal view.
 
     \b
-    up, down  choose one            d  drain it      + -  more or less weight
-    enter     all that is known     e  enable it     b    block a client
-    /         find a backend        x  disable it    u    let it in again
-    c         who asks most                          q    quit
+    Keys:
+      up, down  select a row            d    drain the backend
+      enter     show or hide details    e    enable the backend
+      /         find a backend          x    disable the backend
+      c         switch between clients  + -  raise or lower the weight
+                and backends            b    block the client for an hour
+      q         quit                    u    unblock the client
+
+    \b
+    Examples:
+      lb top
+      lb top --admin 10.0.0.2:9900
     """
     instance = find_admin()
     if not os.isatty(0) or not os.isatty(1):
-        raise UsageError("lb top draws on a terminal", "lb status -o json is for scripts")
+        raise UsageError("`lb top` requires a terminal", "in scripts, use `lb status -o json`")
     instance.ask("GET", "/v1/overview", query={"limit": "0"})  # What is wrong is said plainly.
     os.environ.setdefault("ESCDELAY", "25")
     for name in ("COLUMNS", "LINES"):  # The terminal knows better, and changes.
@@ -46,7 +54,7 @@ def top() -> None:
     try:
         curses.wrapper(_show, instance, Screen())
     except curses.error as error:
-        raise UsageError(f"this terminal cannot be drawn on: {error}", "is $TERM right?") from None
+        raise UsageError(f"cannot draw on this terminal: {error}", "check $TERM") from None
 
 
 def _show(window: curses.window, instance: Admin, screen: Screen) -> None:
@@ -80,7 +88,7 @@ def _look(instance: Admin, screen: Screen) -> None:
         if path := screen.asks_for():
             screen.details = instance.get(path, view="cluster").plain
     except AccordError as error:
-        screen.note = f"{error.message}; what is shown is old"
+        screen.note = f"{error.message}; the data shown is out of date"
 
 
 def _do(instance: Admin, screen: Screen, act: Act) -> None:

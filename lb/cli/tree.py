@@ -54,10 +54,10 @@ class CommandGroup(click.Group):
             close = get_close_matches(name, known, n=1, cutoff=0.65)
             hint = f"; see {ctx.command_path} --help"
             if name in self.MEANT:
-                hint = f'; write "lb {self.MEANT[name]}"'
+                hint = f'; use "lb {self.MEANT[name]}"'
             elif close:
                 hint = f'; did you mean "{close[0]}"?'
-            ctx.fail(f'there is no command "{name}"{hint}')
+            ctx.fail(f'unknown command "{name}"{hint}')
         found, command, rest = super().resolve_command(ctx, args)
         if not isinstance(command, click.Group):
             rest = [*ctx.meta.pop(BEFORE, ()), *rest]
@@ -101,31 +101,46 @@ class Lb(LazyGroup):
     """The command itself: foreseeable errors become one line and an exit status."""
 
     PLACES: ClassVar[dict[str, tuple[str, str]]] = {
-        "demo": ("running:demo", "Three toy backends, the proxy and the dashboard, to try out."),
-        "run": ("running:run", "Start this instance, in the foreground."),
-        "init": ("files:init", "Write an annotated config file."),
-        "check": ("files:check", "Check a config file, all errors at once."),
-        "config": ("files:config", "Show, compare and explain configuration."),
-        "status": ("instance:status", "How the instance is; wait until it is ready."),
-        "top": ("top:top", "What goes through, as it changes; keys steer backends."),
-        "reload": ("instance:reload", "Reload the config file without dropping anything."),
-        "stop": ("instance:stop", "Stop the instance: finish what runs, then end."),
-        "upgrade": ("upgrading:upgrade", "Run what is installed now, without dropping anything."),
-        "explain": ("explaining:explain", "Why a request goes where it goes."),
+        "demo": (
+            "running:demo",
+            "Run a local demo with sample backends, traffic and the dashboard.",
+        ),
+        "run": ("running:run", "Start an instance in the foreground."),
+        "init": ("files:init", "Write a sample config file with explanatory comments."),
+        "check": ("files:check", "Validate a config file and report all errors."),
+        "config": ("files:config", "Show, compare and look up configuration settings."),
+        "status": (
+            "instance:status",
+            "Show the status of the instance, or wait until it is ready.",
+        ),
+        "top": ("top:top", "Monitor traffic and manage backends in an interactive terminal view."),
+        "reload": ("instance:reload", "Reload the config file without dropping requests."),
+        "stop": ("instance:stop", "Shut down the instance gracefully."),
+        "upgrade": (
+            "upgrading:upgrade",
+            "Switch to the installed version without dropping requests.",
+        ),
+        "explain": (
+            "explaining:explain",
+            "Explain how a request would be routed, or how a recent request was handled.",
+        ),
         "upstream": ("members:upstream", "List, show, export or remove upstreams."),
-        "backend": ("members:backend", "Add, change, drain or remove backends, live."),
-        "store": ("store:store", "Copy a group's registry into an existing store, or back."),
-        "cluster": ("group:group", "The instances that agree: show, add, remove, recover."),
-        "split": ("split:split", "Share a route's requests out among upstreams, live."),
-        "client": ("clients:client", "Who asks most now; keep somebody out for a while."),
-        "cache": ("cache:cache", "Void answers that were kept, on all instances."),
-        "lock": ("lock:lock", "Have one of many machines do something, and the others not."),
-        "rollout": ("rollout:rollout", "One config for all instances, or for none."),
-        "events": ("events:events", "What changes, as it changes."),
-        "plugin": ("plugin:plugin", "List, check and begin plugins."),
-        "wal": ("storage:storage", "Verify or print what a member's log on disk holds."),
-        "completion": ("shell:completion", "Print the shell's completion script."),
-        "version": ("shell:version", "Print the version."),
+        "backend": ("members:backend", "Add, change, drain or remove backends at runtime."),
+        "store": ("store:store", "Migrate the cluster's registry to or from an external store."),
+        "cluster": (
+            "group:group",
+            "Inspect the cluster, manage its members, and back up or recover it.",
+        ),
+        "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
+        "client": ("clients:client", "List the busiest clients, and block or unblock clients."),
+        "cache": ("cache:cache", "Purge cached responses on all instances."),
+        "lock": ("lock:lock", "Manage distributed locks."),
+        "rollout": ("rollout:rollout", "Roll out one config to all instances, or roll it back."),
+        "events": ("events:events", "Show recent changes, or follow changes as they happen."),
+        "plugin": ("plugin:plugin", "List, test and create plugins."),
+        "wal": ("storage:storage", "Verify or print a member's write-ahead log (WAL)."),
+        "completion": ("shell:completion", "Print a shell completion script."),
+        "version": ("shell:version", "Print the version and build information."),
     }
     HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "upgrade_preflight:upgrade_preflight"}
     MEANT: ClassVar[dict[str, str]] = {
@@ -176,25 +191,33 @@ class Lb(LazyGroup):
         except OSError as error:
             if error.filename is not None:
                 name = os.fsdecode(error.filename)
-                say_error(OperatorError(f"{name} cannot be used: {reason_of(error)}"))
+                say_error(OperatorError(f"cannot access {name}: {reason_of(error)}"))
                 ctx.exit(1)
             if error.errno not in NOWHERE_TO_WRITE:
                 raise
             # What is left to write would fail once more at the end.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-            say_error(OperatorError(f"the output cannot be written: {error.strerror}"))
+            say_error(OperatorError(f"cannot write the output: {error.strerror}"))
             ctx.exit(1)
 
 
 @click.group(cls=Lb, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="lb", message="%(prog)s %(version)s")
 def lb() -> None:
-    """Accord: an HTTP load balancer whose instances agree on their backends.
+    """Run and manage Accord, an HTTP load balancer with built-in clustering.
 
-    Which instance a command talks to: --admin, $LB_ADMIN, admin.address of the config file
-    (-c, $LB_CONFIG, ./lb.toml, /etc/lb/lb.toml), 127.0.0.1:9900. Where it wants a token:
-    $LB_TOKEN or $LB_TOKEN_FILE. Over https://: $LB_CA names a file with its authority, $LB_CERT
-    and $LB_KEY what is shown to one that demands it.
+    Most commands connect to the admin API of a running instance. They use the first address that
+    they find in --admin, $LB_ADMIN, or admin.address in the config file. The default is
+    127.0.0.1:9900. The config file is the first of -c, $LB_CONFIG, ./lb.toml and /etc/lb/lb.toml.
+
+    If the admin API requires a token, set $LB_TOKEN or $LB_TOKEN_FILE. For HTTPS, set $LB_CA to a
+    file of CA certificates. If a client certificate is required, set $LB_CERT and $LB_KEY.
+
+    \b
+    Examples:
+      lb demo
+      lb run --listen :8080 --to 10.0.0.4:80 10.0.0.5:80
+      lb backend drain --help
     """
     for stream in (sys.stdout, sys.stderr):
         # An address or a note may hold what the terminal's encoding lacks.

@@ -31,7 +31,11 @@ class Duration(click.ParamType[float]):
         if text == "0":
             return 0.0
         if not text or "".join(number + unit for number, unit in parts) != text:
-            self.fail(f'"{text}" is not a duration; write it like 20s or 1m30s', param, ctx)
+            self.fail(
+                f'"{text}" is not a duration; use a number with a unit, such as 20s or 1m30s',
+                param,
+                ctx,
+            )
         return sum(float(number) * _SECONDS[unit] for number, unit in parts)
 
 
@@ -60,7 +64,7 @@ class Header(click.ParamType[tuple[str, str]]):
             return value
         name, colon, rest = str(value).partition(":")
         if not colon or not name.strip():
-            self.fail(f'"{value}" is not a header; write it like "Name: value"', param, ctx)
+            self.fail(f'"{value}" is not a header; use the form "Name: value"', param, ctx)
         return name.strip(), rest.strip()
 
 
@@ -77,7 +81,7 @@ class Label(click.ParamType[tuple[str, str | None]]):
             return value
         name, equals, rest = str(value).partition("=")
         if not equals or not name:
-            self.fail(f'"{value}" is not a label; write it like key=value', param, ctx)
+            self.fail(f'"{value}" is not a label; use the form key=value', param, ctx)
         return name, rest or None
 
 

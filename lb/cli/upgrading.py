@@ -23,9 +23,14 @@ READY_SECONDS = 30.0  # From then on to the new controller's answer, or the old 
 @admin_options
 @output_option
 def upgrade() -> None:
-    """Run what is installed now in place of what runs. No request is lost.
+    """Switch to the installed version without dropping requests.
 
-    Where the new program cannot be started the old one goes on, and this says why.
+    Install the new version first. If it cannot start, the old version keeps running and this
+    command reports the reason.
+
+    \b
+    Examples:
+      lb upgrade
     """
     instance = find_admin()
     before = None
@@ -57,14 +62,17 @@ def _outcome(instance: Admin, pid: int, before: object) -> dict[str, object]:
         if failed and failed["state"] != "failed":
             return False
         if failed and failed != before:
-            raise OperatorError(failed["error"], "the old program goes on; see its log")
+            raise OperatorError(failed["error"], "the old version is still running; check its log")
         if pid and plain["pid"] != pid:
             return False  # The old controller's last answer.
         found.append(plain)
         return True
 
     if not wait_for(answered, READY_SECONDS):
-        raise OperatorError("it is not known how it went: nobody answers", "look into the log")
+        raise OperatorError(
+            "the result of the upgrade is unknown: the admin API does not respond",
+            "check the instance's log",
+        )
     return found[0]
 
 
@@ -73,11 +81,11 @@ def _signal_supervisor(config: str | None) -> None:
     pid = _supervisor(config)
     if pid is None:
         raise UnreachableError(
-            "the instance does not answer, and its process is not known",
-            "send USR2 to the process of `lb run`",
+            "the instance does not respond, and its process ID is unknown",
+            "send SIGUSR2 to the `lb run` process",
         )
     os.kill(pid, signal.SIGUSR2)
-    say(f"no controller answers: sent USR2 to process {pid}")
+    say(f"the admin API does not respond: sent SIGUSR2 to process {pid}")
 
 
 def _supervisor(config: str | None) -> int | None:

@@ -88,13 +88,13 @@ def test_a_file_that_only_lies_here_names_nobody_elsewhere(
         assert capsys.readouterr().err == ""
     for elsewhere in ("192.0.2.1:7", "[2001:db8::1]:7", "nobody.invalid:7"):
         assert not says(elsewhere)
-        assert f"names an admin that is elsewhere, {elsewhere}" in capsys.readouterr().err
+        assert f"sets admin.address to another host ({elsewhere}" in capsys.readouterr().err
         assert named_by_config("lb.toml") == Named(elsewhere)  # It was named: it is meant.
 
     assert says("127.0.0.1:7")
     file.chmod(0o666)
     assert named_by_config(None) is None
-    assert "may be written by everybody" in capsys.readouterr().err
+    assert "is world-writable" in capsys.readouterr().err
 
 
 def test_a_file_of_another_user_is_not_ours(tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_a_token_is_taken_without_its_line_end_and_never_shown() -> None:
             assert fake.last("GET").headers["Authorization"] == "Bearer secret-of-ours"
         wrong = run("upstream", "list", LB_TOKEN="secret-of-ours\u2019", LB_ADMIN=admin)
     assert wrong.exit_code == 4
-    assert "$LB_TOKEN has a character" in wrong.stderr
+    assert "$LB_TOKEN contains a character" in wrong.stderr
     assert "secret" not in wrong.output
 
 
@@ -132,7 +132,7 @@ def test_a_host_that_cannot_be_is_an_error_in_words() -> None:
     for host in ("lb..example", f"{'a' * 64}.example"):
         answer = run("status", LB_ADMIN=f"http://{host}:9900")
         assert answer.exit_code == 4
-        assert "no host has the name" in answer.stderr
+        assert "the host name in" in answer.stderr
 
 
 def test_others_files_that_ours_includes_do_not_count(

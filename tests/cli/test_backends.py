@@ -148,7 +148,9 @@ def test_a_member_that_is_down_holds_up_no_drain(monkeypatch: pytest.MonkeyPatch
         words = ("backend", "drain", "app", "x:1", "--wait", "60s")
         result = run(*words, LB_ADMIN=fake.address)
     assert result.exit_code == 0
-    assert result.stderr.endswith("x:1 has no requests left; not asked, as silent: b\n")
+    assert result.stderr.endswith(
+        "x:1 has no requests left; unreachable instances were not checked: b\n"
+    )
 
 
 def test_who_cannot_drain_for_want_of_a_quorum_learns_what_can_be_done() -> None:
@@ -165,7 +167,7 @@ def test_a_write_that_workers_do_not_route_by_yet_says_so(office: Office) -> Non
     result = run("backend", "drain", "app", "127.0.0.1:9001", office=office)
 
     assert result.exit_code == 0
-    assert "not every worker routes by it" in result.stderr
+    assert "not yet applied by all workers" in result.stderr
 
 
 def test_an_agent_learns_that_its_backend_is_out_of_bounds() -> None:

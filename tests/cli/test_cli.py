@@ -62,35 +62,38 @@ def test_every_command_explains_itself(words: tuple[str, ...]) -> None:
         (["backend", "drian", "app", "x"], 'did you mean "drain"?'),
         (["backend", "zzz"], "see lb backend --help"),
         (["frobnicate"], "see lb --help"),
-        (["restart"], 'write "lb upgrade"'),
-        (["drain", "app", "x"], 'write "lb backend drain"'),
-        (["backup"], 'write "lb cluster backup"'),
-        (["rollout", "start", "x.toml"], 'write "lb rollout apply"'),
-        (["backend", "undrain", "app", "x"], 'write "lb backend enable"'),
+        (["restart"], 'use "lb upgrade"'),
+        (["drain", "app", "x"], 'use "lb backend drain"'),
+        (["backup"], 'use "lb cluster backup"'),
+        (["rollout", "start", "x.toml"], 'use "lb rollout apply"'),
+        (["backend", "undrain", "app", "x"], 'use "lb backend enable"'),
         (["backend", "add", "app"], "Missing argument 'ADDRESS'"),
         (["status", "--wait", "happy"], "'happy' is not"),
-        (["status", "60s"], "goes with --wait ready"),
+        (["status", "60s"], "requires --wait ready"),
         (["status", "--wait", "ready", "60"], '"60" is not a duration'),
         (["explain", "GET", "/", "-H", "x"], '"x" is not a header'),
         (["backend", "add", "app", "x:1", "--weight", "1001"], "1001 is not in the range"),
         (["backend", "set", "app", "x:1"], "nothing to set"),
         (["run", "--listen", ":8080"], "--listen needs a backend"),
-        (["run", "--to", "127.0.0.1:80"], "--to needs an address"),
-        (["run", "-c", "x.toml", "--listen", ":1", "--to", "a:1"], "one or the other"),
+        (["run", "--to", "127.0.0.1:80"], "--to and --files need an address"),
+        (
+            ["run", "-c", "x.toml", "--listen", ":1", "--to", "a:1"],
+            "either a config file or these options",
+        ),
         (["run", "--tls", "a.org"], "--tls needs a backend"),
-        (["run", "--listen", ":1", "--to", "a:1", "--http", ":80"], "go with --tls"),
-        (["run", "--tls", "*.a.org", "--to", "a:1"], "proved by DNS"),
+        (["run", "--listen", ":1", "--to", "a:1", "--http", ":80"], "require --tls"),
+        (["run", "--tls", "*.a.org", "--to", "a:1"], "ACME DNS challenge"),
         (["run", "x.toml"], "-c x.toml"),
-        (["run", "--admin", ":9900"], "--admin goes with"),
+        (["run", "--admin", ":9900"], "--admin requires"),
         (["run", "--listen", "web:80", "--to", "a:1"], "not an IP address"),
         (["run", "--listen", ":80", "--to", "9001"], "127.0.0.1:9001"),
         (["demo", "--port", "9900"], "must differ"),
         (["demo", "--port", "0"], "0 is not in the range"),
-        (["status", "--admin", "ftp://x"], "no admin address"),
-        (["status", "--admin", "x:y"], "no admin address"),
+        (["status", "--admin", "ftp://x"], "not a valid admin address"),
+        (["status", "--admin", "x:y"], "not a valid admin address"),
         (["status", "-c", "missing.toml"], "missing.toml"),
         (["check"], "no configuration"),
-        (["check", "missing.toml", "--as", "lb.toml"], "--as wants a FILE"),
+        (["check", "missing.toml", "--as", "lb.toml"], "--as requires an existing FILE"),
         (["run"], "no configuration"),
         (["--nonsense"], "No such option"),
     ],
@@ -167,7 +170,7 @@ def test_nobody_there_is_exit_status_4(tmp_path: Path) -> None:
         result = run("status", "--admin", admin)
 
         assert result.exit_code == 4
-        assert "no instance answers" in result.stderr
+        assert "cannot connect to the admin API" in result.stderr
         assert "Traceback" not in result.output
 
 
@@ -362,7 +365,7 @@ def test_hundreds_of_certificates_that_cannot_be_had_hide_nothing(office: Office
 
     told = [line for line in lines if line.startswith("  ") and "certificate" in line]
     assert told[0] == "  certificate shop.pem expires in 2 days"
-    assert told[-1] == "  and 291 more certificates: lb status -o json"
+    assert told[-1] == "  and 291 more certificates; see `lb status -o json`"
     assert len(told) == 11
 
 
@@ -370,20 +373,20 @@ def test_an_instance_without_a_controller_may_serve_all_the_same() -> None:
     """Its supervisor holds the socket of the admin, and nobody answers."""
     with socket.create_server(("127.0.0.1", 0)) as held:
         instance = Admin(f"127.0.0.1:{held.getsockname()[1]}")
-        with pytest.raises(UnreachableError, match="did not answer: timed out") as raised:
+        with pytest.raises(UnreachableError, match="did not respond: timed out") as raised:
             instance.ask("GET", "/v1/status", seconds=0.1)
-    assert "clients may be served" in raised.value.hint
+    assert "may still be serving traffic" in raised.value.hint
 
 
 @pytest.mark.parametrize(
     ("words", "status", "said"),
     [
-        ("status", 4, 'says nothing of "ready"'),  # Another service's JSON, or another version's.
-        ("upstream list", 4, 'says nothing of "upstreams"'),
-        ("backend set app x:1 --weight 3 --if-match ключ", 2, "no header can have"),
+        ("status", 4, 'has no field "ready"'),  # Another service's JSON, or another version's.
+        ("upstream list", 4, 'has no field "upstreams"'),
+        ("backend set app x:1 --weight 3 --if-match ключ", 2, "not allowed in an HTTP header"),
         ("backend drain app \udcff", 1, "there is no /v1/upstreams/app/backends/%FF"),
-        ("status --admin http://[::1", 2, "is no admin address"),
-        ("wal verify /dev/null", 1, "/dev/null cannot be used: Not a directory"),
+        ("status --admin http://[::1", 2, "is not a valid admin address"),
+        ("wal verify /dev/null", 1, "cannot access /dev/null: Not a directory"),
     ],
 )
 def test_what_is_odd_is_told_in_words(words: str, status: int, said: str) -> None:
@@ -444,7 +447,7 @@ def test_a_reload_that_was_refused_in_part_says_so(capsys: pytest.CaptureFixture
 
     assert capsys.readouterr().err.splitlines() == [
         "refused: app keeps its backends: nobody would be left",
-        "done, except for what was refused",
+        "done, except for the refused changes",
     ]
 
 
@@ -460,7 +463,7 @@ def test_output_that_cannot_be_written_is_one_line(office: Office) -> None:
         )
 
     assert done.returncode == 1
-    assert done.stderr == b"lb: the output cannot be written: No space left on device\n"
+    assert done.stderr == b"lb: cannot write the output: No space left on device\n"
 
 
 # --- Files ------------------------------------------------------------------------------------
@@ -564,13 +567,16 @@ def test_status_tells_the_big_change_beside_the_last_small_one(office: Office) -
 
     [first] = [at for at, line in enumerate(lines) if line.startswith("changed")]
     told = [line.partition(" ago: ")[2] for line in lines[first : first + 4]]
-    big = "reloaded: route.shop removed; more: lb events"
+    big = "reloaded: route.shop removed; see `lb events` for more"
     assert told == ["app: another drained", "b leads the group", big, ""]
 
 
 def test_status_says_that_the_own_file_does_not_count(office: Office) -> None:
     assert "on disk: same" in run("status", office=office).stdout
-    for differs, words in ((True, "it differs in what the rollout shares"), (False, "says the sa")):
+    for differs, words in (
+        (True, "its other settings differ from the rollout"),
+        (False, "says the sa"),
+    ):
         office.instance.own_file_differs = differs
 
         shown = run("status", office=office).stdout

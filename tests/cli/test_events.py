@@ -93,14 +93,14 @@ def test_what_is_remembered_is_printed_up_to_now(fake: FakeAdmin) -> None:
             {"changes": [{"upstream": "app", "key": "x:1", "what": "changed"}
                          | {"fields": ["until", "labels"]}
                          | {"backend": {"until": None, "labels": {"zone": "b"}}}]},
-            "app: x:1 changed: until it is changed, labels zone=b",
+            "app: x:1 changed: until further notice, labels zone=b",
         ),
         (
             {"kind": "set-split", "route": "api", "shares": {"app": 0.99, "canary": 0.01}},
-            "route api is shared out 99% to app, 1% to canary",
+            "route api is split 99% to app, 1% to canary",
         ),
         ({"kind": "set-split", "route": "api", "shares": {}},
-         "route api is shared out as the file says"),
+         "route api is split as in the config file"),
         ({"kind": "block-client", "client": "192.0.2.1", "until": None},
          "client 192.0.2.1 is let in"),
         ({"kind": "purge-cache"}
@@ -161,7 +161,7 @@ def test_following_goes_on_where_it_was(fake: FakeAdmin, monkeypatch: pytest.Mon
     assert asked_from(fake) == [
         (None, None), ("6", None), ("9", "8"), ("10", "9"), ("10", "9"), ("11", "10")
     ]  # fmt: skip
-    assert "the stream ended: the leader is lost; going on from revision 9" in result.stderr
+    assert "the stream ended: the leader is lost; reconnecting from revision 9" in result.stderr
     assert "that is the end of the test" in result.stderr
 
 

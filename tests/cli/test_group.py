@@ -76,7 +76,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
     assert lines[0] == "group 7f00aa11  ok  leader a, term 3, revision 17"
-    assert lines[1] == "  3 voters: any 1 of them may be lost"
+    assert lines[1] == "  3 voters: the cluster can tolerate 1 failure"
     assert lines[2].split()[:3] == ["NAME", "ROLE", "ADDRESS"]
     assert lines[3].split() == [
         *("a", "leader", "10.0.0.1:9901", "17", "0", "12", "ms", "ago", "7s", "0.1.0", "4f1c0a9b")
@@ -88,32 +88,32 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
 @pytest.mark.parametrize(
     ("plain", "says"),
     [
-        (group(members=[member("a")]), "one voter: it agrees with itself"),
+        (group(members=[member("a")]), "one voter: the registry is available only while"),
         (group("alone", quorum=True, members=[]), "one voter"),
-        (group(failure_tolerance=0), "3 voters: none of them may be lost"),
-        (group(members=[member("a"), member("b")]), "neither may be lost"),
+        (group(failure_tolerance=0), "3 voters: the cluster can tolerate 0 failures"),
+        (group(members=[member("a"), member("b")]), "cannot tolerate a failure"),
         (
             group(members=[member("a"), member("d", "learner", lag=120)]),
             "d is a learner, 120 entries behind",
         ),
         (
             group(members=[member("a"), member("b", last_contact_ms=12_000)]),
-            "b has not been heard for 12s",
+            "b has not responded for 12s",
         ),
         (group(members=[member("a"), member("b", lag=1000)]), "b is 1000 entries behind"),
-        (group(downgrade_window_s=2400), "the last upgrade can be taken back for 40m more"),
+        (group(downgrade_window_s=2400), "the last upgrade can be rolled back for another 40m"),
         (
             group(members=[member("a"), member("b", config_hash="ffffffff")]),
-            "their configs differ",
+            "the members' configs differ",
         ),
         (
             group("forming", id="", leader="", waiting_for=["b", "c"], members=[]),
-            "no group yet: waiting for b, c; until then this instance serves its file",
+            "no cluster yet: waiting for b, c; until then, this instance uses the backends",
         ),
-        (group("forming", members=[]), "lb cluster bootstrap goes on without"),
+        (group("forming", members=[]), "run `lb cluster bootstrap` to continue without"),
         (
             group("no-quorum", leader="", age_s=75.0),
-            "traffic goes on by the last good registry, as it was 1m 15s ago (revision 17)",
+            "still routed with the last known backends, last confirmed 1m 15s ago (revision 17)",
         ),
         (
             group("no-quorum", members=[member("a"), member("b", live=False)]),
@@ -121,13 +121,16 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
         ),
         (group("no-quorum"), "lb cluster recover --lost"),
         (group("forming", detail="the name b is taken", members=[]), "the name b is taken"),
-        (group("removed"), "remove raft/ in its data_dir"),
+        (group("removed"), "delete raft/ in its data_dir"),
         (
             group("damaged", detail="raft/wal-7.log, at offset 4096: no such frame"),
-            "its log is damaged: raft/wal-7.log, at offset 4096",
+            "write-ahead log is damaged: raft/wal-7.log, at offset 4096",
         ),
         (group("halted", detail="an unknown command"), "an unknown command"),
-        (group("of-tomorrow"), "of-tomorrow: this lb does not know that state"),
+        (
+            group("of-tomorrow"),
+            "of-tomorrow: this version of the CLI does not recognize that state",
+        ),
     ],
 )
 def test_each_state_is_said_in_words(plain: dict[str, Any], says: str) -> None:
@@ -137,9 +140,9 @@ def test_each_state_is_said_in_words(plain: dict[str, Any], says: str) -> None:
 @pytest.mark.parametrize(
     ("state", "says"),
     [
-        ("ok", "what is agreed on is in etcd://10.0.0.9"),
-        ("forming", "no place in etcd://10.0.0.9 yet"),
-        ("no-quorum", "etcd://10.0.0.9 can't be used"),
+        ("ok", "the registry is stored in etcd://10.0.0.9"),
+        ("forming", "not registered in etcd://10.0.0.9 yet"),
+        ("no-quorum", "etcd://10.0.0.9 is unavailable"),
     ],
 )
 def test_a_group_in_a_store_has_words_of_its_own(state: str, says: str) -> None:
@@ -187,16 +190,19 @@ def test_a_status_names_leader_term_and_revision() -> None:
         (group(), ""),
         (group("alone", quorum=True), ""),
         (group(detail="c: not heard, and no other"), "c: not heard"),
-        (group("forming", revision=0), "no group yet: this instance serves its file"),
-        (group("forming"), "no place in its group: it serves the LAST GOOD registry"),
+        (
+            group("forming", revision=0),
+            "no cluster yet: routing with the backends in the config file",
+        ),
+        (group("forming"), "not joined to the cluster: routing with the LAST KNOWN backends"),
         (
             group("no-quorum", age_s=75.0),
-            "NO QUORUM: it serves the LAST GOOD registry",
+            "NO QUORUM: routing with the LAST KNOWN backends",
         ),
         (group(quorum=False), "NO QUORUM"),
         (group("removed"), "REMOVED"),
-        (group("damaged"), "ITS LOG IS DAMAGED"),
-        (group("halted"), "IT HAS STOPPED FOLLOWING"),
+        (group("damaged"), "WRITE-AHEAD LOG IS DAMAGED"),
+        (group("halted"), "STOPPED APPLYING CLUSTER CHANGES"),
     ],
 )
 def test_what_nobody_may_overlook_is_loud(plain: dict[str, Any], says: str) -> None:
@@ -222,7 +228,7 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
 
     removed = run(fake, "cluster", "remove", "c", "--force")
     assert removed.exit_code == 0
-    assert "remove raft/" in removed.stderr
+    assert "delete raft/" in removed.stderr
     assert fake.last("DELETE").query == {"force": "true"}
 
     fake.says("POST /v1/cluster/bump-revision", {"revision": 1_000_017})
@@ -259,7 +265,7 @@ def test_ok_to_stop_is_an_exit_status(fake: FakeAdmin, ok: bool) -> None:
     assert result.exit_code == (0 if ok else 1)
     assert "so it is" in result.stderr
     assert result.stdout == ""
-    assert ("do not stop it" in result.stderr) != ok
+    assert ("do not stop this instance" in result.stderr) != ok
 
 
 def test_found_and_recover_say_what_they_do_and_ask_first(fake: FakeAdmin) -> None:
@@ -312,7 +318,7 @@ def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
         ["two", "3", "draining", "-", "unhealthy", "-"],
     ]
     assert result.stderr.splitlines() == [
-        "b routes by revision 16, this is of 17",
+        "b is still at revision 16; this listing is from revision 17",
         "c: it does not answer",
     ]
 
@@ -329,8 +335,8 @@ def test_a_write_may_wait_for_all_and_be_a_lease(fake: FakeAdmin) -> None:
     assert fake.last("PUT").plain == {"ttl": "15000ms"}
     assert added.stderr.splitlines() == [
         "added x:1 (revision 18)",
-        "committed, but not every worker of these routes by it yet: b",
-        "committed; these could not be asked: c",
+        "committed, but not yet applied by all workers of these instances: b",
+        "committed, but these instances are unreachable: c",
     ]
     assert run(fake, "backend", "drain", "app", "x:1", "--wait", "all").exit_code == 0
     assert fake.last("PATCH").query == {"wait": "all"}
@@ -369,7 +375,7 @@ def test_a_backup_is_written_whole_and_for_its_owner_only(fake: FakeAdmin, tmp_p
     assert told == {"file": "here.json", "cluster": "7f00aa11", "revision": 17}
     nowhere = run(fake, "cluster", "backup", "no/such/folder.json")
     assert nowhere.exit_code == 1
-    assert "cannot be written" in nowhere.stderr
+    assert "cannot write" in nowhere.stderr
 
 
 def test_a_restore_says_what_changes_and_asks_first(fake: FakeAdmin, tmp_path: Path) -> None:
@@ -422,9 +428,9 @@ def test_differences_name_what_is_not_about_upstreams() -> None:
 
     assert list(differences(now, then)) == [
         "~ route r is split: old=100% -> old=0%, new=100%",
-        "+ client 203.0.113.7 is blocked, if its time is not over",
+        "+ client 203.0.113.7 is blocked, unless the block has expired",
         "+ rollout 9 (release 3): active",
-        "~ revisions go on far above: nobody can tell which were given since the backup",
+        "~ the revision is bumped, so that revisions issued since the backup are not reused",
     ]
 
 
@@ -435,7 +441,7 @@ def test_what_is_no_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: st
     result = run(fake, "cluster", "restore", "there.json", "--yes")
 
     assert result.exit_code == 2
-    assert "is no backup" in result.stderr
+    assert "is not a valid backup" in result.stderr
     assert fake.asked == []
 
 
@@ -450,7 +456,7 @@ def test_certificates_come_from_one_authority_and_carry_the_name(tmp_path: Path)
     assert first.stdout == (
         '[cluster]\ntls = { cert = "a.pem", key = "a.key", ca = "cluster-ca.pem" }\n'
     )
-    assert "made the group's authority" in first.stderr
+    assert "created the cluster CA" in first.stderr
     assert json.loads(second.stdout)["new_ca"] is False
     ca = x509.load_pem_x509_certificate((tmp_path / "ca/cluster-ca.pem").read_bytes())
     for name in "ab":

@@ -139,7 +139,7 @@ def test_a_command_that_is_not_there_holds_nothing_up(office: Office) -> None:
     result = run("run", NAME, "--", "./nowhere")
 
     assert result.exit_code == 1
-    assert "./nowhere cannot be run" in result.stderr
+    assert "cannot run ./nowhere" in result.stderr
     assert office.instance.store.registry.locks == {}
 
 

@@ -66,6 +66,6 @@ def test_no_line_end_gets_into_a_head() -> None:
     ours, theirs = socket.socketpair()
     with theirs:
         connection = HttpConnection(ours, "a")
-        with pytest.raises(ValueError, match="line's end"):
+        with pytest.raises(ValueError, match="control characters"):
             connection.ask("GET", "/", {"If-Match": "1\r\nX: y"}, b"", 1)
         connection.close()

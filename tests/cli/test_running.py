@@ -59,7 +59,7 @@ def test_run_without_a_file_has_a_folder_that_nobody_empties(
 def test_run_without_a_file_says_where_it_finds_no_place(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in a container whose root may only be read."""
     monkeypatch.setattr("tempfile.tempdir", "/nowhere")
-    with pytest.raises(StartError, match="no place for what is kept") as raised:
+    with pytest.raises(StartError, match="cannot create a temporary data directory") as raised:
         run_without_file((":8080",), ("127.0.0.1:9001",), None)
     assert "TMPDIR" in raised.value.hint
 
@@ -73,7 +73,7 @@ def test_run_may_serve_a_folder(tmp_path: Path, to: tuple[str, ...]) -> None:
     route = load(str(path), {}).config.route["files"]
 
     assert (route.files, route.upstream) == (str(tmp_path), "main" if to else None)
-    with pytest.raises(UsageError, match="no folder"):
+    with pytest.raises(UsageError, match="not a directory"):
         config_text((":8080",), to, None, files=str(tmp_path / "none"))
 
 
@@ -117,7 +117,7 @@ def test_others_are_ordered_and_those_of_a_company_at_its_own_authority() -> Non
         with pytest.raises(UsageError) as caught:
             secured([wrong], (), None, None, {})
         assert caught.value.hint
-    with pytest.raises(UsageError, match="not both"):
+    with pytest.raises(UsageError, match="cannot combine"):
         secured(["www.a.org", "localhost"], (), None, None, {})
 
 

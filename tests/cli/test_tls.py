@@ -59,7 +59,7 @@ def test_an_authority_is_believed_when_it_is_named(fake: FakeAdmin) -> None:
     known = ok_to_stop(LB_ADMIN=url, LB_CA="ca.pem")
 
     assert stranger.exit_code == 4
-    assert "is not believed" in stranger.stderr
+    assert "cannot verify the certificate" in stranger.stderr
     assert "$LB_CA" in stranger.stderr
     assert known.exit_code == 0
 
@@ -69,7 +69,7 @@ def test_a_certificate_for_another_name_is_not_believed(files: Path) -> None:
         result = ok_to_stop(LB_ADMIN=f"https://{fake.address}", LB_CA="ca.pem")
 
     assert result.exit_code == 4
-    assert "by a name that is in it" in result.stderr
+    assert "a host name that the certificate covers" in result.stderr
 
 
 def test_the_config_file_s_own_certificate_is_enough(files: Path) -> None:
@@ -99,7 +99,7 @@ def test_a_client_s_certificate_is_shown(files: Path) -> None:
     assert "$LB_CERT" in nobody.stderr
     assert me.exit_code == 0
     assert missing.exit_code == 4
-    assert "certificate cannot be read" in missing.stderr
+    assert "cannot read a certificate" in missing.stderr
 
 
 def test_plain_talk_to_a_tls_address_is_one_clear_line(fake: FakeAdmin) -> None:
@@ -107,7 +107,7 @@ def test_plain_talk_to_a_tls_address_is_one_clear_line(fake: FakeAdmin) -> None:
 
     assert result.exit_code == 4
     assert "Traceback" not in result.output
-    assert "write https://" in result.stderr
+    assert "put https://" in result.stderr
 
 
 def test_a_write_passes_a_proxy_that_closes_after_each_answer(fake: FakeAdmin) -> None:

@@ -69,7 +69,7 @@ def test_a_long_name_is_read_whole_where_it_fits(screen: Screen) -> None:
 
 def test_enter_opens_a_row(screen: Screen) -> None:
     assert screen.press("enter") is None
-    assert "choose one first" in screen.foot().text
+    assert "select a row" in screen.foot().text
     for key in ("down", "down", "down", "down", "enter"):
         screen.press(key)
     assert screen.asks_for() == "/v1/upstreams/shop/backends/shop-4"
@@ -96,7 +96,7 @@ def test_enter_opens_a_row(screen: Screen) -> None:
 
 def test_keys_choose_and_steer(screen: Screen) -> None:
     assert screen.press("d") is None
-    assert "choose a backend first" in screen.foot().text
+    assert "select a backend" in screen.foot().text
     for key in ("down", "down", "down", "up"):
         assert screen.press(key) is None
     assert screen.chosen == ("shop", "shop-2")
@@ -186,7 +186,7 @@ def test_it_needs_a_terminal(fake: FakeAdmin) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
 
     assert done.returncode == 2
-    assert "lb top draws on a terminal" in done.stderr
+    assert "`lb top` requires a terminal" in done.stderr
 
 
 @pytest.fixture

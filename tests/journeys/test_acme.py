@@ -349,7 +349,7 @@ def test_a_name_that_no_authority_knows_has_a_certificate_of_its_own(
     for _ in range(2):
         with runs.started("localhost") as (each, port):
             until(lambda: "serving on" in each.said, lambda: each.said)
-            assert "localhost: no public authority gives certificates for it" in each.said
+            assert "localhost: using a self-signed certificate" in each.said
             assert f"--cacert {own}" in each.said
             numbers.add(shown_at(port, "localhost", own.read_text())["serialNumber"])
     assert len(numbers) == 1, "who has told a browser to trust it need not do so again"

@@ -46,7 +46,7 @@ def demo(started: list[Command], folder: Path) -> tuple[Command, int, int]:
 
     def greeted() -> bool:
         assert each.process.poll() is None, each.said
-        return "Ctrl-C stops everything" in each.said
+        return "Press Ctrl-C to stop the demo" in each.said
 
     until(greeted, "what to try next")
     return each, proxy, admin
@@ -172,7 +172,7 @@ def group_demo(started: list[Command], folder: Path) -> tuple[Command, list[int]
 
     def greeted() -> bool:
         assert each.process.poll() is None, each.said
-        return "Ctrl-C stops everything" in each.said
+        return "Press Ctrl-C to stop the demo" in each.said
 
     until(greeted, "what to try next", GROUP_PATIENCE)
     return each, proxies, admins
@@ -237,7 +237,7 @@ def test_the_group_s_demo_agrees_survives_its_leader_and_ends_with_ctrl_c(
 
     leader = ask(admins[0], "/v1/status").json()["cluster"]["leader"]
     os.kill(int(advice(each, "kill -9").split()[2]), signal.SIGKILL)
-    until(lambda: "leads now" in each.said, "another leader", GROUP_PATIENCE)
+    until(lambda: "is now the leader" in each.said, "another leader", GROUP_PATIENCE)
     other = next(port for port, name in zip(admins, "abc", strict=True) if name != leader)
     fixed = tried(f"{sys.executable} -m lb.cli backend enable demo b --admin :{other}", tmp_path)
     assert fixed.returncode == 0, fixed.stderr
@@ -292,5 +292,7 @@ def test_nothing_runs_because_it_lies_where_the_demo_is_started(
     started = Command(folder, "demo", *map(str, words), program=True)
     start.append(started)
 
-    until(lambda: "Ctrl-C stops everything" in started.said, "the demo to serve", GROUP_PATIENCE)
+    until(
+        lambda: "Press Ctrl-C to stop the demo" in started.said, "the demo to serve", GROUP_PATIENCE
+    )
     assert not ran.exists(), ran.read_text()

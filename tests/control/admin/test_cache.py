@@ -48,7 +48,7 @@ def test_workers_are_told(office: Office, words: list[str], rows: list[list[str]
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        ([], "nothing is said to purge"),
+        ([], "no purge filter was given"),
         (["--route", "nowhere"], "the config has no route nowhere"),
         (["--path", "shop"], 'write "/shop"'),
         (["--path", "/shop?page=1"], "cannot have a query"),
@@ -101,7 +101,7 @@ def test_a_script_hears_who_has_not_confirmed(office: Office) -> None:
     result = purge(office, "--tag", "a", "--wait", "all")
 
     assert result.exit_code == 1
-    assert "could not be asked: b" in result.stderr
+    assert "are unreachable: b" in result.stderr
 
 
 def test_one_instance_alone_is_purged_without_a_write(office: Office) -> None:

@@ -38,7 +38,7 @@ def test_a_client_is_blocked_and_let_in_again(office: Office) -> None:
     assert "until " in line
     assert "scraper" in line
     status = CliRunner().invoke(lb, ["status"], env={"LB_ADMIN": office.address})
-    assert "blocked for a while: 1; see lb client list" in status.stdout
+    assert "blocked clients: 1; see `lb client list`" in status.stdout
 
     assert run(office, "unblock", "203.0.113.7").exit_code == 0
     assert blocked(office) == {}
@@ -107,7 +107,7 @@ def test_the_busiest_of_all_instances_come_first(office: Office) -> None:
         ["unix:", "0.5", "0.0", "-"],
         ["198.51.100.0/24", "0.0", "0.0", "until"],
     ]
-    assert "do not answer: c" in result.stderr
+    assert "not upgraded yet: c" in result.stderr
 
 
 def test_a_client_of_a_blocked_network_shows_as_blocked(office: Office) -> None:

@@ -61,7 +61,7 @@ def test_one_member_tells_what_is_wrong_with_the_others(office: Office) -> None:
 
     assert "  b: no room on its disk\n  d: it was removed\n" in shown
     assert "its own" not in shown, "it stands among the alarms of this instance"
-    assert "any 1 of them may be lost, and b may be the next: no room on disk\n" in of_group
+    assert "can tolerate 1 failure, but the disk is full on b\n" in of_group
     for line in ("a: its own", "b: no room on its disk", "d: it was removed"):
         assert f"  {line}\n" in of_group
 
