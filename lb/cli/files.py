@@ -224,11 +224,11 @@ def doc(key: str) -> None:
 @output_option
 @query("--dry-run", expose=True, is_flag=True, help="Show what would change without applying it.")
 def sync(dry_run: bool) -> None:
-    """Apply the backends in this instance's config file to the cluster.
+    """Apply the backends in this instance's config to the cluster.
 
-    Use this command if a reload reports that the file's backends differ from the registry (the
-    replicated record of backends and their state). This instance's file becomes the cluster's
-    last-applied config.
+    Use this command if a reload reports that the config file's backends differ from the registry
+    (the replicated record of backends and their state). It uses the running config and does not
+    read the file again, so reload first.
 
     \b
     Examples:

@@ -35,7 +35,7 @@ def backup(file: str) -> None:
 
     \b
     Examples:
-      lb cluster backup registry-$(date +%F).json
+      lb cluster backup "registry-$(date +%F).json"
     """
     plain = find_admin().get("/v1/cluster/backup").plain
     if plain.get("rollouts") == []:

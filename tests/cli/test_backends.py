@@ -60,7 +60,7 @@ def test_a_backend_lives_its_life(office: Office) -> None:
     now = office.backend(address)
     assert (now["weight"], now["labels"]) == (3, {"zone": "b"})
     assert now["changed"]["by"]["note"] == "more load"
-    assert "it is there already" in backend("add", "--weight", "4").stderr
+    assert "updated existing backend" in backend("add", "--weight", "4").stderr
     assert backend("add", "--new").exit_code == 5
     assert backend("set", "--weight", "5", "--label", "zone=").exit_code == 0
     assert office.backend(address)["labels"] == {}
@@ -131,7 +131,7 @@ def test_a_drain_is_not_done_where_a_member_may_not_know_of_it() -> None:
         for late in (silent, {"revision": 6, "in_flight": 0}):
             result = drain(late)
             assert result.exit_code == 1
-            assert "is not drained after 1 s: perhaps some" in result.stderr
+            assert "is not drained after 1 s: possibly some requests" in result.stderr
         assert drain(late, here).stderr.endswith("x:1 has no requests left\n")
         # What has come just before is not counted yet at the first look.
         result = drain(here, {"revision": 7, "in_flight": 1}, here)

@@ -412,8 +412,8 @@ def test_explain_says_what_is_answered_and_how_a_split_falls(office: Office) -> 
     moved = run("explain", "GET", "http://old.example/", office=office).stdout
 
     assert "split     app 0.9, images 0.1: this request goes to " in split
-    assert "so        405: a route matches but for its method; allowed: POST" in wrong
-    assert "so        308: route old answers by itself" in moved
+    assert "result    405: a route matches but for its method; allowed: POST" in wrong
+    assert "result    308: route old answers by itself" in moved
 
 
 def test_explain_says_where_and_why(office: Office) -> None:
@@ -423,7 +423,7 @@ def test_explain_says_where_and_why(office: Office) -> None:
 
     assert result.exit_code == 0
     assert run("explain", "http://x/a", "-H", "x: y", office=office).stdout == result.stdout
-    assert "so        no route matches, and upstream is the default of web" in result.stdout
+    assert "result    no route matches, and upstream is the default of web" in result.stdout
     assert "no: disabled" in result.stdout
     assert run("explain", "GET", "/posts", office=office).exit_code == 1
     plain = json_of(run("explain", "GET", "/images/x", "-o", "json", office=office))
@@ -494,10 +494,10 @@ def test_a_file_is_judged_as_if_it_lay_elsewhere(tmp_path: Path) -> None:
 def test_init_writes_a_file_that_is_good(tmp_path: Path) -> None:
     assert run("init").exit_code == 0
     assert run("check").exit_code == 0
-    assert run("check").stdout.startswith("lb.toml: good")
+    assert run("check").stdout.startswith("lb.toml: valid")
     again = run("init")
     assert again.exit_code == 1
-    assert "there already" in again.stderr
+    assert "already exists" in again.stderr
     assert run("init", "-").stdout == tmp_path.joinpath("lb.toml").read_text()
     assert run("init", "no/such/folder.toml").exit_code == 1
 
@@ -575,13 +575,13 @@ def test_status_says_that_the_own_file_does_not_count(office: Office) -> None:
     assert "on disk: same" in run("status", office=office).stdout
     for differs, words in (
         (True, "its other settings differ from the rollout"),
-        (False, "says the sa"),
+        (False, "its other settings match the rollout"),
     ):
         office.instance.own_file_differs = differs
 
         shown = run("status", office=office).stdout
 
-        assert f"{office.instance.path} does not count but for" in shown
+        assert f"only the per-instance sections of {office.instance.path} are used" in shown
         assert words in shown
         assert "on disk" not in shown
 

@@ -69,7 +69,7 @@ def test_what_is_remembered_is_printed_up_to_now(fake: FakeAdmin) -> None:
 
     assert result.exit_code == 0
     assert [" ".join(line.split()) for line in result.stdout.splitlines()] == [
-        "4 - app: x:1 added (ops through a: more)",
+        "4 - app: x:1 added (ops via a: more)",
         "5 - app: y removed",
     ]
     assert asked_from(fake) == [("0", None)]
@@ -102,7 +102,7 @@ def test_what_is_remembered_is_printed_up_to_now(fake: FakeAdmin) -> None:
         ({"kind": "set-split", "route": "api", "shares": {}},
          "route api is split as in the config file"),
         ({"kind": "block-client", "client": "192.0.2.1", "until": None},
-         "client 192.0.2.1 is let in"),
+         "client 192.0.2.1 is unblocked"),
         ({"kind": "purge-cache"}
          | {"purged": {"tag": ["a", "b"], "host": "", "path": "/x", "route": ""}},
          "purged: tag a or b, path /x"),

@@ -75,7 +75,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
 
     assert result.exit_code == 0
     lines = result.stdout.splitlines()
-    assert lines[0] == "group 7f00aa11  ok  leader a, term 3, revision 17"
+    assert lines[0] == "cluster 7f00aa11  ok  leader a, term 3, revision 17"
     assert lines[1] == "  3 voters: the cluster can tolerate 1 failure"
     assert lines[2].split()[:3] == ["NAME", "ROLE", "ADDRESS"]
     assert lines[3].split() == [
@@ -117,7 +117,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
         ),
         (
             group("no-quorum", members=[member("a"), member("b", live=False)]),
-            "not heard: b",
+            "not responding: b",
         ),
         (group("no-quorum"), "lb cluster recover --lost"),
         (group("forming", detail="the name b is taken", members=[]), "the name b is taken"),
@@ -181,7 +181,7 @@ def test_a_group_that_is_well_but_for_a_copied_data_dir_is_exit_status_1(fake: F
 def test_a_status_names_leader_term_and_revision() -> None:
     assert in_short(group()) == "follower (ok), leader a, term 3, revision 17"
     assert in_short(group("no-quorum", leader="")).startswith("follower (no-quorum), leader none")
-    assert in_short(group("alone")) == "alone, revision 17"
+    assert in_short(group("alone")) == "standalone, revision 17"
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
 
     added = run(fake, "cluster", "add", "d", "10.0.0.4:9901", "--note", "more")
     assert added.exit_code == 0
-    assert "invited d, at 10.0.0.4:9901" in added.stderr
+    assert "invited d at 10.0.0.4:9901" in added.stderr
     assert fake.last("PUT").plain == {"address": "10.0.0.4:9901"}
     assert fake.last("PUT").query == {"note": "more"}
 
@@ -234,7 +234,7 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
     fake.says("POST /v1/cluster/bump-revision", {"revision": 1_000_017})
     assert "from revision 1000017" in run(fake, "cluster", "bump-revision").stderr
     moved = run(fake, "cluster", "transfer-leader", "b")
-    assert moved.stderr == "b leads now\n"
+    assert moved.stderr == "b is now the leader\n"
     assert fake.last("POST").plain == {"to": "b"}
     assert json.loads(run(fake, "cluster", "transfer-leader", "-o", "json").stdout) == {
         "leader": "b"

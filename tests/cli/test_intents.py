@@ -31,9 +31,9 @@ def test_status_says_until_when_and_what_was_forgotten(
         run(office, "backend", "drain", "app", ONE, "--for", "30m", "--note", "new disk")
         shown = run(office, "status")
         assert f"{ONE}  draining for " in shown
-        assert " (api through a: new disk), until " in shown
+        assert " (api via a: new disk), until " in shown
 
         said: dict[str, Any] = {"upstream": "app", "key": TWO, "force": True}
         said |= {"by": By(token="ops"), "at": wall_time() - 2 * 86_400}
         office.propose(PatchBackend(fields=Fields(state=State.DISABLED), **said))
-        assert f"{TWO}  disabled for 2d (ops); forgotten?" in run(office, "status")
+        assert f"{TWO}  disabled for 2d (ops); is this still intended?" in run(office, "status")

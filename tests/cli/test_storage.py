@@ -48,7 +48,7 @@ def test_verify_a_whole_log(data_dir: Path) -> None:
     assert (done.exit_code, done.stderr) == (0, "")
     assert "term 2, vote 7, commit 9\n" in done.stdout
     assert "entries 1 to 10, snapshot 4, 2 segments" in done.stdout
-    assert done.stdout.endswith("whole\n")
+    assert done.stdout.endswith("no damage found\n")
     assert contents(data_dir) == before
     assert run("verify", str(data_dir / "raft")).stdout == done.stdout
 
@@ -70,7 +70,7 @@ def test_verify_names_file_and_offset(data_dir: Path) -> None:
 
     assert done.exit_code == 1
     assert f"{file}, byte 1024:" in done.stderr
-    assert "whole" not in done.stdout
+    assert "no damage found" not in done.stdout
     assert plain["damage"][0]["file"] == str(file)
     assert plain["damage"][0]["offset"] == 1024
 
@@ -93,7 +93,7 @@ def test_verify_takes_a_torn_tail_for_what_it_is(data_dir: Path) -> None:
 
     assert done.exit_code == 0
     assert "torn" in done.stderr
-    assert done.stdout.endswith("whole\n")
+    assert done.stdout.endswith("no damage found\n")
 
 
 def test_dump_shows_every_record_and_no_secret_unless_asked(data_dir: Path) -> None:
@@ -125,7 +125,7 @@ def test_dump_shows_what_stands_before_damage(data_dir: Path) -> None:
 
 @pytest.mark.parametrize("command", ["verify", "dump"])
 def test_where_there_is_no_log(command: str, tmp_path: Path) -> None:
-    for place in (tmp_path, tmp_path / "nowhere"):
+    for place, says in ((tmp_path, "no log"), (tmp_path / "nowhere", "does not exist")):
         done = run(command, str(place))
         assert done.exit_code == 1
-        assert "there is no" in done.stderr
+        assert says in done.stderr

@@ -30,8 +30,8 @@ def test_a_screen_has_all_backends_and_why_one_is_out(screen: Screen) -> None:
     lines = {line.row: line for line in screen.lines(120) if line.row}
 
     assert "lb-1  ready  leader lb-2" in head
-    assert "1062.9 requests/s (870.2 in HTTP/2), 20% from the cache" in head
-    assert "193.8 requests/s in HTTP/2" in " ".join(line.text for line in screen.lines(120))
+    assert "1062.9 requests/s (870.2 over HTTP/2), 20% from the cache" in head
+    assert "193.8 requests/s over HTTP/2" in " ".join(line.text for line in screen.lines(120))
     assert len(lines) == 9
     assert lines["api", "10.0.1.22:9000"].text.endswith("connection refused")
     assert lines["api", "10.0.1.22:9000"].tone == "bad"
@@ -101,7 +101,7 @@ def test_keys_choose_and_steer(screen: Screen) -> None:
         assert screen.press(key) is None
     assert screen.chosen == ("shop", "shop-2")
     assert screen.press("+") == ("PATCH", SHOP_2, {"weight": 2}, "shop-2 has weight 2")
-    assert screen.press("d") == ("PATCH", SHOP_2, {"state": "draining"}, "shop-2 drains")
+    assert screen.press("d") == ("PATCH", SHOP_2, {"state": "draining"}, "shop-2 is draining")
     assert screen.press("?") is None
     for key in "/api":
         assert screen.press(key) is None

@@ -44,7 +44,7 @@ def test_a_recent_request_is_explained_by_what_was_known_then(
     why = {each["backend"]: (each["reason"], each["tried"]) for each in told["candidates"]}
     assert why == {first.address: ("yes", "ok"), second.address: ("no: unhealthy", None)}
     assert "/chairs?page=2" in said
-    assert "by web in HTTP/1.1" in said
+    assert "on listener web over HTTP/1.1" in said
     assert "no: unhealthy" in said
 
 

@@ -99,7 +99,7 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     assert checked.returncode == 0, checked.stdout
     assert "2 passed" in checked.stdout
     said = lb(made, "plugin", "check", "plugins/tea.py")
-    assert "plugin tea: good" in said.out, said
+    assert "plugin tea: ok" in said.out, said
     made.start()
 
     assert (made.ask("/shop/coffee").status, made.ask("/shop/coffee").text) == (

@@ -399,7 +399,8 @@ def test_a_removed_backend_finishes_what_runs_and_is_shown_as_leaving(
         leaving = [{"address": backends[0].address, "in_flight": 1}]
         until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == leaving, "it is leaving")
         assert (
-            f"leaving: {backends[0].address}, 1 requests" in lb(one, "upstream", "show", "app").err
+            f"being removed: {backends[0].address}, 1 requests"
+            in lb(one, "upstream", "show", "app").err
         )
     assert [(answer.status, answer.text) for answer in answers] == [(200, "a")]
     until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "it is gone")

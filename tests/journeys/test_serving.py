@@ -317,7 +317,7 @@ def test_explain(shop: Shop) -> None:
     url = f"http://127.0.0.1:{shop.daemon.port}/api/users"
     said = lb(shop.daemon, "explain", "POST", url, "-H", "x-canary: 1")
     assert said.status == 0
-    assert "so        route api-writes is the most specific that matches" in said.out
+    assert "result    route api-writes is the most specific that matches" in said.out
     assert shop.backends["canary"].address in said.out
     plain = lb(shop.daemon, "explain", "GET", url, "-o", "json").json()
     assert (plain["route"], plain["upstream"], plain["answer"]) == ("api", "api", "forward")

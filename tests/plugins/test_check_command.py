@@ -50,7 +50,7 @@ def test_those_that_come_with_us_are_good(name: str, settings: str) -> None:
     done = CliRunner().invoke(lb, command)
 
     assert done.exit_code == 0, done.output
-    assert f"plugin {name}: good" in done.output
+    assert f"plugin {name}: ok" in done.output
 
 
 def test_whatever_one_raises_is_said_with_its_line(tmp_path: Path) -> None:

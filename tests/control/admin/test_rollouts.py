@@ -99,7 +99,7 @@ def test_the_commands(office: Office, tmp_path: Path) -> None:
     applied = run(office, "apply", "--confirm-within", "5m", str(file))
     assert applied.exit_code == 0, applied.stderr
     assert "[admin] was not rolled out" in applied.stderr
-    assert "unless: lb rollout confirm" in applied.stderr
+    assert "unless you run `lb rollout confirm`" in applied.stderr
     assert run(office, "apply", str(file)).exit_code == 5
     shown = run(office, "status")
     assert shown.exit_code == 0
