@@ -232,7 +232,7 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
     assert fake.last("DELETE").query == {"force": "true"}
 
     fake.says("POST /v1/cluster/bump-revision", {"revision": 1_000_017})
-    assert "from revision 1000017" in run(fake, "cluster", "bump-revision").stderr
+    assert "to revision 1000017" in run(fake, "cluster", "bump-revision").stderr
     moved = run(fake, "cluster", "transfer-leader", "b")
     assert moved.stderr == "b is now the leader\n"
     assert fake.last("POST").plain == {"to": "b"}

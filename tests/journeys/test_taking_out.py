@@ -87,7 +87,7 @@ def test_force_acts_here_whatever_state_and_check_say(
     command(one, "backend", "force", "down", "app", second.address).done()
     until(lambda: {one.ask().text for _ in range(10)} == {"a"}, "as forced")
     told = command(one, "status").done()
-    assert f"app/{second.address} is forced down on this instance alone" in told
+    assert f"app/{second.address} is forced down on this instance only" in told
     assert one.admin(f"/v1/upstreams/app/backends/{second.address}").json()["state"] == "active"
     for backend in backends:
         command(one, "backend", "force", "auto", "app", backend.address).done()
