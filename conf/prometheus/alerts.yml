@@ -1,5 +1,5 @@
-# Alerts for Accord. Scrape each instance under the job "lb" (see docs/how-to/monitoring.md), and name this
-# file under rule_files.
+# Prometheus alerting rules for Accord. Scrape each instance with the job name "lb", and list this
+# file in rule_files. The `do` annotation suggests what to do. See docs/how-to/monitoring.md.
 groups:
   - name: accord
     rules:
@@ -8,22 +8,22 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} does not answer a scrape"
-          do: "systemctl status lb on that machine, then its log"
+          summary: "{{ $labels.instance }} cannot be scraped"
+          do: "Run `systemctl status lb` on that machine and check the daemon log."
       - alert: LbUpstreamEmpty
         expr: sum by (instance, upstream) (lb_backend_up) == 0
         for: 30s
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.upstream }} has no usable backend on {{ $labels.instance }}"
-          do: "lb upstream show {{ $labels.upstream }} says why each is out"
+          do: "Run `lb upstream show {{ $labels.upstream }}` to see why each backend is unavailable."
       - alert: LbUpstreamPanic
         expr: lb_upstream_panic == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.upstream }} has so few healthy backends that health is ignored"
-          do: "lb upstream show {{ $labels.upstream }} says why each is out"
+          summary: "{{ $labels.upstream }} is in panic mode: so few backends are healthy that health is ignored"
+          do: "Run `lb upstream show {{ $labels.upstream }}` to see why each backend is unavailable."
       - alert: LbBackendOut
         expr: |
           lb_backend_up == 0
@@ -32,8 +32,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.backend }} of {{ $labels.upstream }} has been out for 5 minutes"
-          do: "lb upstream show {{ $labels.upstream }}; drain it if it is meant to be out"
+          summary: "{{ $labels.backend }} of {{ $labels.upstream }} has been unavailable for 5 minutes"
+          do: "Run `lb upstream show {{ $labels.upstream }}` to see why. If the downtime is planned, drain the backend."
       - alert: LbBackendFails
         expr: |
           (sum by (instance, upstream, backend) (rate(lb_backend_errors_total[5m]))
@@ -46,7 +46,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.backend }} of {{ $labels.upstream }} fails {{ $value | humanizePercentage }} of its requests"
-          do: "lb status says how; lb backend drain {{ $labels.upstream }} {{ $labels.backend }} takes it out"
+          do: "Run `lb status` for details. To stop its traffic, run `lb backend drain {{ $labels.upstream }} {{ $labels.backend }}`."
       - alert: LbErrors
         expr: |
           sum by (instance, upstream) (rate(lb_requests_total{code=~"5.."}[5m]))
@@ -56,7 +56,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.upstream }} fail"
-          do: "lb status names backends that fail; the dashboard lists the last failures, lb explain ID says why"
+          do: "Run `lb status` to find the failing backends. The dashboard lists recent failed requests, and `lb explain ID` explains one."
       - alert: LbSlow
         expr: |
           histogram_quantile(0.99,
@@ -64,125 +64,126 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "one in a hundred requests to {{ $labels.upstream }} takes over 3 s"
-          do: "lb status names backends that are slower than others"
+          summary: "The p99 latency of {{ $labels.upstream }} is above 3 s"
+          do: "Run `lb status` to find backends that are slower than the others."
       - alert: LbQueue
         expr: avg_over_time(lb_queue_length[2m]) > 10
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "requests wait for a backend of {{ $labels.upstream }}"
-          do: "add backends, or raise limits.requests_per_backend"
+          summary: "Requests are queued for a backend of {{ $labels.upstream }}"
+          do: "Add backends, or raise limits.requests_per_backend."
       - alert: LbShedding
         expr: lb_worker_shed_ratio > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "worker {{ $labels.worker }} of {{ $labels.instance }} turns requests away"
-          do: "it has more to do than one core can: more workers, or more instances"
+          summary: "Worker {{ $labels.worker }} of {{ $labels.instance }} is overloaded and is rejecting requests"
+          do: "Add workers or instances. Each worker can use only one CPU core."
       - alert: LbWorkerRestarts
         expr: increase(lb_worker_restarts_total[15m]) > 2
         labels: { severity: warning }
         annotations:
-          summary: "worker {{ $labels.worker }} of {{ $labels.instance }} ends again and again"
-          do: "its log says why; please report it"
+          summary: "Worker {{ $labels.worker }} of {{ $labels.instance }} keeps restarting"
+          do: "Check the daemon log for the cause. If the worker crashed, please report the bug."
       - alert: LbDescriptors
         expr: lb_worker_open_fds / lb_worker_max_fds > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "worker {{ $labels.worker }} of {{ $labels.instance }} is short of descriptors"
-          do: "raise LimitNOFILE"
+          summary: "Worker {{ $labels.worker }} of {{ $labels.instance }} has used over 80% of its file descriptor limit"
+          do: "Raise LimitNOFILE in the systemd unit."
       - alert: LbCertificateEnds
-        # With a sixth of its life left: some live for six days, and are renewed every four.
+        # Fires with a sixth of the lifetime left, at most 14 days, so that short-lived
+        # certificates do not trigger it before their normal renewal.
         expr: |
           lb_tls_cert_expiry_timestamp_seconds - time()
             < clamp_max(lb_tls_cert_lifetime_seconds / 6, 14 * 86400)
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the certificate of {{ $labels.names }} ends in {{ $value | humanizeDuration }}"
-          do: "renew it in place: it is taken up when the file changes"
+          summary: "The certificate for {{ $labels.names }} expires in {{ $value | humanizeDuration }}"
+          do: "Replace the certificate file; Accord reloads it automatically. For an ACME certificate, check `lb status`."
       - alert: LbCertificateRefused
         expr: lb_tls_cert_error == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "no new certificate for {{ $labels.names }} can be had or used; the old one is shown"
-          do: "lb status says what is wrong with it"
+          summary: "A new certificate for {{ $labels.names }} cannot be obtained or loaded"
+          do: "Run `lb status` to see the error. The previous certificate, if any, stays in use."
       - alert: LbNoQuorum
         expr: lb_cluster_quorum == 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} sees no quorum: traffic goes on, nothing can be changed"
-          do: "lb cluster status on each member"
+          summary: "{{ $labels.instance }} has no quorum: traffic is still served, but changes cannot be made"
+          do: "Run `lb cluster status` on each member to find those that are unreachable."
       - alert: LbReloadFailed
         expr: lb_config_last_reload_success == 0 or lb_config_on_disk{state="invalid"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the config file of {{ $labels.instance }} was not taken up"
-          do: "lb check names each error with its line"
+          summary: "The config file of {{ $labels.instance }} is invalid or failed to reload"
+          do: "Run `lb check` to list the errors with their line numbers."
       - alert: LbLogLost
         expr: increase(lb_access_log_dropped_total[5m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "access log lines of {{ $labels.instance }} are lost"
-          do: "is the disk full, or its reader stuck?"
+          summary: "{{ $labels.instance }} is dropping access log lines"
+          do: "Check whether the disk is full or the process that reads the log has stalled."
       - alert: LbClientsWait
         expr: lb_alarm{alarm="accept-paused"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "new clients of {{ $labels.instance }} wait: descriptors or limits.connections are used up"
-          do: "lb client list says who holds them; lb client block ends that"
+          summary: "New connections to {{ $labels.instance }} are waiting: the file descriptor limit or limits.connections is reached"
+          do: "Run `lb client list` to see which clients hold the connections, and `lb client block` to block one."
       - alert: LbClientErrors
         expr: lb_alarm{alarm="client-errors"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} answers far more with 4xx than is usual"
-          do: "lb events says what was changed: a route that is gone? lb reload --undo"
+          summary: "{{ $labels.instance }} is returning far more 4xx responses than usual"
+          do: "Run `lb events` to see whether a change removed a route. `lb reload --undo` reverts the last reload."
       - alert: LbDiskFull
         expr: lb_alarm{alarm="disk-full"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "the disk of node.data_dir on {{ $labels.instance }} is full"
-          do: "make room: a restart would forget what is new"
+          summary: "The disk that holds node.data_dir on {{ $labels.instance }} is full"
+          do: "Free some disk space. Until then, a restart would lose recent changes."
       - alert: LbDiskSlow
         expr: lb_alarm{alarm="disk-slow"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the disk of {{ $labels.instance }} is slow, and changes wait for it"
-          do: "is the disk well? lb cluster transfer-leader has another instance lead"
+          summary: "Slow disk writes on {{ $labels.instance }} are delaying cluster changes"
+          do: "Check the disk, or choose another leader with `lb cluster transfer-leader`."
       - alert: LbPluginOff
         expr: lb_alarm{alarm="plugin-off"} == 1
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "a plugin on {{ $labels.instance }} is off: it failed too often"
-          do: "lb status names it, its log says why"
+          summary: "A plugin on {{ $labels.instance }} is disabled because it failed too often"
+          do: "Run `lb status` to identify the plugin, and check the daemon log for its errors."
       - alert: LbConfigsDiffer
         expr: lb_alarm{alarm="configs-differ"} == 1
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} and another member have different configs"
-          do: "lb cluster status shows which (CONFIG)"
+          do: "Compare the CONFIG column of `lb cluster status`."
       - alert: LbLogStale
         expr: lb_alarm{alarm="log-stale"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "a log of {{ $labels.instance }} was moved, and the new file cannot be opened"
-          do: "lb status has the reason; mend that, then send lb USR1"
+          summary: "{{ $labels.instance }} cannot reopen a log file after rotation"
+          do: "Run `lb status` to see the cause. Fix it, then send SIGUSR1 to lb."
       - alert: LbUnknownProxy
         expr: lb_alarm{alarm="unknown-proxy"} == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "a proxy in front of {{ $labels.instance }} is not in trusted_proxies"
-          do: "lb status names the listener, its log the proxy"
+          summary: "A proxy in front of {{ $labels.instance }} is not in trusted_proxies"
+          do: "Add the proxy to trusted_proxies. `lb status` shows the listener, and the daemon log shows the proxy's address."

@@ -216,16 +216,18 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
     """
     hint = 'use "json", "combined", or a template such as "{client} {method} {path} {status}"'
     if not text.isprintable():
-        raise OperatorError("a template is one line of printable characters", hint)
+        raise OperatorError("a template must be one line of printable characters", hint)
     try:
         parsed = list(Formatter().parse(text))
     except ValueError as error:
-        raise OperatorError(f'"{text}" is no template: {error}', hint) from None
+        raise OperatorError(f'"{text}" is not a valid template: {error}', hint) from None
     pieces = []
     for literal, name, header, conversion in parsed:
         if conversion or (header and name != "header") or (name == "header" and not header):
             raise OperatorError(
-                f'"{text}" is no template: fields are {{name}} or {{header:NAME}}', hint
+                f'"{text}" is not a valid template: fields must be written as {{name}} or '
+                f"{{header:NAME}}",
+                hint,
             )
         if name is not None and name not in TEMPLATE_FIELDS:
             if new := ACCESS_LOG_FIELDS.get(name):
@@ -237,7 +239,7 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
     if not any(name for _, name, _ in pieces):
         near = get_close_matches(text, ("json", "combined"), 1)
         hint = f'did you mean "{near[0]}"?' if near else hint
-        raise OperatorError(f'"{text}" is neither a format nor a template with fields', hint)
+        raise OperatorError(f'"{text}" is neither a format name nor a template with fields', hint)
     return pieces
 
 

@@ -88,7 +88,7 @@ class DaemonLog(logging.Handler):
             notice = logging.makeLogRecord(
                 {"name": __name__, "levelno": logging.WARNING, "levelname": "WARNING"}
             )
-            notice.msg = f"{lost} lines of this log could not be written"
+            notice.msg = f"log lines dropped: {lost} could not be written"
             lines = [*self._lines(notice), *lines]
         self._writer.write(lines)
 
@@ -213,7 +213,8 @@ def reopen() -> None:
         handler.reopen()
     if why := stale():
         logging.getLogger(__name__).warning(
-            "log %s; the renamed file is written on, and the new one tried now and then", why
+            "cannot reopen log %s; still writing to the rotated file, and retrying periodically",
+            why,
         )
 
 

@@ -86,11 +86,11 @@ class LineWriter:
         else:
             for piece, count in pack(lines):
                 if len(piece) > PIPE_BUF:
-                    self._lose(count, "a line is longer than a pipe takes in one piece")
+                    self._lose(count, "a line is too long for an atomic write to a pipe")
                 elif self._writer.put(piece, count):
                     self._problem = ""
                 else:
-                    self._lose(count, "whoever reads it has stopped reading")
+                    self._lose(count, "the process that reads the log is not keeping up")
 
     def reopen(self) -> None:
         """
@@ -155,7 +155,7 @@ class LineWriter:
         # worker's line; the rest is given up instead.
         whole = _count_whole(lines, written - self._torn)
         self._torn = data[:written][-1:] != b"\n" if written else self._torn
-        self._lose(len(lines) - whole, "no space left for the rest of a write")
+        self._lose(len(lines) - whole, "the disk filled up during a write")
 
     def _lose(self, count: int, problem: str) -> None:
         self._lost += count
@@ -242,15 +242,18 @@ def why_closed(path: str) -> str:
             os.close(os.open(path, OPENING & ~os.O_CREAT))
         except FileNotFoundError:
             if not os.path.isdir(folder):
-                return f"the folder {folder} does not exist; make it"
+                return f"the directory {folder} does not exist; create it"
             if os.statvfs(folder).f_flag & os.ST_RDONLY:
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS)) from None
             if not os.access(folder, os.W_OK | os.X_OK):
-                return f"the user that runs lb may not write to the folder {folder}; let it"
+                return (
+                    f"the user that runs lb cannot write to the directory {folder}; grant write "
+                    "access"
+                )
     except PermissionError as error:
-        return f"{error.strerror}; let the user that runs it write it"
+        return f"{error.strerror}; give the user that runs lb write access"
     except OSError as error:
-        return f"{error.strerror}; mend that"
+        return f"{error.strerror}; fix this error"
     return ""
 
 

@@ -63,162 +63,209 @@ BACKEND = "upstream backend"
 FAMILIES: dict[str, Family] = {
     # Requests, as clients see them.
     "lb_requests_total": _counter(
-        "listener route upstream method code", "Requests answered, by full status."
+        "listener route upstream method code", "Completed client requests, by HTTP status code."
     ),
     "lb_failures_total": _counter(
         f"{BACKEND} method code outcome",
-        "Requests answered with 5xx or cut short, by the backend that was asked last and by the"
-        " `end` of that try; `ok`: the status is its own.",
+        "Requests that got a 5xx or an aborted response, by the backend and outcome of the last "
+        "attempt. The outcome `ok` means that the backend itself returned the status.",
     ),
     "lb_request_duration_seconds": _histogram(
-        "route upstream", "Time from the first byte of a request to the last of its answer."
+        "route upstream", "Time from the first byte of a request to the last byte of its response."
     ),
-    "lb_request_bytes_total": _counter("listener route", "Bytes of request bodies received."),
-    "lb_response_bytes_total": _counter("listener route", "Bytes of answers sent to clients."),
+    "lb_request_bytes_total": _counter(
+        "listener route", "Request body bytes received from clients."
+    ),
+    "lb_response_bytes_total": _counter("listener route", "Response bytes sent to clients."),
     # Backends.
     "lb_backend_requests_total": _counter(
         f"{BACKEND} code",
-        "Answers of a backend, by class of status, also of gRPC's; each try counts.",
+        "Responses received from a backend, by status class (such as 2xx). gRPC statuses are "
+        "mapped to these classes. Each attempt is counted.",
     ),
     "lb_backend_first_byte_seconds": _histogram(
-        BACKEND, "Time from sending a request to the first byte of the backend's answer."
+        BACKEND, "Time from sending a request to the first byte of the backend's response."
     ),
-    "lb_backend_connect_seconds": _histogram(
-        "upstream", "Time that opening a connection to a backend took."
+    "lb_backend_connect_seconds": _histogram("upstream", "Time to open a connection to a backend."),
+    "lb_backend_up": _gauge(
+        BACKEND, "1 if this instance sends new requests to the backend, otherwise 0."
     ),
-    "lb_backend_up": _gauge(BACKEND, "1 while this instance sends the backend new requests."),
     "lb_backend_state": _gauge(
-        f"{BACKEND} state", "1 for the state that the registry holds: active, draining, disabled."
+        f"{BACKEND} state",
+        "1 for the backend's state in the registry: active, draining or disabled.",
     ),
     "lb_backend_health": _gauge(
         f"{BACKEND} health",
-        "1 for this instance's verdict: healthy, unhealthy, checking, unchecked.",
+        "1 for the backend's health status on this instance: healthy, unhealthy, checking or "
+        "unchecked.",
     ),
-    "lb_backend_ejected": _gauge(BACKEND, "1 while taken out by what its answers showed."),
+    "lb_backend_ejected": _gauge(
+        BACKEND, "1 while the backend is ejected by passive health checks (outlier detection)."
+    ),
     "lb_backend_forced": _gauge(
-        f"{BACKEND} to", "1 while an operator forces it up or down, on this instance alone."
+        f"{BACKEND} to", "1 while an operator forces the backend up or down on this instance."
     ),
     "lb_backend_weight": _gauge(BACKEND, "The backend's weight in the registry."),
-    "lb_backend_requests_in_flight": _gauge(BACKEND, "Requests that the backend is working on."),
-    "lb_backend_connections": _gauge(f"{BACKEND} conn", "Open connections: idle, busy."),
+    "lb_backend_requests_in_flight": _gauge(BACKEND, "Requests in flight to the backend."),
+    "lb_backend_connections": _gauge(
+        f"{BACKEND} conn", "Open connections to the backend, by state: idle or busy."
+    ),
     "lb_backend_errors_total": _counter(
         f"{BACKEND} kind",
-        "Tries that failed by the backend's fault: connect, reset, timeout, protocol, tls,"
-        " unprocessed; abandoned: the client left after 3 s or more without an answer.",
+        "Failed attempts attributed to the backend, by kind: connect, reset, timeout, protocol, "
+        "tls, unprocessed, or abandoned (the client disconnected after waiting 3 s or more for a "
+        "response).",
     ),
-    "lb_retries_total": _counter(f"{BACKEND} reason", "Requests taken elsewhere, by reason."),
-    "lb_ejections_total": _counter(f"{BACKEND} reason", "Ejections by what answers showed."),
-    "lb_health_checks_total": _counter(f"{BACKEND} result", "Active checks made, by result."),
-    "lb_health_check_seconds": _gauge(BACKEND, "How long the last active check took.", MICRO),
+    "lb_retries_total": _counter(
+        f"{BACKEND} reason", "Retries, by the backend whose attempt failed and the reason."
+    ),
+    "lb_ejections_total": _counter(
+        f"{BACKEND} reason", "Ejections by passive health checks (outlier detection), by reason."
+    ),
+    "lb_health_checks_total": _counter(
+        f"{BACKEND} result", "Active health checks, by result: ok or failed."
+    ),
+    "lb_health_check_seconds": _gauge(BACKEND, "Duration of the last active health check.", MICRO),
     "lb_upstream_panic": _gauge(
-        "upstream", "1 while so few backends are eligible that health is ignored."
+        "upstream",
+        "1 while the upstream is in panic mode: so few backends are healthy that health is "
+        "ignored.",
     ),
     # Kept answers.
     "lb_cache_requests_total": _counter(
         "route result",
-        "Requests of routes with a cache: hit, collapsed (for another's answer),"
-        " revalidated (by a 304), stale, miss, pass (not for a cache).",
+        "Requests on routes with caching, by result: hit, collapsed (shared another request's "
+        "fetch), revalidated (the backend returned 304), stale, miss, or pass (bypassed the "
+        "cache).",
     ),
-    "lb_cache_bytes": _gauge("", "Bytes that kept answers take."),
-    "lb_cache_evicted_total": _counter("", "Kept answers that made room for others."),
+    "lb_cache_bytes": _gauge("", "Total size of cached responses."),
+    "lb_cache_evicted_total": _counter("", "Cached responses evicted to free space."),
     # Listeners.
     "lb_connections": _gauge("listener", "Open client connections."),
     "lb_connections_total": _counter("listener", "Client connections accepted."),
     "lb_connections_refused_total": _counter(
-        "listener reason", "Client connections closed at once, by reason."
+        "listener reason", "Client connections closed immediately after being accepted, by reason."
     ),
     "lb_limit_rejections_total": _counter(
-        "listener limit", "Requests and connections refused by a limit, by its key."
+        "listener limit", "Requests and connections rejected by a limit, by the limit's config key."
     ),
-    "lb_http2_streams_total": _counter("listener", "Requests that came in HTTP/2."),
+    "lb_http2_streams_total": _counter("listener", "Requests received over HTTP/2."),
     "lb_http2_resets_total": _counter(
-        "listener reason", "HTTP/2 streams that ended before their time, by error code."
+        "listener reason", "HTTP/2 client streams that were reset, by error code."
     ),
     "lb_http2_goaways_total": _counter(
-        "listener reason", "HTTP/2 connections that we ended, by reason."
+        "listener reason", "HTTP/2 client connections that Accord closed with GOAWAY, by reason."
     ),
     "lb_tls_handshakes_total": _counter(
-        "listener result version", "TLS handshakes with clients, by result."
+        "listener result version", "TLS handshakes with clients, by result and TLS version."
     ),
     "lb_tls_cert_expiry_timestamp_seconds": _gauge(
-        "listener names", "When a certificate expires, in seconds since 1970."
+        "listener names", "Expiry time of the certificate, as a Unix timestamp."
     ),
     "lb_tls_cert_lifetime_seconds": _gauge(
-        "listener names", "For how long a certificate is valid, from its first day to its last."
+        "listener names", "Length of the certificate's whole validity period."
     ),
     "lb_tls_cert_error": _gauge(
-        "listener names", "1 while what is on disk cannot be used, and the one before is shown."
+        "listener names",
+        "1 while a new certificate cannot be loaded or obtained. The previous one, if any, stays "
+        "in use.",
     ),
     # Queue and plugins.
-    "lb_queue_length": _gauge("upstream", "Requests that wait for a backend."),
-    "lb_rate_limited_total": _counter("route", "Requests refused by a rate limit."),
-    "lb_plugin_errors_total": _counter("plugin hook", "Calls of a plugin that raised."),
-    "lb_plugin_seconds": _histogram(
-        "plugin hook", "Time spent in calls of a plugin: of a sample, up to four a second."
+    "lb_queue_length": _gauge("upstream", "Requests queued for a backend to become available."),
+    "lb_rate_limited_total": _counter("route", "Requests rejected by a rate limit."),
+    "lb_plugin_errors_total": _counter(
+        "plugin hook", "Plugin hook calls that raised an exception."
     ),
-    "lb_plugin_events_total": _counter("plugin event", "What plugins count by themselves."),
-    "lb_plugin_off": _gauge("plugin", "Uses of a plugin that are off because it failed."),
+    "lb_plugin_seconds": _histogram(
+        "plugin hook", "Duration of plugin hook calls, sampled up to four times per second."
+    ),
+    "lb_plugin_events_total": _counter("plugin event", "Custom events counted by plugins."),
+    "lb_plugin_off": _gauge(
+        "plugin", "Uses of a plugin that are disabled after repeated failures."
+    ),
     # The group.
     "lb_cluster_role": _gauge(
         "role",
-        "1 for this member's role: leader, follower, candidate, learner, forming, removed, "
+        "1 for this member's role: leader, follower, candidate, learner, forming, removed or "
         "damaged.",
     ),
-    "lb_cluster_term": _gauge("", "The term that this member is in."),
-    "lb_cluster_commit_index": _gauge("", "The last log entry known to be committed."),
-    "lb_cluster_applied_index": _gauge("", "The last log entry applied to the registry."),
-    "lb_cluster_leader_changes_total": _counter("", "Changes of leader seen by this member."),
-    "lb_cluster_append_seconds": _gauge("", "How long the last save of log entries to disk took."),
-    "lb_cluster_member_last_contact_seconds": _gauge(
-        "member", "Seconds since a member was last heard."
+    "lb_cluster_term": _gauge("", "This member's current election term."),
+    "lb_cluster_commit_index": _gauge(
+        "", "Index of the last cluster log entry known to be committed."
     ),
-    "lb_cluster_member_lag_entries": _gauge("member", "Log entries that a member is behind."),
-    "lb_cluster_quorum": _gauge("", "1 while the group can commit."),
+    "lb_cluster_applied_index": _gauge(
+        "", "Index of the last cluster log entry applied to the registry."
+    ),
+    "lb_cluster_leader_changes_total": _counter("", "Leader changes seen by this member."),
+    "lb_cluster_append_seconds": _gauge(
+        "", "Duration of the last write of cluster log entries to disk."
+    ),
+    "lb_cluster_member_last_contact_seconds": _gauge(
+        "member", "Time since the last message from a member."
+    ),
+    "lb_cluster_member_lag_entries": _gauge(
+        "member", "Number of log entries by which a member lags behind the leader."
+    ),
+    "lb_cluster_quorum": _gauge("", "1 while the cluster has a quorum and can commit changes."),
     "lb_registry_age_seconds": _gauge(
-        "", "Since what is routed by was last known to be what the group has agreed on."
+        "", "Time since this instance's copy of the registry was last known to be up to date."
     ),
     # Configuration.
-    "lb_config_reloads_total": _counter("result", "Reloads asked for, by result."),
-    "lb_config_last_reload_success": _gauge("", "1 if the last reload was adopted."),
-    "lb_config_last_reload_timestamp_seconds": _gauge(
-        "", "When the configuration in force was adopted, in seconds since 1970."
+    "lb_config_reloads_total": _counter("result", "Config reloads, by result: ok or failed."),
+    "lb_config_last_reload_success": _gauge(
+        "", "1 if the last config reload succeeded, otherwise 0."
     ),
-    "lb_config_generation": _gauge("", "The generation of the configuration in force."),
+    "lb_config_last_reload_timestamp_seconds": _gauge(
+        "", "Time at which the active config was loaded, as a Unix timestamp."
+    ),
+    "lb_config_generation": _gauge("", "Generation number of the active config."),
     "lb_config_on_disk": _gauge(
         "state",
-        "1 for the file against the configuration in force: same, changed, invalid, unknown.",
+        "1 for the state of the config file compared with the active config: same, changed, "
+        "invalid or unknown.",
     ),
     # The daemon itself.
-    "lb_worker_up": _gauge("worker", "1 while the worker serves."),
+    "lb_worker_up": _gauge("worker", "1 while the worker process is serving traffic."),
     "lb_worker_cpu_seconds_total": _counter(
-        "worker", "Processor time that the worker took, in user and system mode."
+        "worker", "User and system CPU time used by the worker."
     ),
     "lb_worker_memory_bytes": _gauge("worker", "Resident memory of the worker."),
-    "lb_worker_open_fds": _gauge("worker", "Descriptors that the worker has open."),
-    "lb_worker_max_fds": _gauge("worker", "Descriptors that the worker may have open."),
+    "lb_worker_open_fds": _gauge("worker", "File descriptors that the worker has open."),
+    "lb_worker_max_fds": _gauge("worker", "The worker's limit on open file descriptors."),
     "lb_worker_shed_ratio": _gauge(
-        "worker", "The part of new requests that the worker turns away to keep up.", MICRO
+        "worker",
+        "Fraction of new requests that the worker rejects because it is overloaded (load "
+        "shedding).",
+        MICRO,
     ),
     "lb_worker_accept_paused": _gauge(
-        "worker", "Listening sockets on which the worker lets clients wait."
+        "worker", "Listening sockets on which the worker has paused accepting connections."
     ),
-    "lb_worker_loop_lag_seconds": _gauge("worker", "How late the worker's loop last was.", MICRO),
-    "lb_worker_restarts_total": _counter("worker", "Times that a worker was started again."),
+    "lb_worker_loop_lag_seconds": _gauge(
+        "worker", "Most recently measured delay of the worker's event loop.", MICRO
+    ),
+    "lb_worker_restarts_total": _counter("worker", "Restarts of the worker process."),
     "lb_access_log_dropped_total": _counter(
-        "worker", "Access log lines lost because the log could not be written."
+        "worker", "Access log lines dropped because the log could not be written."
     ),
     "lb_access_log_stale": _gauge(
-        "worker", "1 while the log's new file cannot be opened, and the old one is written on."
+        "worker",
+        "1 while the access log cannot be reopened after rotation, so lines go to the rotated "
+        "file.",
     ),
     "lb_untrusted_forwarded_total": _counter(
         "listener proto",
-        "Heads, one a second, of clients that are not in trusted_proxies: what they say in"
-        " X-Forwarded-Proto.",
+        "Requests from clients outside trusted_proxies, sampled once per second, by their "
+        "X-Forwarded-Proto header.",
     ),
     "lb_alarm": _gauge(
         "alarm",
-        "1 while `lb status` names this: what is wrong, and what to do.",
+        "1 while the alarm is active. `lb status` describes the problem and how to fix it.",
     ),
-    "lb_metrics_dropped_total": _counter("", "Counts lost because the table of metrics is full."),
-    "lb_build_info": _gauge("version python", "Always 1; the labels say what runs."),
+    "lb_metrics_dropped_total": _counter(
+        "", "Metric updates dropped because the metrics table is full."
+    ),
+    "lb_build_info": _gauge(
+        "version python", "Always 1. The labels give the Accord and Python versions."
+    ),
 }

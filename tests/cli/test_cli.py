@@ -412,8 +412,8 @@ def test_explain_says_what_is_answered_and_how_a_split_falls(office: Office) -> 
     moved = run("explain", "GET", "http://old.example/", office=office).stdout
 
     assert "split     app 0.9, images 0.1: this request goes to " in split
-    assert "result    405: a route matches but for its method; allowed: POST" in wrong
-    assert "result    308: route old answers by itself" in moved
+    assert "result    405: a route matches the path but not the method; allowed: POST" in wrong
+    assert "result    308: route old returns a fixed response" in moved
 
 
 def test_explain_says_where_and_why(office: Office) -> None:
@@ -423,7 +423,7 @@ def test_explain_says_where_and_why(office: Office) -> None:
 
     assert result.exit_code == 0
     assert run("explain", "http://x/a", "-H", "x: y", office=office).stdout == result.stdout
-    assert "result    no route matches, and upstream is the default of web" in result.stdout
+    assert "no route matches, so the default upstream of listener web is used" in result.stdout
     assert "no: disabled" in result.stdout
     assert run("explain", "GET", "/posts", office=office).exit_code == 1
     plain = json_of(run("explain", "GET", "/images/x", "-o", "json", office=office))

@@ -154,7 +154,7 @@ def test_taken(kind: Kind, written: Any, value: Any) -> None:
         (
             LogFormat(),
             "jsno",
-            '"jsno" is neither a format nor a template with fields',
+            '"jsno" is neither a format name nor a template with fields',
             'did you mean "json"?',
         ),
         (ListenAddress(), "8080", '"8080" has no port', 'write ":8080" or "127.0.0.1:8080"'),

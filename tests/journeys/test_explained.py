@@ -61,7 +61,7 @@ def test_without_a_log_those_that_failed_are_remembered(shared: Shared) -> None:
     assert one.admin(f"/v1/requests/{failed['id']}").json()["candidates"][0]["tried"]
     unknown = lb(one, "explain", "1-2")
     assert (unknown.status, unknown.out) == (1, "")
-    assert "nobody remembers a request 1-2" in unknown.err
+    assert "no record of request 1-2" in unknown.err
 
 
 def test_who_asks_most_is_shown_and_kept_out_for_a_while(

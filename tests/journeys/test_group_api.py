@@ -179,7 +179,7 @@ def test_each_tells_what_is_wrong_with_another(three: Group) -> None:
     troubled, *others = three
     troubled.write("nonsense = 1")
     assert troubled.admin("/v1/config/reload", "POST").status == 422
-    told = f"{troubled.name}: its last reload failed: "
+    told = f"{troubled.name}: the last reload failed: "
 
     def known() -> bool:
         shown = [each.admin("/v1/status").json()["elsewhere"] for each in others]

@@ -64,7 +64,10 @@ def test_descriptors_used_up(backends: list[Backend], daemon: Make) -> None:
         crowd.append(stack.enter_context(connect(one)))
         until(lambda: "out of descriptors" in one.log(), "a word of it")
         assert "raise LimitNOFILE" in one.log()
-        until(lambda: "NEW CLIENTS WAIT" in lb(one, "status").out, "the first look shows it")
+        until(
+            lambda: "NEW CONNECTIONS ARE WAITING" in lb(one, "status").out,
+            "the first look shows it",
+        )
         assert all(served(sock) for sock in inside)
         before = cpu_seconds(worker)
         assert all(served(sock) for sock in inside)

@@ -317,7 +317,7 @@ def test_explain(shop: Shop) -> None:
     url = f"http://127.0.0.1:{shop.daemon.port}/api/users"
     said = lb(shop.daemon, "explain", "POST", url, "-H", "x-canary: 1")
     assert said.status == 0
-    assert "result    route api-writes is the most specific that matches" in said.out
+    assert "result    route api-writes is the most specific match" in said.out
     assert shop.backends["canary"].address in said.out
     plain = lb(shop.daemon, "explain", "GET", url, "-o", "json").json()
     assert (plain["route"], plain["upstream"], plain["answer"]) == ("api", "api", "forward")
@@ -548,5 +548,5 @@ def test_explain_knows_what_plugins_answer(shared: Shared, backends: list[Backen
     allowed = lb(one, "explain", "GET", url)
     denied = lb(one, "explain", "GET", url, "--client", "10.0.0.1")
 
-    assert "plugin    ip_filter (listener.web) lets it pass" in allowed.out
-    assert "403: plugin ip_filter (listener.web) answers before any backend is asked" in denied.out
+    assert "plugin    ip_filter (listener.web) allows the request" in allowed.out
+    assert "403: plugin ip_filter (listener.web) responds before the request reaches" in denied.out

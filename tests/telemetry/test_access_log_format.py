@@ -181,12 +181,12 @@ def test_templates(template: str, line: str) -> None:
 @pytest.mark.parametrize(
     ("template", "words"),
     [
-        ("jsno", "neither a format nor a template"),
+        ("jsno", "neither a format name nor a template"),
         ("{statsu}", '"statsu" is not a field'),
-        ("{client", "is no template"),
-        ("{status!r}", "fields are"),
-        ("{status:03}", "fields are"),
-        ("{header}", "fields are"),
+        ("{client", "is not a valid template"),
+        ("{status!r}", "fields must be written as"),
+        ("{status:03}", "fields must be written as"),
+        ("{header}", "fields must be written as"),
         ("{}", '"" is not a field'),
         ("a\n{client}", "one line"),
         ("{client.__class__}", "is not a field"),

@@ -90,7 +90,7 @@ class Access:
 
     @Operation("POST", "/v1/session", Need.NOTHING, "Session", body="Token", body_required=False)
     async def open_session(self, request: web.Request) -> web.Response:
-        """Swap a token for the dashboard's cookie and its key."""
+        """Exchange a token for a dashboard session cookie and session key."""
         # Of anybody, as no token is asked for: a thousand large ones would fill the memory.
         body = only(await read_object(request, TOKEN_BYTES_MAX, "a token"), "token")
         if self._is_open(request):
@@ -98,7 +98,9 @@ class Access:
             return respond({"name": caller.token, "role": caller.role, "ttl": None})
         shown = body.get("token", _bearer(request))
         if not isinstance(shown, str) or not shown:
-            raise ApiProblem("unauthorized", "no token was sent", 'send {"token": "..."}')
+            raise ApiProblem(
+                "unauthorized", "the request contains no token", 'send {"token": "..."}'
+            )
         token = self._token(request, shown)
         cookie = self._sessions.open(token)
         who = {"name": token.name, "role": token.role, "ttl": int(SESSION_SECONDS)}
@@ -108,13 +110,13 @@ class Access:
 
     @Operation("GET", "/v1/session", Need.ANY, "Session")
     async def show_session(self, request: web.Request) -> web.Response:
-        """Who calls, and with which role."""
+        """Get the caller's token name and role."""
         caller = request[CALLER]
         return respond({"name": caller.token, "role": caller.role, "ttl": None})
 
     @Operation("DELETE", "/v1/session", Need.ANY)
     async def close_session(self, request: web.Request) -> web.Response:
-        """End the cookie's session."""
+        """End the dashboard session."""
         await read_object(request)
         self._sessions.close(cookie_in(request))
         response = respond({"closed": True})
@@ -140,11 +142,16 @@ class Access:
             return _caller_of(self._token(request, shown), request)
         token = self._token_of_session(request, tokens)
         if token is None:
-            what = "the session has ended" if cookie_in(request) else "this needs a token"
-            hint = "set LB_TOKEN or LB_TOKEN_FILE, or send Authorization: Bearer"
+            what = (
+                "the session has expired" if cookie_in(request) else "this request requires a token"
+            )
+            hint = "set LB_TOKEN or LB_TOKEN_FILE, or send the header Authorization: Bearer TOKEN"
             if not tokens:
-                what = "this came through a proxy, and without a token only this machine may ask"
-                hint = "ask the admin directly, or set admin.tokens"
+                what = (
+                    "this request came through a proxy, and only direct local requests are "
+                    "allowed without a token"
+                )
+                hint = "connect to the admin API directly, or set admin.tokens"
             raise ApiProblem("unauthorized", what, hint)
         return _caller_of(token, request)
 
@@ -165,13 +172,15 @@ class Access:
         if not known and (seconds := self._wrong.too_many(address)):
             raise ApiProblem(
                 "too-many-attempts",
-                f"too many different wrong tokens came from {address}",
-                f"try again in {seconds:.0f} s, or use a unix socket",
+                f"too many invalid tokens were sent from {address}",
+                f"try again in {seconds:.0f} s, or use a Unix socket",
             )
         if token is None:
             self._wrong.add(address, shown)
             raise ApiProblem(
-                "unauthorized", "the token is none of ours", "it may have been changed or taken out"
+                "unauthorized",
+                "the token is not valid",
+                "it may have been changed or removed from admin.tokens",
             )
         self._wrong.note_good(address, token)
         return token
@@ -235,6 +244,7 @@ def _subject(request: web.Request) -> str:
 
 def _not_covered(caller: Caller, need: Need) -> ApiProblem:
     return not_allowed(
-        f'the token "{caller.token}" has the role {caller.role}; this needs {need.value}',
-        "use another token",
+        f'the token "{caller.token}" has the role {caller.role}, but this operation requires '
+        f"the role {need.value}",
+        "use a token with that role",
     )

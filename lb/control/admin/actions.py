@@ -59,7 +59,7 @@ class Actions:
 
     @Operation("POST", "/v1/config/sync", Need.ADMIN, "Reload", takes="dry_run note")
     async def sync(self, request: web.Request) -> web.Response:
-        """Make the registry's view of the file what this instance's file says."""
+        """Reset the registry's last-applied config to this instance's config file."""
         await read_object(request)
         by = by_of(request, self._instance)
         reply = await self._instance.sync(by, dry_run=flag(request, "dry_run"))
@@ -67,7 +67,7 @@ class Actions:
 
     @Operation("POST", "/v1/explain", Need.READ, body="ExplainRequest")
     async def explain(self, request: web.Request) -> web.Response:
-        """Why a request would go where it goes."""
+        """Explain how a request would be routed, without sending it."""
         question = question_in(await read_object(request))
         serving = await self._newest()
         stopping = self._instance.standing().stopping
@@ -77,7 +77,7 @@ class Actions:
         if uses := uses_in(plain, serving.plans):
             code = self._instance.config.plugins.code
             if self._waiting >= WAITING_MAX:
-                said = f"{WAITING_MAX} requests wait until plugins have been tried"
+                said = f"{WAITING_MAX} explain requests are already waiting to run plugins"
                 raise ApiProblem("busy", said, "try again later")
             self._waiting += 1
             try:
@@ -94,7 +94,7 @@ class Actions:
 
     @Operation("POST", BACKEND + "/force", Need.WRITE, body="Force", takes="note")
     async def force(self, request: web.Request) -> web.Response:
-        """Force a backend up or down on this instance alone; needs no quorum."""
+        """Force a backend up or down on this instance only; works without a quorum."""
         upstream = known_upstream(self._instance, request.match_info["upstream"])
         key = known_key(upstream, entry_of(self._instance, upstream), request.match_info["backend"])
         to = only(await read_object(request), "to").get("to")
@@ -108,10 +108,10 @@ class Actions:
 
     @Operation("POST", "/v1/stop", Need.ADMIN, body="Stop", body_required=False, statuses="202")
     async def stop(self, request: web.Request) -> web.Response:
-        """Stop gracefully."""
+        """Shut down this instance gracefully."""
         drain = seconds_in(only(await read_object(request), "drain").get("drain"), "drain")
         standing, node = self._instance.standing(), self._instance.config.node
-        self._note("a stop", request)
+        self._note("shutdown", request)
         await self._instance.stop(drain)
         plain = {
             "stopping": True,
@@ -124,20 +124,20 @@ class Actions:
     @Operation("POST", "/v1/upgrade", Need.ADMIN, statuses="202")
     async def upgrade(self, request: web.Request) -> web.Response:
         """
-        Run what is installed now, in place; answered once its workers serve.
+        Upgrade this instance to the installed version without downtime.
 
-        Answered once its workers serve; this controller, and with it this API, then ends, and
-        a moment later the next one answers.
+        The response is sent when the new workers are serving. This controller then exits, and the
+        admin API is unavailable until the new controller has started.
         """
         only(await read_object(request))
-        self._note("an upgrade", request)
+        self._note("upgrade", request)
         pid = await self._instance.upgrade()
         return respond({"upgrading": True, "pid": pid}, 202)
 
     def _note(self, what: str, request: web.Request) -> None:
         """Write down who asked: it is no write of the group's, and somebody will want to know."""
-        who = who_of(request) or "this machine's operator"
-        log.info("audit: %s of %s was asked for, by %s", what, self._instance.name, who)
+        who = who_of(request) or "a local user"
+        log.info("audit: %s of %s requested by %s", what, self._instance.name, who)
 
     async def _newest(self) -> Serving:
         edition, known = self._instance.edition, self._serving

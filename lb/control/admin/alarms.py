@@ -63,7 +63,7 @@ class Alarms:
         if unready := instance.unready():
             found["not-ready"] = f"not ready: {unready}"
         if error := instance.standing().error:
-            found["reload-failed"] = f"its last reload failed: {error.splitlines()[0]}"
+            found["reload-failed"] = f"the last reload failed: {error.splitlines()[0]}"
         return found
 
     def of(self, group: GroupStanding, reading: Reading) -> list[Alarm]:
@@ -79,25 +79,26 @@ class Alarms:
         if away or troubles["accept_paused"]:
             yield Alarm(
                 "accept-paused",
-                f"NEW CLIENTS WAIT{f', {away} were turned away of late' if away else ''}:"
-                " descriptors or limits.connections are used up;"
-                " lb client list says who holds them, lb client block ends that",
+                f"NEW CONNECTIONS ARE WAITING{f' ({away} recently rejected)' if away else ''}: "
+                "the file descriptor limit or limits.connections is reached; find the clients "
+                "with `lb client list` and block them with `lb client block`",
                 "clients",
             )
         for name in troubles["plugins_off"]:
-            text = f"plugin {name} is off: it failed too often; the log says why"
+            text = f"plugin {name} is disabled because it failed too often; see the daemon log"
             yield Alarm("plugin-off", text, "requests")
         if lost := troubles["log_lines_lost"]:
             why = _why_closed(self._instance.config.access_log.output)
-            text = f"{lost} lines of the access log were lost of late; {why or 'the log says why'}"
+            text = f"{lost} access log lines were recently dropped; {why or 'see the daemon log'}"
             yield Alarm("log-lost", text, "instance")
         if more := self._client_errors(reading):
             yield Alarm("client-errors", more, "changes")
         for name, count in self._recent.unknown_proxies(reading).items():
             yield Alarm(
                 "unknown-proxy",
-                f"{count:.0%} of who asks at listener {name} says X-Forwarded-Proto: https and is"
-                f" not believed: listener.{name}.trusted_proxies lacks a proxy; the log names it",
+                f"{count:.0%} of requests on listener {name} have X-Forwarded-Proto: https from "
+                "an untrusted address, so the header is ignored; add the proxy to "
+                f"listener.{name}.trusted_proxies (the daemon log shows its address)",
                 "requests",
             )
 
@@ -118,37 +119,48 @@ class Alarms:
             return ""
         worst = max(errors, key=errors.__getitem__)
         return (
-            f"{share:.0%} of requests are answered with 4xx, mostly {worst}; {usual:.0%} are usual."
-            " Did a change take a route away? lb events says what was changed"
+            f"{share:.0%} of responses are 4xx, mostly {worst} (normally {usual:.0%}); run `lb "
+            "events` to see whether a recent change removed a route"
         )
 
     def _of_instance(self, reading: Reading) -> Iterator[Alarm]:
         if _is_full(self._instance.config.node.data_dir):
-            text = "the disk of node.data_dir is full: make room, or a restart forgets what is new"
+            text = (
+                "the disk that holds node.data_dir is full; free some space, or recent changes "
+                "will be lost on restart"
+            )
             yield Alarm("disk-full", text, "instance")
         access = self._instance.config.access_log.output
         for path in (daemon_log.stale_file(), access * bool(reading.total("lb_access_log_stale"))):
             if path:
-                why = _why_closed(path) or f"{path} can be opened by now; lb's USR1 does it at once"
-                yield Alarm("log-stale", f"{why}; meanwhile the old file is written on", "instance")
+                why = (
+                    _why_closed(path)
+                    or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
+                )
+                yield Alarm(
+                    "log-stale", f"{why}; until then, lines go to the rotated file", "instance"
+                )
 
 
 def _of_group(group: GroupStanding) -> Iterator[Alarm]:
     if (least := min(group.sync_times)) >= SLOW_S:
         text = (
-            f"each write of the group's log takes over {least:.1f} s here, and changes wait for"
-            " it: is the disk well? lb cluster transfer-leader has another instance lead"
+            f"each write to the cluster log takes over {least:.1f} s on this instance, which "
+            "delays changes; check the disk, or choose another leader with `lb cluster "
+            "transfer-leader`"
         )
         yield Alarm("disk-slow", text, "cluster")
     if len({each.config_hash for each in group.members if each.config_hash}) > 1:
-        text = "the members' configs differ; lb cluster status shows which (CONFIG)"
+        text = (
+            "cluster members have different configs; see the CONFIG column of `lb cluster status`"
+        )
         yield Alarm("configs-differ", text, "cluster")
 
 
 def _why_closed(path: str) -> str:
     """Say of a log that cannot be opened why, and what to do."""
     why = "" if path in ("off", *INHERITED) else why_closed(path)
-    return why and f"{path} cannot be opened: {why}, then lb's USR1"
+    return why and f"{path} cannot be opened: {why}, then send SIGUSR1 to lb"
 
 
 def _is_full(folder: str) -> bool:

@@ -47,7 +47,7 @@ class CacheHandlers:
         takes="local note wait key",
     )
     async def purge(self, request: web.Request) -> web.Response:
-        """Void kept answers that fit all that is said: what was asked for before now."""
+        """Purge the cached responses that match all of the given conditions."""
         said = only(await read_object(request), *WHAT)
         command = PurgeCache(
             tags=tags_in(said.get("tag")),
@@ -62,7 +62,7 @@ class CacheHandlers:
 
     @Operation(PURGE, "/{page}", Need.WRITE, "WriteResult")
     async def purge_page(self, request: web.Request) -> web.Response:
-        """Void the page of this URL, as sites tell caches; with `.*` at the end, all below it."""
+        """Purge the cached response for this URL; a trailing `.*` purges by path prefix."""
         path = request.rel_url.raw_path
         host = request.headers.get("Host", "")
         ours = not host or is_ours(host, self._instance.config.admin.hosts)
@@ -83,7 +83,7 @@ class CacheHandlers:
         scopes = [(tag, *rest) for tag in command.tags or ("",)]
         told = await instance.ask_workers("purge", scopes=scopes)
         log.info(
-            "audit: kept answers are void on this instance alone: %s; by %s",
+            "audit: cache purged on this instance only: %s; by %s",
             in_words(command),
             command.by.token or command.by.source,
         )
@@ -96,7 +96,11 @@ class CacheHandlers:
         if isinstance(name, str) and name in routes:
             return name
         close = get_close_matches(str(name), routes, n=1)
-        hint = f"did you mean {close[0]}?" if close else f"there are {', '.join(routes) or 'none'}"
+        hint = (
+            f"did you mean {close[0]}?"
+            if close
+            else f"configured routes: {', '.join(routes) or 'none'}"
+        )
         raise ApiProblem("not-found", f"the config has no route {str(name)[:80]}", hint)
 
 
@@ -104,7 +108,7 @@ def tags_in(said: Any) -> tuple[str, ...]:
     """Return one tag, or several: also by commas, as a backend writes them."""
     tags = [said] if isinstance(said, str) else said or []
     if not isinstance(tags, list) or not all(isinstance(each, str) for each in tags):
-        raise ApiProblem("bad-request", "a tag is a text, or a list of them")
+        raise ApiProblem("bad-request", "a tag must be a string or a list of strings")
     return tuple(tag.strip() for each in tags for tag in each.split(","))
 
 
@@ -112,6 +116,9 @@ def path_in(said: object) -> str:
     """Return a path as routes compare it, so that its spelling does not matter."""
     text = value_of(PathPattern(), said, "path")
     if text[:1] == "~":
-        hint = '"/shop/" is all below it, "=/shop" that one; for more, give answers a tag'
-        raise ApiProblem("bad-request", "a purge takes no regular expression", hint)
+        hint = (
+            'use "/shop/" for a prefix or "=/shop" for an exact path; for anything else, tag '
+            "the responses and purge by tag"
+        )
+        raise ApiProblem("bad-request", "a purge path must not be a regular expression", hint)
     return normal_pattern(text) or ""

@@ -36,7 +36,7 @@ class Clients:
 
     @Operation("GET", "/v1/clients", Need.READ, "Clients")
     async def list(self, request: web.Request) -> web.Response:
-        """Who asks most now, of all instances together, and who is blocked."""
+        """List the busiest clients across all instances, and the blocked clients."""
         said = await ask_members(self._instance, "clients", {}, ASK_SECONDS_MAX)
         rows: dict[str, Plain] = {}
         for answer in (await self.told(None, {}), *said.values()):
@@ -79,17 +79,21 @@ class Blocks:
         "PUT", "/v1/clients/{client}/block", Need.WRITE, "WriteResult", takes="for note wait key"
     )
     async def put(self, request: web.Request) -> web.Response:
-        """Answer a client's requests with 403, on all instances, for a while."""
+        """Block a client temporarily: all instances return 403 for its requests."""
         lasts = seconds_in(request.query.get("for"), "for")
         if lasts == 0:
-            raise ApiProblem("bad-request", "a block of no time is none", "DELETE ends one")
+            raise ApiProblem(
+                "bad-request",
+                "the duration of a block must be greater than zero",
+                "to unblock a client, use DELETE",
+            )
         return await self._write(request, lasts or BLOCK_SECONDS)
 
     @Operation(
         "DELETE", "/v1/clients/{client}/block", Need.WRITE, "WriteResult", takes="note wait key"
     )
     async def delete(self, request: web.Request) -> web.Response:
-        """Take its requests again."""
+        """Unblock a client."""
         return await self._write(request, 0.0)
 
     async def _write(self, request: web.Request, lasts: float) -> web.Response:
@@ -103,10 +107,16 @@ def client_in(text: str) -> str:
     try:
         network = unmapped_network(ip_network(text, strict=False))
     except ValueError:
-        hint = 'like "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
-        raise ApiProblem("bad-request", f"{text[:80]} is no address or network", hint) from None
+        hint = 'for example "203.0.113.7", "203.0.113.0/24" or "2001:db8::/64"'
+        raise ApiProblem(
+            "bad-request", f"{text[:80]} is not a valid IP address or network", hint
+        ) from None
     if not network.prefixlen:
-        raise ApiProblem("bad-request", f"{text} is everybody", "see the plugin maintenance")
+        raise ApiProblem(
+            "bad-request",
+            f"{text} would block every client",
+            "to reject all requests, use the maintenance plugin",
+        )
     if network.version == 6 and "/" not in text:
         network = network.supernet(new_prefix=V6_CLIENT_BITS)
     return _spelled(network)

@@ -92,7 +92,9 @@ class AdminListener:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                log.error("admin: nobody can be let in for now: %s", error.strerror or error)
+                log.error(
+                    "admin: temporarily unable to accept connections: %s", error.strerror or error
+                )
                 self._loop.remove_reader(self._sock)
                 self._breather = self._loop.call_later(BREATHER, self._go_on)
                 return
@@ -135,7 +137,7 @@ class AdminListener:
                 lambda: connection, sock, ssl=context, **bounds
             )
         except OSError as error:  # No TLS, a bad certificate, or too slow: theirs to find out.
-            log.debug("admin: a connection ended before a request: %s", error)
+            log.debug("admin: connection closed before a request was received: %s", error)
             self.leave(connection)
             return
         if self._sock is None:
@@ -219,10 +221,8 @@ class AdminConnection(web.RequestHandler):
         if status >= 500:
             return super().handle_error(request, status, exc, message)
         if request.writer.output_size > 0:
-            raise ConnectionError("the answer has begun already")
-        response = as_response(
-            ApiProblem("bad-request", "this is no HTTP request that we can read")
-        )
+            raise ConnectionError("the response has already started")
+        response = as_response(ApiProblem("bad-request", "the request is not valid HTTP"))
         response.headers.update(HEADERS)
         response.force_close()
         return response

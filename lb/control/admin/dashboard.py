@@ -52,15 +52,17 @@ class Dashboard:
 
     @Operation("GET", "/", Need.NOTHING, "", media="text/html")
     async def get(self, request: web.Request) -> web.Response:
-        """The dashboard."""
+        """Get the dashboard page."""
         return await self.file(request)
 
     @Operation("GET", FILES, Need.NOTHING, "", media="text/html")
     async def file(self, request: web.Request) -> web.Response:
-        """One of the dashboard's files, unless the browser has it."""
+        """Get a static file of the dashboard."""
         page = self._pages.get(request.match_info.get("file", "index.html"))
         if page is None:
-            raise ApiProblem("not-found", f"there is no {request.path} here", "see /openapi.json")
+            raise ApiProblem(
+                "not-found", f"the path {request.path} does not exist", "see /openapi.json"
+            )
         headers = {"ETag": f'"{page.etag}"', "Cache-Control": "no-cache", "Vary": "Accept-Encoding"}
         if page.etag in request.headers.get("If-None-Match", ""):
             return web.Response(status=304, headers=headers)

@@ -192,12 +192,19 @@ class EventStream:
 
 
 DETAILS = {
-    "slow": "this reader does not keep up with what happens",
-    "compacted": "what comes next is compacted away: list what there is, then go on from there",
-    "reset": "the registry is another one now: list what there is, then go on from there",
-    "no-leader": "the group's leader is lost: what happens now does not get here",
-    "unauthorized": "the token that this was opened with is none of ours any more, or may not read",
-    "stopping": "this instance stops: go on with another, or in a moment",
+    "slow": "the client is reading events too slowly",
+    "compacted": (
+        "the next events are no longer retained: read the current state, then resume from its "
+        "revision"
+    ),
+    "reset": "the registry was replaced: read the current state, then resume from its revision",
+    "no-leader": (
+        "this instance has lost contact with the cluster leader and receives no new events"
+    ),
+    "unauthorized": "the token that opened this stream was removed or no longer has read access",
+    "stopping": (
+        "this instance is shutting down: reconnect to another instance, or try again shortly"
+    ),
 }
 
 
@@ -234,10 +241,12 @@ class Events:
 
     @Operation("GET", "/v1/events", Need.READ, "Event", media=EVENTS, takes="from last_event")
     async def get(self, request: web.Request) -> web.StreamResponse:
-        """Server-sent events: one a revision, in order; 410 for what is compacted away."""
+        """Stream registry changes as server-sent events, one per revision; 410 if compacted."""
         if len(self.watchers) >= WATCHERS_MAX:
             raise ApiProblem(
-                "busy", f"{WATCHERS_MAX} streams of events are open already", "try again later"
+                "busy",
+                f"the limit of {WATCHERS_MAX} open event streams is reached",
+                "try again later",
             )
         wanted = first_wanted(request)
         self._require_leader()
@@ -328,13 +337,18 @@ class Events:
         if log.compacted < wanted <= log.newest + 1:
             return
         if wanted <= log.compacted:
-            detail = f"revision {wanted} is compacted away: the oldest kept is {log.compacted + 1}"
+            detail = (
+                f"revision {wanted} has been compacted; the oldest available revision is "
+                f"{log.compacted + 1}"
+            )
         else:
-            detail = f"revision {wanted} is ahead of the registry, which is at {log.newest}"
+            detail = (
+                f"revision {wanted} does not exist yet; the registry is at revision {log.newest}"
+            )
         raise ApiProblem(
             "compacted",
             detail,
-            "list what there is at its revision R, then ask for events from R + 1",
+            "read the current state and note its revision R, then request events from R + 1",
             compact_revision=log.compacted,
             current_revision=log.newest,
             oldest=log.compacted + 1,
@@ -362,7 +376,9 @@ class Events:
 
     def _require_leader(self) -> None:
         if self._leader_lost():
-            raise ApiProblem("no-quorum", DETAILS["no-leader"], "ask another instance, or wait")
+            raise ApiProblem(
+                "no-quorum", DETAILS["no-leader"], "use another instance, or try again later"
+            )
 
 
 def first_wanted(request: web.Request) -> int | None:
@@ -378,7 +394,9 @@ def first_wanted(request: web.Request) -> int | None:
 def _revision(text: str, name: str) -> int:
     if text.isascii() and text.isdigit() and len(text) <= REVISION_DIGITS_MAX:
         return int(text)
-    raise ApiProblem("bad-request", f'"{text}" is not a revision', f"{name} takes a whole number")
+    raise ApiProblem(
+        "bad-request", f'"{text}" is not a revision', f"{name} must be a non-negative integer"
+    )
 
 
 # How it looks

@@ -36,14 +36,14 @@ class Exchanges:
 
     @Operation("GET", "/v1/requests", Need.READ, "Requests")
     async def list(self, request: web.Request) -> web.Response:
-        """The last requests of this instance that failed, the newest first."""
+        """List this instance's recent failed requests, newest first."""
         found = await self._instance.ask_workers("exchanges", id="")
         found.sort(key=lambda each: str(each["ts"]), reverse=True)
         return respond({"requests": found[:SHOWN_MAX]})
 
     @Operation("GET", "/v1/requests/{id}", Need.READ, "Request")
     async def get(self, request: web.Request) -> web.Response:
-        """What became of a recent request, who could have been chosen, and why not the others."""
+        """Get the outcome of a recent request, and which backends were eligible for it."""
         id_ = request.match_info["id"]
         params = {"id": id_}
         if found := await self.told(None, params):
@@ -54,9 +54,10 @@ class Exchanges:
         silent = ", ".join(sorted(name for name, each in said.items() if "error" in each))
         raise ApiProblem(
             "not-found",
-            f"nobody remembers a request {id_[:80]}"
-            + (f", but not all were asked: {silent} could not be" if silent else ""),
-            "each worker keeps its last 2,000; with access_log.output off, those that failed",
+            f"no record of request {id_[:80]} was found"
+            + (f"; these members could not be reached: {silent}" if silent else ""),
+            "each worker remembers its last 2,000 requests; if access_log.output is off, only "
+            "failed ones",
         )
 
     async def told(self, _: object, params: Plain) -> Plain:
@@ -65,7 +66,7 @@ class Exchanges:
             case {"id": str(id_)} if id_:
                 found = await self._instance.ask_workers("exchanges", id=id_)
             case _:
-                raise ApiProblem("bad-request", "exchange takes an id")
+                raise ApiProblem("bad-request", "the exchange call requires an id")
         if not found:
             return {}
         exchange = max(found, key=lambda each: str(each["ts"]))
@@ -94,7 +95,7 @@ def _explained(exchange: Plain, edition: Edition) -> Plain:
     if (told.get("route") or "") == exchange["route"]:
         shown |= {"reason": told["reason"], "routes": told["routes"]}
     else:
-        shown["reason"] = "its header fields decided, which are not kept"
+        shown["reason"] = "the route depended on request headers, which are not recorded"
     name = exchange["upstream"]
     if any(plan.name == name for plan in serving.plans.upstreams):
         shown |= of_upstream(name, serving)

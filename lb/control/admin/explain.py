@@ -80,14 +80,16 @@ def question_in(body: Mapping[str, Any]) -> Question:
         if name not in Question.__slots__:
             known = ", ".join(Question.__slots__)
             raise ApiProblem(
-                "bad-request", f'"{name}" is not part of a question', f"it has {known}"
+                "bad-request",
+                f'"{name}" is not a field of an explain request',
+                f"valid fields: {known}",
             )
     texts = {name: body.get(name, "") for name in ("method", "url", "listener", "client")}
     for name, text in texts.items():
         if not isinstance(text, str):
-            raise ApiProblem("bad-request", f"{name} must be a text")
+            raise ApiProblem("bad-request", f"{name} must be a string")
     if not texts["method"] or not texts["url"]:
-        raise ApiProblem("bad-request", "a question needs method and url")
+        raise ApiProblem("bad-request", "method and url are required")
     return Question(**texts, headers=_headers_in(body.get("headers", ())))
 
 
@@ -117,11 +119,11 @@ def explain(question: Question, serving: Serving, *, stopping: bool = False) -> 
     if asks_if_ready:
         return plain | _readiness(stopping=stopping, isolated=plans.isolated)
     if host in plans.acme_hosts and ACME_QUESTION.fullmatch(path.encode()):
-        because = "an ACME authority asks so whether the host is ours"
+        because = "the request is an ACME HTTP-01 challenge, which Accord handles itself"
         return plain | {"answer": "respond", "status": 200, "reason": because}
 
     if question.client in serving.blocked:
-        because = "its client is blocked for a while: see lb client list"
+        because = "the client is temporarily blocked; see `lb client list`"
         return plain | {"answer": "refuse", "status": 403, "reason": because}
 
     def values(name: str) -> list[str]:
@@ -154,10 +156,10 @@ def explain(question: Question, serving: Serving, *, stopping: bool = False) -> 
 
 
 def _readiness(*, stopping: bool, isolated: bool) -> dict[str, Any]:
-    status, because = 200, "it is the ready_path"
+    status, because = 200, "the path is the listener's ready_path"
     if stopping or isolated:
-        why = "stopping" if stopping else "no backend can be reached from here"
-        status, because = 503, f"{because}, and we are not: {why}"
+        why = "stopping" if stopping else "this instance cannot reach any backend"
+        status, because = 503, f"{because}, and the instance is not ready: {why}"
     return {"answer": "respond", "status": status, "reason": because}
 
 
@@ -168,25 +170,29 @@ def _outcome(match: Match, listener: Listener) -> dict[str, Any]:
         case Kind.RESPOND:
             assert route is not None
             assert route.respond is not None
-            because = f"route {route.name} answers by itself"
+            because = f"route {route.name} returns a fixed response"
             return named | {
                 "answer": "respond",
                 "status": route.respond.status,
                 "reason": because,
             }
         case Kind.METHOD_NOT_ALLOWED:
-            because = f"a route matches but for its method; allowed: {', '.join(match.allow)}"
+            because = (
+                f"a route matches the path but not the method; allowed: {', '.join(match.allow)}"
+            )
             return named | {"answer": "refuse", "status": 405, "reason": because}
         case Kind.NOT_FOUND:
             because = f"no route matches, and listener {listener.name} has no upstream"
             return named | {"answer": "refuse", "status": 404, "reason": because}
         case Kind.FORWARD:
             if route is not None:
-                because = f"route {route.name} is the most specific that matches"
+                because = f"route {route.name} is the most specific match"
             elif listener.upstream is not None:
-                because = f"no route matches, and upstream is the default of {listener.name}"
+                because = (
+                    f"no route matches, so the default upstream of listener {listener.name} is used"
+                )
             else:
-                because = "there is one upstream and no route"
+                because = "the config has one upstream and no routes"
             return named | {"answer": "forward", "status": None, "reason": because}
 
 
@@ -195,7 +201,10 @@ def _taken_off(route: Route | None, asked: Sequence[str]) -> str:
     allowed = UPGRADE if route is None else route.upgrade
     if not asked or asked[0].lower() in allowed:
         return ""
-    return f"; Upgrade: {asked[0]} is taken off it: a route's `upgrade` would have to name that"
+    return (
+        f"; the header Upgrade: {asked[0]} is removed because the route's `upgrade` setting does "
+        "not list it"
+    )
 
 
 def of_upstream(name: str, serving: Serving) -> dict[str, Any]:
@@ -241,13 +250,16 @@ def _why(
         return "no: weight 0, only sticky traffic" if endpoint.address else "no: no address"
     if not taken:
         # Whom they sent traffic before, workers know, each for itself: that goes on.
-        but = "only if it took traffic before" if health is Health.CHECKING else "no"
+        but = "only if it was already receiving traffic" if health is Health.CHECKING else "no"
         return "no: ejected" if ejected else f"{but}: {health}"
     if endpoint.backup and primaries:
         return "only if all others fail: backup"
     if health is Health.UNHEALTHY:
-        return f"yes: fewer than {plan.panic_threshold:.0%} are well, so health is ignored"
-    return "yes: ejected, but nobody else is left" if ejected else "yes"
+        return (
+            f"yes: fewer than {plan.panic_threshold:.0%} of backends are healthy, so health is "
+            "ignored (panic mode)"
+        )
+    return "yes: ejected, but no other backend is available" if ejected else "yes"
 
 
 def _candidate(endpoint: Endpoint, health: Health, why: str) -> dict[str, Any]:
@@ -305,7 +317,9 @@ def with_plugins(plain: dict[str, Any], said: list[dict[str, Any]]) -> dict[str,
     first = next((each for each in said if each["status"]), None)
     if first is None:
         return plain
-    because = f"plugin {first['name']} ({first['at']}) answers before any backend is asked"
+    because = (
+        f"plugin {first['name']} ({first['at']}) responds before the request reaches a backend"
+    )
     nobody: dict[str, Any] = {"upstream": None, "split": None, "candidates": []}
     return plain | nobody | {"answer": "respond", "status": first["status"], "reason": because}
 
@@ -320,7 +334,7 @@ def _parts(question: Question) -> tuple[str, int | None, str]:
         parts = urlsplit(url)
         port = parts.port or {"http": 80, "https": 443}.get(parts.scheme)
     except ValueError as error:
-        raise ApiProblem("bad-request", f'"{question.url}" is no URL: {error}') from None
+        raise ApiProblem("bad-request", f'"{question.url}" is not a valid URL: {error}') from None
     host = next((value for name, value in question.headers if name.lower() == "host"), "")
     host = host_in((host or parts.netloc.rpartition("@")[2]).encode("latin-1", "replace"))
     path = encoded((parts.path or "/").encode(errors="replace")).decode()
@@ -343,8 +357,8 @@ def _listener(question: Question, listeners: Sequence[Listener], port: int | Non
         names = ", ".join(each.name for each in listeners)
         raise ApiProblem(
             "bad-request",
-            "the URL's port does not tell which listener is meant",
-            f"name it (--listener): {names}" if names else "the config has no listener",
+            "cannot determine the listener from the URL's port",
+            f"choose one with --listener: {names}" if names else "the config has no listener",
         )
     return by_port[0]
 
@@ -386,5 +400,5 @@ def _headers_in(headers: Any) -> Headers:
         if not isinstance(pair, list | tuple) or len(pair) != 2:
             raise ApiProblem("bad-request", "each header must be a pair of name and value")
         if not all(isinstance(part, str) for part in pair):
-            raise ApiProblem("bad-request", "a header's name and value must be texts")
+            raise ApiProblem("bad-request", "header names and values must be strings")
     return [(name, value) for name, value in headers]

@@ -32,7 +32,7 @@ async def with_files(
         looking = asyncio.to_thread(_look, route, name, plans.private)
         missing, file, real = await asyncio.wait_for(looking, LOOK_S)
     except TimeoutError:
-        missing, file, real = "its disk does not answer", "", ""
+        missing, file, real = "the disk did not respond in time", "", ""
     if not missing and plain["method"] in ("GET", "HEAD"):
 
         def values(wanted: str) -> list[str]:
@@ -43,7 +43,7 @@ async def with_files(
         guards = table.for_route(plain["listener"], route)
         guard = guards and guards.guard_of(request, file, real, file.removeprefix(name or ""))
         if guard:
-            because = f"{plain['reason']}, but route {guard.name} guards {file}"
+            because = f"{plain['reason']}, but {file} is protected by route {guard.name}"
             return plain | _NOBODY | {"answer": "refuse", "status": 404, "reason": because}
     return plain | _told(plain, route, name or "", missing)
 
@@ -53,7 +53,7 @@ def _look(route: Route, name: str | None, private: tuple[str, ...]) -> tuple[str
     files = route.files
     assert files is not None, "it was asked for that"
     if name is None:
-        return "no name of a file", "", ""
+        return "not a valid file name", "", ""
     whole = not name or name.endswith("/")
     why = ""
     for full in (name + INDEX,) if whole else (name, f"{name}/{INDEX}", name + PAGE):
@@ -76,13 +76,17 @@ def _told(plain: Mapping[str, Any], route: Route, name: str, missing: str) -> di
     if plain["method"] not in ("GET", "HEAD"):
         if route.upstream or route.split:
             return {}
-        return {"answer": "refuse", "status": 405, "reason": f"{files.folder} is only read"}
-    because = f"{plain['reason']}, and {files.folder} has {name or INDEX}"
+        return {
+            "answer": "refuse",
+            "status": 405,
+            "reason": f"files in {files.folder} are served only for GET and HEAD",
+        }
+    because = f"{plain['reason']}, and {files.folder} contains {name or INDEX}"
     if not missing:
         return _NOBODY | {"answer": "respond", "status": 200, "reason": because}
     because = f"{plain['reason']}; in {files.folder}, {name or INDEX}: {missing}"
     if route.upstream or route.split:
         return {"reason": because}
     if files.missing:
-        because += f"; who asks for a page gets {files.missing}"
+        because += f"; requests for an HTML page get {files.missing}"
     return _NOBODY | {"answer": "refuse", "status": 404, "reason": because}

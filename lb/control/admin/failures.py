@@ -27,7 +27,7 @@ def in_words(
     kinds: defaultdict[str, Counter[Place]] = defaultdict(Counter)
     stale: Counter[str] = Counter()
     for (upstream, key, method, code, end), count in failures.items():
-        kinds[f"answered {code}" if end == "ok" else end][upstream, key] += int(count)
+        kinds[f"returned {code}" if end == "ok" else end][upstream, key] += int(count)
         if end == STALE:
             stale[method] += int(count)
     if not kinds:
@@ -41,15 +41,15 @@ def in_words(
         at = "" if shared else _at(kinds[kind], names, tries)
         told.append(f"{kinds[kind].total()} {kind}{at}")
     if more := sum(kinds[kind].total() for kind in worst[KINDS_MAX:]):
-        told.append(f"{more} otherwise")
-    line = f"of late {total.total()} of {max(requests, total.total())} requests failed: "
+        told.append(f"{more} other")
+    line = f"{total.total()} of {max(requests, total.total())} recent requests failed: "
     line += ", ".join(told) + (f", all{_at(total, names, tries)}" if shared else "")
     if stale:
         methods = ", ".join(f"{count} {method}" for method, count in stale.most_common())
         who = " and ".join(names[place] for place, _ in kinds[STALE].most_common(PLACES_MAX))
         line += (
-            f"; {who} closed a kept connection instead of answering ({methods}):"
-            " see keepalive.idle_max"
+            f"; {who} closed an idle keep-alive connection instead of responding ({methods}): see "
+            "keepalive.idle_max"
         )
     return line
 

@@ -56,14 +56,14 @@ class GroupActions:
 
     @Operation("GET", "/v1/cluster", Need.READ, "Cluster")
     async def get(self, request: web.Request) -> web.Response:
-        """How the group stands, seen from here."""
+        """Get the cluster's status as seen by this instance."""
         return respond(
             {"name": self._instance.name, **group_as_plain(self._instance.group.standing())}
         )
 
     @Operation("PUT", "/v1/cluster/members/{name}", Need.ADMIN, body="Address", takes="note")
     async def put_member(self, request: web.Request) -> web.Response:
-        """Expect an instance of that name; it comes in as a learner."""
+        """Add a member to the cluster; it joins as a learner."""
         name = _name_in(request.match_info["name"])
         body = only(await read_object(request), "address")
         address = value_of(MemberAddress(), body.get("address"), "address")
@@ -71,7 +71,7 @@ class GroupActions:
 
     @Operation("DELETE", "/v1/cluster/members/{name}", Need.ADMIN, takes="force_member note")
     async def delete_member(self, request: web.Request) -> web.Response:
-        """Take a member out for good."""
+        """Remove a member from the cluster permanently."""
         name = _name_in(request.match_info["name"])
         force = flag(request, "force")
         return await self._act(
@@ -88,10 +88,10 @@ class GroupActions:
         takes="note",
     )
     async def transfer(self, request: web.Request) -> web.Response:
-        """Hand leadership to a member, or to the one that is furthest."""
+        """Transfer leadership to the given member, or to the most up-to-date one."""
         to = only(await read_object(request), "to").get("to")
         if to is not None and not isinstance(to, str):
-            raise ApiProblem("bad-request", '"to" is the name of a member')
+            raise ApiProblem("bad-request", '"to" must be the name of a member')
         by = self._by(request)
         return await self._act(
             self._instance.group.transfer(None if to is None else _name_in(to), by)
@@ -99,58 +99,61 @@ class GroupActions:
 
     @Operation("POST", "/v1/cluster/bootstrap", Need.ADMIN, takes="note")
     async def found(self, request: web.Request) -> web.Response:
-        """Found the group now, though not every listed member has answered."""
+        """Bootstrap the cluster now, without waiting for every listed member."""
         only(await read_object(request))
         return await self._act(self._instance.group.found(self._by(request)))
 
     @Operation("POST", "/v1/cluster/recover", Need.ADMIN, body="RecoverRequest", takes="note")
     async def recover(self, request: web.Request) -> web.Response:
-        """Make what this instance knows a new group of one; only from its own machine."""
+        """Recover from a lost quorum as a new one-member cluster; local callers only."""
         if not is_local(request):
             raise ApiProblem(
                 "forbidden",
-                "a group is recovered from the survivor's own machine",
-                "ask there, by the unix socket or a loopback address",
+                "cluster recovery must be requested from the surviving member's own machine",
+                "run the command on that machine, using the Unix socket or a loopback address",
             )
         lost = only(await read_object(request), "lost").get("lost")
         if not isinstance(lost, list) or not 0 < len(lost) <= LOST_MAX:
             raise ApiProblem(
                 "bad-request",
-                '"lost" must be a list of the voters that are lost',
-                "who has lost none needs no recovery",
+                '"lost" must be a list of the voters that were lost',
+                "if no voter was lost, recovery is not needed",
             )
         names = tuple(_name_in(each) for each in lost)
         return await self._act(self._instance.group.recover(names, self._by(request)))
 
     @Operation("POST", "/v1/cluster/bump-revision", Need.ADMIN, takes="note")
     async def renumber(self, request: web.Request) -> web.Response:
-        """Have revisions go on far above: machines were put back, and nobody could notice."""
+        """Bump the revision after machines were restored from snapshots."""
         only(await read_object(request))
         return await self._act(self._instance.group.renumber(self._by(request)))
 
     @Operation("POST", "/v1/store/migrate", Need.ADMIN, body="MigrateRequest", takes="note")
     async def move(self, request: web.Request) -> web.Response:
-        """
-        Copy the registry into a store, to be written to there from now on; see docs/how-to/external-stores.md.
-        """
+        """Migrate the registry to another store; see docs/how-to/external-stores.md."""
         body = only(await read_object(request), "to", "password")
         to, password = body.get("to"), body.get("password", "")
         if not isinstance(to, str):
-            raise ApiProblem("bad-request", '"to" is the URL of a store, or "members"')
+            raise ApiProblem("bad-request", '"to" must be the URL of a store, or "members"')
         if not isinstance(password, str):
-            raise ApiProblem("bad-request", '"password" is a text, for the name in that URL')
+            raise ApiProblem(
+                "bad-request",
+                '"password" must be a string: the password of the user in the store\'s URL',
+            )
         if to not in ("", OWN_LOGS) and is_anonymous(request):
-            raise token_required("a copy sends the secrets in rolled-out configs to that store")
+            raise token_required(
+                "a migration sends the secrets in rolled-out configs to that store"
+            )
         return await self._act(self._instance.group.move(to, self._by(request), password))
 
     @Operation("GET", "/v1/cluster/ok-to-stop", Need.READ, "OkToStop")
     async def ok_to_stop(self, request: web.Request) -> web.Response:
-        """Whether the group has a quorum without this instance."""
+        """Check whether the cluster would still have a quorum without this instance."""
         return respond(without_us(self._instance.group.standing(), self._instance.name))
 
     @Operation("GET", "/v1/cluster/backup", Need.ADMIN)
     async def backup(self, request: web.Request) -> web.Response:
-        """All that the registry holds."""
+        """Download a backup of the registry."""
         anonymous = is_anonymous(request)
         if anonymous and self._instance.group.standing().state not in HALTED:
             raise token_required("a backup contains the secrets in rolled-out configs")
@@ -173,7 +176,7 @@ class GroupActions:
         takes="note wait key",
     )
     async def restore(self, request: web.Request) -> web.Response:
-        """Bring back what a backup has, in one revision far above all before."""
+        """Restore the registry from a backup, and bump the revision."""
         content = await read_object(
             request, RESTORE_BYTES_MAX, "a backup", RESTORE_BODY_SECONDS_MAX
         )
@@ -182,8 +185,8 @@ class GroupActions:
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise ApiProblem(
                 "bad-request",
-                f"this is no backup of a registry ({error!r})",
-                "see lb cluster backup",
+                f"the body is not a valid registry backup ({error!r})",
+                "create one with `lb cluster backup`",
             ) from None
         if is_anonymous(request):  # Restored rollouts take effect without a vote.
             for rollout in registry.rollouts:
@@ -197,8 +200,8 @@ class GroupActions:
         except TimeoutError:
             raise ApiProblem(
                 "unknown-outcome",
-                f"the group has not answered within {ACT_SECONDS_MAX:.0f} s",
-                "GET /v1/cluster shows what came of it",
+                f"the cluster did not respond within {ACT_SECONDS_MAX:.0f} s",
+                "check the result with GET /v1/cluster",
             ) from None
 
     def _by(self, request: web.Request) -> Any:
@@ -210,7 +213,9 @@ def check_anonymous_rollout(text: str) -> None:
     try:
         tree = tomllib.loads(text)
     except (TypeError, ValueError, AttributeError, RecursionError):
-        raise ApiProblem("config-invalid", "the rollout is not TOML", "see `lb check`") from None
+        raise ApiProblem(
+            "config-invalid", "the rollout is not valid TOML", "see `lb check`"
+        ) from None
     if setting := next(privileged_settings(tree), ""):
         raise token_required(f"this rollout could disclose the daemon's secrets ({setting})")
 
@@ -245,15 +250,18 @@ def without_us(standing: GroupStanding, own: str) -> Plain:
     left = sum(each.live and each.name not in standing.stuck for each in voters if each.name != own)
     ok = standing.quorum and left >= needed
     if not voters and standing.quorum:
-        ok, reason = True, "a store has the log, so nobody's vote is needed"
+        ok, reason = (
+            True,
+            "the log is in an external store, so this instance is not needed for a quorum",
+        )
     elif ok:
-        reason = f"{left} of {len(voters)} voters stay up, and {needed} are a quorum"
+        reason = f"{left} of {len(voters)} voters stay up, and a quorum needs {needed}"
     elif not standing.quorum:
-        reason = f"the group has no quorum as it is ({public_name(standing.state)})"
+        reason = f"the cluster already has no quorum ({public_name(standing.state)})"
     elif len(voters) == 1:
-        reason = "this is the only voter: nothing can be written while it is down"
+        reason = "this is the only voter, so no changes can be made while it is down"
     else:
-        reason = f"only {left} of {len(voters)} voters would be up, and {needed} are a quorum"
+        reason = f"only {left} of {len(voters)} voters would be up, and a quorum needs {needed}"
     return {"ok": ok, "reason": reason, "voters": len(voters), "needed": needed, "left": left}
 
 
@@ -271,5 +279,7 @@ def _name_in(text: object) -> str:
     if isinstance(text, str) and NAME.fullmatch(text):
         return text
     raise ApiProblem(
-        "bad-request", f'"{text}" is no name of a member', "letters, digits, _ - . and at most 63"
+        "bad-request",
+        f'"{text}" is not a valid member name',
+        "use at most 63 letters, digits, underscores, hyphens and dots",
     )

@@ -79,19 +79,19 @@ class Locks:
 
     @Operation("GET", "/v1/locks", Need.READ, "Locks", takes="consistent")
     async def list(self, request: web.Request) -> web.Response:
-        """All locks that are held."""
+        """List the locks that are held."""
         registry = await self._registry(request)
         shown = [lock_as_plain(name, lock) for name, lock in sorted(registry.locks.items())]
         return respond({"revision": registry.revision, "locks": shown})
 
     @Operation("GET", "/v1/locks/{name}", Need.READ, "Lock", takes="consistent")
     async def get(self, request: web.Request) -> web.Response:
-        """Who holds a lock, and who waits."""
+        """Get a lock's holder and waiters."""
         registry = await self._registry(request)
         name = request.match_info["name"]
         lock = registry.locks.get(name)
         if lock is None:
-            raise ApiProblem("not-found", f"nobody holds {name[:80]}")
+            raise ApiProblem("not-found", f"the lock {name[:80]} is not held")
         return respond(lock_as_plain(name, lock))
 
     @Operation(
@@ -104,7 +104,7 @@ class Locks:
         statuses="200 201",
     )
     async def put(self, request: web.Request) -> web.Response:
-        """Take a lock; with its `token`, renew it."""
+        """Acquire a lock, or renew it by sending its fencing `token`."""
         name = _not_own(request.match_info["name"])
         body = only(await read_object(request), "owner", "ttl", "token")
         if "token" in body:
@@ -112,7 +112,9 @@ class Locks:
         owner = body.get("owner")
         if not isinstance(owner, str):
             raise ApiProblem(
-                "bad-request", '"owner" says who takes the lock', 'like "backup on db1"'
+                "bad-request",
+                '"owner" must be a string that identifies the lock\'s holder',
+                'for example "backup on db1"',
             )
         command = TakeLock(
             lock=name,
@@ -148,19 +150,19 @@ class Locks:
 
     @Operation("DELETE", "/v1/locks/{name}", Need.WRITE, takes="token note key")
     async def delete(self, request: web.Request) -> web.Response:
-        """Give a lock up."""
+        """Release a lock."""
         _not_own(request.match_info["name"])
         if "token" not in request.query:
             raise ApiProblem(
                 "bad-request",
-                "a lock is given up with its token",
-                "add ?token=N; an operator ends anybody's with lb lock break",
+                "releasing a lock requires its fencing token",
+                "add ?token=N, or force the release with `lb lock break`",
             )
         return await self._release(request, token=token_in(request.query["token"]))
 
     @Operation("POST", "/v1/locks/{name}/break", Need.ADMIN, takes="note key")
     async def break_(self, request: web.Request) -> web.Response:
-        """End anybody's lock."""
+        """Release a lock by force, regardless of its holder."""
         await read_object(request)
         return await self._release(request, force=True)
 
@@ -217,7 +219,11 @@ class Locks:
         if not command.wait:  # In line by what it asked before, and will wait for no more.
             return False
         if sum(map(len, self._waits.values())) >= WAITS_MAX:
-            raise ApiProblem("busy", f"{WAITS_MAX} requests wait for locks here", "try again later")
+            raise ApiProblem(
+                "busy",
+                f"{WAITS_MAX} requests are already waiting for locks on this instance",
+                "try again later",
+            )
         visit = request.protocol
         assert isinstance(visit, AdminConnection), "all come in by our own door"
         comes = asyncio.get_running_loop().create_future()
@@ -273,12 +279,16 @@ class Locks:
 
     def _in_vain(self, command: TakeLock) -> ApiProblem:
         if self._stopping:
-            return ApiProblem("busy", "this instance stops", "ask another one, or in a moment")
+            return ApiProblem(
+                "busy",
+                "this instance is shutting down",
+                "use another instance, or try again shortly",
+            )
         lock = self._instance.store.registry.locks.get(command.lock)
         return ApiProblem(
             "lock-held",
-            f"{command.lock} did not come free within {command.wait:g} s",
-            "wait longer",
+            f"the lock {command.lock} was not released within {command.wait:g} s",
+            "try again with a longer wait",
             holder=lock and holder_as_plain(lock),
         )
 
@@ -287,7 +297,7 @@ def _not_own(name: str) -> str:
     if is_own(name):
         raise ApiProblem(
             "insufficient-role",
-            f"by {name} the members agree who orders a certificate",
+            f"the lock {name} is reserved for coordinating ACME certificate requests",
             "choose another name",
         )
     return name
@@ -323,4 +333,6 @@ def token_in(value: object) -> int:
     value = as_whole(value)
     if type(value) is int and value >= 0:
         return value
-    raise ApiProblem("bad-request", "a token is the whole number that taking the lock was answered")
+    raise ApiProblem(
+        "bad-request", "the token must be the integer that was returned when the lock was acquired"
+    )

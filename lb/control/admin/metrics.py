@@ -180,12 +180,12 @@ class Probes:
 
     @Operation("GET", "/livez", Need.ANY)
     async def live(self, request: web.Request) -> web.Response:
-        """Whether this process answers."""
+        """Check that the process is alive (liveness probe)."""
         return respond({"live": True})
 
     @Operation("GET", "/readyz", Need.ANY)
     async def ready(self, request: web.Request) -> web.Response:
-        """Whether traffic should come here."""
+        """Check that this instance is ready for traffic (readiness probe)."""
         self._instance.note_asked()
         unready = self._instance.unready()
         if unready:
@@ -198,7 +198,7 @@ class Probes:
 
     @Operation("GET", "/metrics", Need.READ, "", media="text/plain")
     async def metrics(self, request: web.Request) -> web.Response:
-        """Prometheus text."""
+        """Get metrics in the Prometheus text format."""
         wanted = wants_openmetrics(request.headers.get("Accept", ""))
         making = self._under_way.get(wanted)
         if (

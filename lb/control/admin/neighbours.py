@@ -63,7 +63,7 @@ def _by_share(backends: Mapping[str, Lately]) -> dict[str, str]:
         due = usual * each.weight
         is_even = due / SHARE_TIMES < each.asked < due * SHARE_TIMES
         if due >= ASKED_MIN and not is_even and abs(each.asked - due) >= CHANCE * sqrt(due):
-            found[key] = f"gets {each.asked / due:.0%} of its share of requests"
+            found[key] = f"receives {each.asked / due:.0%} of the requests expected for its weight"
     return found
 
 
@@ -73,7 +73,7 @@ def _by_failures(backends: Mapping[str, Lately]) -> dict[str, str]:
     shares = {key: each.failed / each.asked for key, each in backends.items()}
     usual = median_low(shares.values())
     return {
-        key: f"{share:.1%} of its requests fail, {usual:.1%} are usual"
+        key: f"{share:.1%} of its requests fail (upstream median: {usual:.1%})"
         for key, share in shares.items()
         if backends[key].failed >= FAILED_MIN and share >= max(FAILED_SHARE, TIMES * usual)
     }
@@ -84,7 +84,7 @@ def _by_time(halves: Mapping[str, float]) -> dict[str, str]:
         return {}
     usual = median_low(halves.values())
     return {
-        key: f"takes {half * 1000:.0f} ms, {usual * 1000:.0f} ms are usual"
+        key: f"responds in {half * 1000:.0f} ms (upstream median: {usual * 1000:.0f} ms)"
         for key, half in halves.items()
         if half >= max(TIMES * usual, usual + SLOWER_S)
     }

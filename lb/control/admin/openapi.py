@@ -28,9 +28,11 @@ def describe(operations: Iterable[Operation]) -> Json:
         "info": {
             "title": "Accord admin API",
             "version": __version__,
-            "description": "Errors are RFC 9457 problems; `code` says which.",
+            "description": (
+                "Errors are RFC 9457 problem details; the `code` field identifies the error."
+            ),
         },
-        "servers": [{"url": "http://127.0.0.1:9900", "description": "`admin.address`, if unset"}],
+        "servers": [{"url": "http://127.0.0.1:9900", "description": "The default `admin.address`"}],
         "paths": paths,
         "components": {"schemas": SCHEMAS, "securitySchemes": SECURITY_SCHEMES},
         "security": [{"token": []}, {"session": [], "session_key": []}],
@@ -64,15 +66,15 @@ def _operation(row: Operation) -> Json:
 
 def _answer(schema: str, media: str) -> Json:
     content = {media: {"schema": ref(schema) if schema else {"type": "string"}}}
-    return {"description": "A problem" if schema == "Problem" else "Done", "content": content}
+    return {"description": "Error" if schema == "Problem" else "Success", "content": content}
 
 
 IN_PATH = {
     "upstream": "The upstream's name.",
     "backend": "The backend's name or address, percent-encoded where needed.",
-    "name": "The name of the member, the lock or the route.",
-    "client": "A client's address, or a network.",
-    "id": "A rollout's number, which is the revision at which it was offered; a request's id.",
+    "name": "The name of the member, lock or route.",
+    "client": "A client's IP address, or a network in CIDR notation.",
+    "id": "The rollout ID (the revision at which it was proposed), or the request ID.",
 }
 
 
@@ -97,47 +99,82 @@ def _header(name: str, description: str) -> Json:
 
 
 PARAMETERS: dict[str, Json] = {
-    "force": _query("force", "Even if no active backend is left."),
-    "force_member": _query("force", "Even if too few voters would be up without it."),
-    "for": _query("for", "Until it is as before again: `30m`.", DURATION),
-    "local": _query("local", "On this instance alone; that needs no quorum."),
-    "now": _query("now", "Cut what runs there."),
-    "note": _query("note", "Why, for those who look later.", {"type": "string"}),
-    "wait": _query(
-        "wait", "Wait for every live member; `behind` names those that are late.", {"enum": ["all"]}
+    "force": _query("force", "Apply the change even if it leaves too few active backends."),
+    "force_member": _query(
+        "force", "Remove the member even if the remaining voters would have no quorum."
     ),
-    "wait_lock": _query("wait", "Stand in line for at most so long, like `30s`.", DURATION),
-    "token": _query("token", "What taking it was answered.", COUNT),
+    "for": _query(
+        "for", "Revert the change automatically after this duration, such as `30m`.", DURATION
+    ),
+    "local": _query("local", "Purge on this instance only. This works without a quorum."),
+    "now": _query("now", "Abort the backend's in-flight requests instead of letting them finish."),
+    "note": _query(
+        "note", "A reason for the change, which is recorded with it.", {"type": "string"}
+    ),
+    "wait": _query(
+        "wait",
+        "Wait until every live member has applied the change. `behind` lists the members that "
+        "did not do so in time.",
+        {"enum": ["all"]},
+    ),
+    "wait_lock": _query(
+        "wait", "How long to wait for the lock if it is held, such as `30s`.", DURATION
+    ),
+    "token": _query(
+        "token", "The fencing token that was returned when the lock was acquired.", COUNT
+    ),
     "consistent": _query(
-        "consistent", "Registry fields as of a read through the leader; 503 without quorum."
+        "consistent",
+        "Confirm with the leader that the registry data is current. Returns 503 without a quorum.",
     ),
     "view": _query(
         "view",
-        "`members`: each member's health, in-flight and revision; who is silent is named.",
+        "Add `members`: backend health, in-flight requests and revision as each member sees "
+        "them, or an error for a member that does not respond.",
         {"enum": ["cluster"]},
     ),
-    "upstream": _query("upstream", "Only this one.", {"type": "string", "minLength": 1}),
-    "find": _query("find", "Only backends whose name or address holds this.", {"type": "string"}),
+    "upstream": _query(
+        "upstream", "Return only this upstream.", {"type": "string", "minLength": 1}
+    ),
+    "find": _query(
+        "find",
+        "Return only backends whose name or address contains this string.",
+        {"type": "string"},
+    ),
     "limit": _query(
         "limit",
-        "How many backends at most; of more, those in trouble.",
+        "Maximum number of backends or changes to return. Backends with problems are returned "
+        "first.",
         {"type": "integer", "minimum": 0, "maximum": 100_000},
     ),
     "from": _query(
         "from",
-        "The first revision wanted; without it, what is to come.",
+        "The first revision to send. By default, only future events are sent.",
         COUNT,
     ),
-    "since": _query("since", "Seconds since 1970: nothing older."),
-    "last_event": _header("Last-Event-ID", "The last revision seen; goes before `from`."),
-    "dry_run": _query("dry_run", "Only say what would change."),
-    "undo": _query("undo", "Go back to what was in force before, whatever the file says."),
-    "if_match": _header("If-Match", "Only if the revision is still this one; else 412."),
-    "if_none_match": _header("If-None-Match", "`*`: create, do not replace; else 412."),
-    "key": _header("Idempotency-Key", "Repeated with the same key, the write acts once."),
+    "since": _query("since", "Return only changes since this Unix time, in seconds."),
+    "last_event": _header(
+        "Last-Event-ID", "The last revision that the client received. Takes precedence over `from`."
+    ),
+    "dry_run": _query("dry_run", "Report what would change, without applying it."),
+    "undo": _query("undo", "Revert to the previously active config, ignoring the config file."),
+    "if_match": _header(
+        "If-Match", "Apply the change only if the revision matches this ETag; otherwise return 412."
+    ),
+    "if_none_match": _header(
+        "If-None-Match", "With `*`, only create the backend; return 412 if it already exists."
+    ),
+    "key": _header(
+        "Idempotency-Key",
+        "A unique key that makes retries safe: a write with the same key is applied only once.",
+    ),
 }
 SECURITY_SCHEMES: Json = {
-    "token": {"type": "http", "scheme": "bearer", "description": "Where `admin.tokens` are set."},
+    "token": {
+        "type": "http",
+        "scheme": "bearer",
+        "description": "Required if `admin.tokens` is set.",
+    },
     "session": {"type": "apiKey", "in": "cookie", "name": COOKIE},
     "session_key": {"type": "apiKey", "in": "header", "name": KEY},
 }

@@ -65,7 +65,9 @@ SCHEMAS: dict[str, Json] = {
             pid=COUNT,
             compiled={
                 "type": "boolean",
-                "description": "Whether the data path runs compiled, or as plain Python",
+                "description": (
+                    "Whether the request path runs as compiled code rather than plain Python."
+                ),
             },
             uptime_s={"type": "number"},
             ready=FLAG,
@@ -104,7 +106,7 @@ SCHEMAS: dict[str, Json] = {
             revision={"type": ["integer", "null"]},
             undo={
                 "type": ["array", "null"],
-                "description": "The request that undoes it: method, path, body.",
+                "description": "The request that undoes this change, as [method, path, body].",
             },
         ),
         "required": ["at", "kind", "text"],
@@ -136,8 +138,16 @@ SCHEMAS: dict[str, Json] = {
             ttl={"type": ["number", "null"]},
             suspect=FLAG,
             revision=COUNT,
-            usable={**FLAG, "description": "Whether this instance sends it new requests."},
-            reason={**TEXT, "description": "Why not; of a usable one, what is wrong all the same."},
+            usable={
+                **FLAG,
+                "description": "Whether this instance sends new requests to the backend.",
+            },
+            reason={
+                **TEXT,
+                "description": (
+                    "Why the backend is not usable or, if it is usable, a warning about it."
+                ),
+            },
             health=HEALTH,
             ejected=FLAG,
             forced={"enum": ["up", "down", None]},
@@ -159,7 +169,13 @@ SCHEMAS: dict[str, Json] = {
             state=STATE,
             backup=FLAG,
             labels=LABELS,
-            ttl={**DURATION, "description": "5s or more; renewed in time, or the backend is gone."},
+            ttl={
+                **DURATION,
+                "description": (
+                    "Lease duration, at least 5s. The backend is removed unless the lease is "
+                    "renewed in time."
+                ),
+            },
         ),
         "additionalProperties": False,
     },
@@ -175,14 +191,20 @@ SCHEMAS: dict[str, Json] = {
     },
     "Purge": {
         **_object(
-            tag={"anyOf": [TEXT, TEXTS], "description": "One of these that backends gave it."},
-            host={**TEXT, "description": "As a route's: `shop.example`, `*.shop.example`."},
-            path={**TEXT, "description": "`/shop/`: all below it; `=/shop`: that one."},
+            tag={
+                "anyOf": [TEXT, TEXTS],
+                "description": "Purge responses that the backend tagged with any of these tags.",
+            },
+            host={
+                **TEXT,
+                "description": "A host pattern as in a route: `shop.example` or `*.shop.example`.",
+            },
+            path={**TEXT, "description": "A path prefix (`/shop/`) or an exact path (`=/shop`)."},
             route=TEXT,
         ),
         "minProperties": 1,
         "additionalProperties": False,
-        "description": "Answers that fit all that is said.",
+        "description": "Selects the cached responses that match all of the given fields.",
     },
     "WriteResult": {
         **_object(
@@ -208,7 +230,7 @@ SCHEMAS: dict[str, Json] = {
         ),
         "required": ["address", "ttl", "expires"],
         "additionalProperties": False,
-        "description": "What a register token is told of its backend.",
+        "description": "The backend as it is returned to a token with the register role.",
     },
     "Lease": _object(ttl={"type": "number"}, expires={"type": "number"}, suspect=FLAG),
     "Event": {
@@ -268,7 +290,7 @@ SCHEMAS: dict[str, Json] = {
         **_object(
             name=TEXT,
             owner=TEXT,
-            token={**COUNT, "description": "Fencing: each later holder has a larger one."},
+            token={**COUNT, "description": "Fencing token. Each new holder gets a larger value."},
             ttl={"type": "number"},
             since={"type": "number"},
             by={"type": "object"},
@@ -311,9 +333,14 @@ SCHEMAS: dict[str, Json] = {
     ),
     "Config": {
         **_object(
-            config={**TEXT, "description": "The text of a config file."},
-            name={**TEXT, "description": "What to call it in messages."},
-            confirm_within={**DURATION, "description": "Revert after so long, unless confirmed."},
+            config={**TEXT, "description": "The contents of a config file."},
+            name={**TEXT, "description": "The file name to show in messages."},
+            confirm_within={
+                **DURATION,
+                "description": (
+                    "Roll back automatically unless the rollout is confirmed within this duration."
+                ),
+            },
         ),
         "required": ["config"],
         "additionalProperties": False,

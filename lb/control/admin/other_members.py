@@ -57,7 +57,7 @@ class MemberApi:
                 patience = min(max(float(seconds), 0.0), WAIT_ALL_SECONDS_MAX)
                 return {"routed": await self._instance.wait_routed(revision, patience)}
             case _:
-                raise ApiProblem("bad-request", "routed takes a revision and seconds")
+                raise ApiProblem("bad-request", "the routed call requires a revision and seconds")
 
     async def view(self, _: object, params: Plain) -> Plain:
         """Say how an upstream's backends look from here."""
@@ -71,7 +71,9 @@ class MemberApi:
                 self._instance.cut(upstream, key)
                 return {}
             case _:
-                raise ApiProblem("bad-request", "cut takes an upstream, a key and a revision")
+                raise ApiProblem(
+                    "bad-request", "the cut call requires an upstream, a key and a revision"
+                )
 
     async def standing(self, _: object, __: Plain) -> Plain:
         """Say what runs here."""
@@ -92,7 +94,7 @@ async def view_from_here(instance: Instance, params: Plain) -> Plain:
     """Return health and in-flight of an upstream's backends; with the name empty, of all."""
     name = params.get("upstream")
     if not isinstance(name, str):
-        raise ApiProblem("bad-request", "view takes an upstream")
+        raise ApiProblem("bad-request", "the view call requires an upstream")
     known = upstream_names(instance)
     revision = instance.routed_revision()
 
@@ -178,7 +180,7 @@ async def named_by(instance: Instance, upstream: str, *, force: bool) -> tuple[s
     for name, answer in (await ask_members(instance, "standing", {}, VIEW_SECONDS_MAX)).items():
         known = answer.get("upstreams")
         if upstream in known if isinstance(known, list) else not force:
-            names.add(name if isinstance(known, list) else f"{name} (which does not answer)")
+            names.add(name if isinstance(known, list) else f"{name} (not responding)")
     return tuple(sorted(names))
 
 
@@ -190,5 +192,5 @@ async def ask_members(
     results = await instance.group.ask_all(method, params, seconds)
     said = {name: from_peer(method, result) for name, result in results.items()}
     members = [each.name for each in instance.group.standing().members if each.name != own]
-    silent = {"error": "it does not answer"}
+    silent = {"error": "not responding"}
     return {name: said.get(name, silent) for name in (*members, *(said.keys() - set(members)))}

@@ -105,12 +105,12 @@ class Overview:
 
     @Operation("GET", "/v1/overview", Need.READ, "Overview", takes="upstream find limit view")
     async def get(self, request: web.Request) -> web.Response:
-        """All that a dashboard shows, made once a second; rates are a second's."""
+        """Get the data for the dashboard, refreshed once per second; rates are per second."""
         if request.query.get("view") == "cluster":
             return respond({"members": await self._members()})
         if "view" in request.query:
-            detail = f'"{request.query["view"]}" is not a value of ?view'
-            raise ApiProblem("bad-request", detail, "it takes cluster")
+            detail = f'"{request.query["view"]}" is not a valid value for ?view'
+            raise ApiProblem("bad-request", detail, "use ?view=cluster")
         wanted = _wanted(request)
         if wanted.upstream:
             known_upstream(self._instance, wanted.upstream)
@@ -119,7 +119,7 @@ class Overview:
 
     @Operation("GET", "/v1/traffic", Need.READ, "Traffic")
     async def history(self, request: web.Request) -> web.Response:
-        """What went through this instance in the last hour."""
+        """Get this instance's traffic history for the last hour."""
         return respond(
             await beside(
                 lambda reading: self._history.to_plain(Moment(monotonic(), reading)), self._instance
@@ -221,7 +221,9 @@ def _wanted(request: web.Request) -> Wanted:
     rows = request.query.get("limit", str(ROWS))
     if not (rows.isascii() and rows.isdigit() and len(rows) < 7 and int(rows) <= ROWS_MAX):
         raise ApiProblem(
-            "bad-request", f'"{rows[:80]}" is not a number of rows', f"0 to {ROWS_MAX}"
+            "bad-request",
+            f'"{rows[:80]}" is not a valid value for ?limit',
+            f"use an integer from 0 to {ROWS_MAX}",
         )
     return Wanted(request.query.get("upstream", ""), request.query.get("find", "")[:80], int(rows))
 

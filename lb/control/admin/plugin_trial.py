@@ -25,7 +25,7 @@ from lb.plugin.code import FAILURES, class_of, configure, described
 from lb.testing import FakeContext, Origin, request_head
 
 SECONDS_MAX: Final = 10.0
-PASSES: Final = "lets it pass"
+PASSES: Final = "allows the request"
 
 
 async def try_plugins(
@@ -48,7 +48,7 @@ async def try_plugins(
             answer, _ = await process.communicate(json.dumps(question).encode())
         found: list[dict[str, Any]] = json.loads(answer)
     except (TimeoutError, ValueError):
-        return [_said(use.plugin, use.place, "could not be tried") for use in uses]
+        return [_said(use.plugin, use.place, "could not be evaluated") for use in uses]
     finally:
         if process.returncode is None:
             process.kill()
@@ -73,17 +73,17 @@ def trial(question: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
             plugin = cls(configure(cls, json.loads(settings)), FakeContext(config_path=place))
             plugin.start()
             if not hasattr(cls, "on_request"):
-                yield _said(name, place, "looks at the response alone")
+                yield _said(name, place, "does not inspect requests")
                 continue
             if waits(cls.on_request):
-                yield _said(name, place, "asks somebody else, who was not asked now")
+                yield _said(name, place, "not evaluated, because it may call an external service")
                 continue
             reply = plugin.on_request(req)
         except (AccordError, *FAILURES) as error:
             yield _said(name, place, f"fails: {described(error)}")
             continue
         if isinstance(reply, Reply):
-            yield _said(name, place, f"answers {reply.status}", reply.status)
+            yield _said(name, place, f"returns {reply.status}", reply.status)
             return
         yield _said(name, place, PASSES)
 

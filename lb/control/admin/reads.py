@@ -55,7 +55,7 @@ class Reads:
 
     @Operation("GET", "/v1/status", Need.READ, "Status")
     async def status(self, request: web.Request) -> web.Response:
-        """How this instance is."""
+        """Get the status of this instance."""
         instance = self._instance
         group = instance.group.standing()
         return respond(
@@ -71,7 +71,7 @@ class Reads:
 
     @Operation("GET", "/v1/upstreams", Need.READ, "Upstreams", takes=READ)
     async def upstreams(self, request: web.Request) -> web.Response:
-        """All upstreams."""
+        """List all upstreams."""
         instance = self._instance
         views = await self._prepare(request, "")
         revision = instance.store.registry.revision
@@ -91,7 +91,7 @@ class Reads:
 
     @Operation("GET", UPSTREAM, Need.READ, "Upstream", takes=READ)
     async def upstream(self, request: web.Request) -> web.Response:
-        """One upstream with its backends."""
+        """Get an upstream and its backends."""
         name = request.match_info["upstream"]
         views = await self._prepare(request, name)
         instance, recent = self._instance, self._recent
@@ -105,7 +105,7 @@ class Reads:
 
     @Operation("GET", BACKEND, Need.READ, "Backend", takes=READ)
     async def backend(self, request: web.Request) -> web.Response:
-        """One backend."""
+        """Get a backend."""
         name = request.match_info["upstream"]
         views = await self._prepare(request, name)
         instance, recent = self._instance, self._recent
@@ -121,7 +121,7 @@ class Reads:
 
     @Operation("GET", "/v1/config", Need.READ)
     async def config(self, request: web.Request) -> web.Response:
-        """The config in force."""
+        """Get the active config."""
         standing, config = self._instance.standing(), self._instance.config
         plain = {
             "generation": standing.generation,
@@ -134,11 +134,11 @@ class Reads:
 
     @Operation("GET", "/v1/changes", Need.READ, "Changes", takes="since limit")
     async def changes(self, request: web.Request) -> web.Response:
-        """What changed here and in the group in a month, the newest last, and what undoes it."""
+        """List the last month's changes, oldest first, with the requests that undo them."""
         rows, since = (request.query.get(name, "") for name in ("limit", "since"))
         if not all(map(_is_number, (rows or "1", since or "1"))):
             raise ApiProblem(
-                "bad-request", "limit and since are numbers", "since: seconds since 1970"
+                "bad-request", "limit and since must be numbers", "since is a Unix time in seconds"
             )
         found = self._instance.changes(float(since or 0), min(int(float(rows or 200)), CHANGES_MAX))
         return respond({"changes": found})
@@ -154,7 +154,7 @@ class Reads:
                 return await self._ask_view(upstream)
             case other:
                 raise ApiProblem(
-                    "bad-request", f'"{other}" is not a value of ?view', "it takes cluster"
+                    "bad-request", f'"{other}" is not a valid value for ?view', "use ?view=cluster"
                 )
 
     def _versioned(self, plain: Any, revision: int) -> web.Response:
@@ -204,8 +204,9 @@ async def confirm(instance: Instance) -> None:
     except TimeoutError:
         raise ApiProblem(
             "no-quorum",
-            f"nobody confirmed within {CONFIRM_SECONDS_MAX:.0f} s that this instance is current",
-            "without ?consistent it answers by what it knows",
+            f"could not confirm within {CONFIRM_SECONDS_MAX:.0f} s that this instance is up to "
+            "date",
+            "omit ?consistent to read this instance's local copy, which may be stale",
         ) from None
 
 
@@ -223,7 +224,7 @@ def known_upstream(instance: Instance, name: str) -> str:
         raise ApiProblem(
             "not-found",
             f'there is no upstream "{name}"',
-            "`lb upstream list` shows those there are",
+            "list the upstreams with `lb upstream list`",
         )
     return name
 
@@ -257,7 +258,7 @@ def known_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
     raise ApiProblem(
         "not-found",
         f'upstream "{upstream}" has no backend "{text}"',
-        f"`lb backend list {upstream}` shows those it has",
+        f"list its backends with `lb backend list {upstream}`",
     )
 
 
@@ -446,7 +447,7 @@ class PluginReads:
 
     @Operation("GET", "/v1/plugins", Need.READ)
     async def get(self, request: web.Request) -> web.Response:
-        """Plugins in use, and how they do."""
+        """List the plugins in use, with their error and event counts."""
         return respond({"plugins": await beside(self._plugins, self._instance)})
 
     def _plugins(self, reading: Reading) -> list[dict[str, Any]]:

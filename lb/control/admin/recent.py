@@ -32,8 +32,8 @@ TROUBLED_MAX: Final = 50  # Backends that one answer names.
 UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
 UNKNOWN_SHARE: Final = 0.5  # Of who asks: a stranger alone, who makes it up, is nobody's trouble.
 FAILURES: Final = CAUSES | {
-    "5xx": "it answers 5xx",
-    "abandoned": "it does not answer, and clients leave",
+    "5xx": "it returns 5xx",
+    "abandoned": "clients disconnect before it responds",
 }
 
 Place = tuple[str, str]  # An upstream and a backend's key.
@@ -256,7 +256,8 @@ def _slow(
             if half >= max(SLOW_SECONDS, SLOW_TIMES * fastest):
                 yield (
                     (upstream, key),
-                    f"half of its answers take over {half:.1f} s, others {fastest * 1000:.0f} ms",
+                    f"its median response time is {half:.1f} s; the fastest backend's is "
+                    f"{fastest * 1000:.0f} ms",
                 )
 
 

@@ -32,30 +32,30 @@ def judge_place(request: web.Request, caller: Caller, registry: Registry) -> Non
     upstream = request.match_info["upstream"]
     if upstream not in caller.upstreams:
         raise not_allowed(
-            f'the token "{caller.token}" is not for the upstream "{upstream}"',
-            f"it is for {', '.join(caller.upstreams)}",
+            f'the token "{caller.token}" is not allowed to use the upstream "{upstream}"',
+            f"allowed upstreams: {', '.join(caller.upstreams)}",
         )
     if flag(request, "force"):
-        raise not_allowed("a register token cannot force anything", "leave ?force out")
+        raise not_allowed("a register token must not use ?force", "remove ?force from the request")
     entry = registry.upstreams.get(upstream)
     text = request.match_info["backend"]
     backends = entry.backends if entry is not None else {}
     there = backends.get(text) or backends.get(canonical_key(text))
     if there is not None and there.ttl is None:
         raise not_allowed(
-            f'"{text}" has no lease, and this token is for backends that have one',
-            "somebody else has added it",
+            f'"{text}" has no lease, and a register token can only manage backends with a lease',
+            "the backend was added by an operator or by the config file",
         )
 
 
 def judge_fields(caller: Caller, fields: Fields) -> None:
     """Refuse what would last for good, or draw more requests than this token's backends may."""
     if not fields.ttl:
-        raise not_allowed("a register token registers for a time", 'add "ttl": "15s"')
+        raise not_allowed("a register token must set a ttl", 'add "ttl": "15s"')
     if fields.weight is not None and fields.weight > caller.weight_max:
         raise not_allowed(
-            f'the token "{caller.token}" gives a weight of at most {caller.weight_max}',
-            "an operator may give the token a larger weight_max",
+            f'the token "{caller.token}" allows a weight of at most {caller.weight_max}',
+            "use a lower weight, or raise the token's weight_max",
         )
 
 
@@ -92,5 +92,5 @@ def own_as_plain(backend: BackendEntry) -> dict[str, Any]:
         "labels": dict(backend.labels),
         "ttl": backend.ttl,
         "expires": wall_time() + backend.ttl,
-        "reason": f"{address} is outside of this token's networks" if barred else None,
+        "reason": f"{address} is outside this token's allowed networks" if barred else None,
     }

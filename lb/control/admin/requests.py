@@ -147,7 +147,10 @@ def as_problem(error: AccordError) -> ApiProblem:
         case NotStored():
             return ApiProblem("not-applied", error.message, error.hint)
         case UnknownOutcome():
-            hint = error.hint or "repeat it with this idempotency_key: it will not act twice"
+            hint = (
+                error.hint
+                or "retry with the same idempotency_key; the change will not be applied twice"
+            )
             return ApiProblem("unknown-outcome", error.message, hint)
         case _:
             code = public_name(getattr(error, "code", ""))  # A refusal carries its problem code.
@@ -178,7 +181,7 @@ def check_host(host: str, allowed: Collection[str]) -> None:
     raise ApiProblem(
         "host-not-allowed",
         f'the Host "{host}" is not an IP address, localhost, or in admin.hosts',
-        "add the name to admin.hosts, or call by address",
+        "add the name to admin.hosts, or connect by IP address",
     )
 
 
@@ -197,8 +200,8 @@ def check_origin(origin: str | None, host: str) -> None:
         return
     raise ApiProblem(
         "origin-not-allowed",
-        f'the Origin "{origin}" is not the host that was called, "{host}"',
-        "call from a page that this admin address served",
+        f'the Origin "{origin}" does not match the Host "{host}"',
+        "browser requests must come from a page that this admin address served",
     )
 
 
@@ -207,7 +210,9 @@ def check_type(content_type: str) -> None:
     if content_type.partition(";")[0].strip().lower() != "application/json":
         raise ApiProblem(
             "not-json",
-            f'the body is declared as "{content_type}"' if content_type else "the body has no type",
+            f'the request\'s Content-Type is "{content_type}"'
+            if content_type
+            else "the request has no Content-Type",
             "send Content-Type: application/json",
         )
 
@@ -220,7 +225,7 @@ def host_name(host: str) -> str:
 
 
 async def read_object(
-    request: web.Request, bytes_max: int = 0, what: str = "a body", seconds: float = 0.0
+    request: web.Request, bytes_max: int = 0, what: str = "the request body", seconds: float = 0.0
 ) -> dict[str, Any]:
     """
     Return the JSON object that is the body; without a body, an empty one.
@@ -234,20 +239,22 @@ async def read_object(
         async with asyncio.timeout(None if source.content.is_eof() else seconds):
             body = await source.read()
     except web.HTTPRequestEntityTooLarge:
-        text = f"{what} may have at most {bytes_max or BODY_BYTES_MAX} bytes"
+        text = f"{what} must not exceed {bytes_max or BODY_BYTES_MAX} bytes"
         raise ApiProblem("too-large", text) from None
     except TimeoutError:
         raise ApiProblem(
-            "request-timeout", f"the body did not come within {seconds:.0f} s"
+            "request-timeout", f"the request body was not received within {seconds:.0f} s"
         ) from None
     except ConnectionError:
-        raise ApiProblem("bad-request", "the connection ended before the body did") from None
+        raise ApiProblem(
+            "bad-request", "the connection closed before the request body was complete"
+        ) from None
     if not body:
         return {}
     try:
         plain = orjson.loads(body)  # Unlike json, it refuses half a surrogate pair, as UTF-8 does.
     except orjson.JSONDecodeError as error:
-        raise ApiProblem("bad-request", f"the body is not JSON: {error}") from None
+        raise ApiProblem("bad-request", f"the body is not valid JSON: {error}") from None
     if not isinstance(plain, dict):
         raise ApiProblem("bad-request", "the body must be a JSON object")
     return plain
@@ -257,8 +264,10 @@ def only(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
     """Return a body that says nothing but these."""
     for name in body:
         if name not in names:
-            hint = f"there is {', '.join(names)}" if names else "it takes none"
-            raise ApiProblem("bad-request", f'"{name}" is not known here', hint)
+            hint = (
+                f"valid fields: {', '.join(names)}" if names else "this operation takes no fields"
+            )
+            raise ApiProblem("bad-request", f'unknown field "{name}"', hint)
     return body
 
 
@@ -284,7 +293,9 @@ def flag(request: web.Request, name: str) -> bool:
         return False
     if value in ("", "1", "true", "yes"):
         return True
-    raise ApiProblem("bad-request", f'"{value}" is not a value of ?{name}', "write true or false")
+    raise ApiProblem(
+        "bad-request", f'"{value}" is not a valid value for ?{name}', "use true or false"
+    )
 
 
 def came_by_proxy(request: web.Request) -> bool:
@@ -327,15 +338,17 @@ def _of_http(error: web.HTTPException, request: web.Request) -> ApiProblem:
         case 404:
             return ApiProblem(
                 "not-found",
-                f"there is no {request.path} here",
+                f"the path {request.path} does not exist",
                 "see /openapi.json at admin.address",
             )
         case 405:
             allow = error.headers.get("Allow", "")
             return ApiProblem(
-                "method-not-allowed", f"{request.path} does not take {request.method}", allow
+                "method-not-allowed", f"{request.path} does not support {request.method}", allow
             )
         case 413:
-            return ApiProblem("too-large", f"a body may have at most {BODY_BYTES_MAX} bytes")
+            return ApiProblem(
+                "too-large", f"the request body must not exceed {BODY_BYTES_MAX} bytes"
+            )
         case _:
             return ApiProblem("bad-request", f"{request.method} {request.path}: {error.reason}")

@@ -43,7 +43,7 @@ class RolloutActs:
 
     @Operation("GET", "/v1/rollouts", Need.READ, "Rollouts")
     async def get_all(self, request: web.Request) -> web.Response:
-        """What was rolled out, the newest first."""
+        """List rollouts, newest first."""
         registry = self._instance.store.registry
         changed = self._changed(registry.rollouts)
         return respond(
@@ -70,7 +70,7 @@ class RolloutActs:
 
     @Operation("GET", "/v1/rollouts/{id}", Need.READ, "Rollout")
     async def get(self, request: web.Request) -> web.Response:
-        """One rollout, and who goes by it."""
+        """Get a rollout, and the rollout that each member is running."""
         return respond(await self._shown(self._rollout(request)))
 
     @Operation(
@@ -83,14 +83,14 @@ class RolloutActs:
         statuses="201",
     )
     async def post(self, request: web.Request) -> web.Response:
-        """Offer a config to all instances; answered when it is in force everywhere, or nowhere."""
+        """Roll out a config to all instances; it is applied on all of them or on none."""
         body = only(
             await read_object(request, BODY_BYTES_MAX, "a rollout", RESTORE_BODY_SECONDS_MAX),
             *("config", "name", "confirm_within"),
         )
         name = body.get("name", "config")
         if not isinstance(name, str):
-            raise ApiProblem("bad-request", '"name" is the name of the file')
+            raise ApiProblem("bad-request", '"name" must be a string: the name of the config file')
         text, own = _shared(body.get("config"), name)
         if is_anonymous(request):
             await aside(lambda: check_anonymous_rollout(text))
@@ -109,7 +109,7 @@ class RolloutActs:
             raise ApiProblem(
                 "rollout-aborted",
                 f"nothing was changed: {rollout.why}",
-                "mend that, and roll it out again",
+                "fix the problem and start the rollout again",
                 rollout=as_plain(rollout),
             )
         shown = await self._shown(rollout, TAKE_SECONDS_MAX)
@@ -117,17 +117,17 @@ class RolloutActs:
 
     @Operation("POST", "/v1/rollouts/{id}/confirm", Need.ADMIN, "Rollout", takes="note key")
     async def confirm(self, request: web.Request) -> web.Response:
-        """Let a rollout stay that would revert by itself."""
+        """Confirm a rollout, so that it is not rolled back automatically."""
         return await self._end(request, "confirm")
 
     @Operation("POST", "/v1/rollouts/{id}/rollback", Need.ADMIN, "Rollout", takes="note key")
     async def roll_back(self, request: web.Request) -> web.Response:
-        """Go back to what was in force before; or call off the vote."""
+        """Roll back to the previous config, or cancel a rollout that is still in voting."""
         return await self._end(request, "rollback")
 
     @Operation("POST", "/v1/rollouts/{id}/detach", Need.ADMIN, "Rollout", takes="note key")
     async def detach(self, request: web.Request) -> web.Response:
-        """Have each instance's own file count again, from its next reload on."""
+        """Detach from a rollout: each instance uses its own config file from its next reload."""
         return await self._end(request, "release")  # The stored name of this action.
 
     async def _end(self, request: web.Request, how: str) -> web.Response:
@@ -148,7 +148,9 @@ class RolloutActs:
         known = {str(each.id): each for each in self._instance.store.registry.rollouts}
         if text not in known:
             raise ApiProblem(
-                "not-found", f"there is no rollout {text}", "GET /v1/rollouts lists those there are"
+                "not-found",
+                f"there is no rollout {text}",
+                "list the rollouts with GET /v1/rollouts",
             )
         return known[text]
 
@@ -179,7 +181,9 @@ def as_plain(rollout: Rollout) -> Plain:
 def _shared(config: object, name: str) -> tuple[str, list[str]]:
     """Return what of a text is for all, and which sections were not; it must be TOML."""
     if not isinstance(config, str) or not config.strip():
-        raise ApiProblem("bad-request", '"config" is the text of a config file')
+        raise ApiProblem(
+            "bad-request", '"config" must be a string with the contents of a config file'
+        )
     text = config.replace("\r\n", "\n").removeprefix("\ufeff")
     try:
         for key in tomllib.loads(text):
@@ -188,4 +192,6 @@ def _shared(config: object, name: str) -> tuple[str, list[str]]:
                 raise ApiProblem("config-invalid", f"{name}: {renamed(key, new)}", f"write [{new}]")
         return without_own(text)
     except (ValueError, ScanError, RecursionError) as error:
-        raise ApiProblem("config-invalid", f"{name}: not TOML: {error}", "see `lb check`") from None
+        raise ApiProblem(
+            "config-invalid", f"{name}: not valid TOML: {error}", "see `lb check`"
+        ) from None

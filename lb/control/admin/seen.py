@@ -72,24 +72,24 @@ def look_at(instance: Instance, upstream: str, backend: BackendEntry, trouble: s
     barred = instance.barred(upstream, backend)
     out = ""
     if forced == DOWN:
-        out = "forced down on this instance alone"
+        out = "forced down on this instance only"
     elif backend.state is not State.ACTIVE and forced != UP:
         note = backend.changed.by.note
         out = f"{backend.state.value}: {note}" if note else backend.state.value
     elif not backend.weight:
         out = "its weight is 0"
     elif not endpoints:
-        out = instance.name_trouble(address) or "its name has no address yet"
+        out = instance.name_trouble(address) or "its host name has not been resolved yet"
     elif barred.all:
         out = barred.why
     elif forced == UP:
-        trouble = trouble or "forced up on this instance alone"
+        trouble = trouble or "forced up on this instance only"
     elif health == Health.UNHEALTHY:
-        why = str((last or {}).get("reason") or "its checks fail")
+        why = str((last or {}).get("reason") or "its health checks are failing")
         out = _both(why, instance.name_trouble(address))
     elif ejected:
         [cause, *_] = [ejections[each].cause for each in endpoints]
-        why = f"ejected, since {CAUSES.get(cause, cause)}"
+        why = f"ejected: {CAUSES.get(cause, cause)}"
         out = _both(why, instance.name_trouble(address))
     if not out and is_name(address):
         trouble = _both(trouble, barred.why or instance.name_trouble(address))

@@ -156,7 +156,7 @@ class Description:
 
     @Operation("GET", "/openapi.json", Need.ANY)
     async def get(self, request: web.Request) -> web.Response:
-        """This document."""
+        """Get the OpenAPI description of the admin API."""
         return web.json_response(document())
 
 

@@ -26,7 +26,7 @@ class Splits:
 
     @Operation("GET", "/v1/splits", Need.READ)
     async def list(self, request: web.Request) -> web.Response:
-        """How routes share their requests out."""
+        """List the traffic splits of all routes."""
         names = {**self._instance.config.route, **self._instance.store.registry.splits}
         shown = [each for name in names if (each := self._shown(name))["shares"]]
         return respond({"revision": self._instance.store.registry.revision, "splits": shown})
@@ -41,16 +41,20 @@ class Splits:
         takes="note wait if_match key",
     )
     async def put(self, request: web.Request) -> web.Response:
-        """Share a route's requests out."""
+        """Split a route's traffic between upstreams."""
         route = self._route(request)
         shares = (await read_object(request)).get("shares")
         if not isinstance(shares, dict) or not shares:
-            raise ApiProblem("bad-request", '"shares" are missing', 'like {"api": "99%"}')
+            raise ApiProblem(
+                "bad-request",
+                '"shares" must map upstream names to percentages',
+                'for example {"api": "99%", "canary": "1%"}',
+            )
         for name in shares:
             if name not in self._instance.config.upstream:
                 known = ", ".join(self._instance.config.upstream)
                 raise ApiProblem(
-                    "bad-request", f"there is no upstream {name}", f"there are {known}"
+                    "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
                 )
         # In the file's order first: as a share grows, it keeps its clients.
         order = [name for name in self._instance.config.route[route].targets() if name in shares]
@@ -63,7 +67,7 @@ class Splits:
         "DELETE", "/v1/splits/{name}", Need.WRITE, "WriteResult", takes="note wait if_match key"
     )
     async def delete(self, request: web.Request) -> web.Response:
-        """Share them out as the file says again."""
+        """Reset a route's traffic split to the one in the config file."""
         name = request.match_info["name"]
         gone = name in self._instance.store.registry.splits
         return await self._write(request, name if gone else self._route(request), ())
@@ -81,7 +85,8 @@ class Splits:
             raise ApiProblem("not-found", f"the config has no route {name[:80]}")
         if not route.targets():
             raise ApiProblem(
-                "bad-request", f"route {name} answers by itself: it goes to no upstream"
+                "bad-request",
+                f"route {name} does not forward to an upstream, so its traffic cannot be split",
             )
         return name
 

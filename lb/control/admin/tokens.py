@@ -119,7 +119,7 @@ class WrongTokens:
         if now - self._logged_at < TOLD_SECONDS:
             return
         log.warning(
-            "admin: %s wrong token%s since the last such line, the latest from %s",
-            *(self._unlogged, "" if self._unlogged == 1 else "s", address or "a unix socket"),
+            "admin: %s invalid token%s since the last report, most recently from %s",
+            *(self._unlogged, "" if self._unlogged == 1 else "s", address or "a Unix socket"),
         )
         self._logged_at, self._unlogged = now, 0

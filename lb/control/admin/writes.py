@@ -95,7 +95,7 @@ class Writes:
         statuses="200 201",
     )
     async def put_backend(self, request: web.Request) -> web.Response:
-        """Add a backend, or replace what is said of it; `state` is kept unless named."""
+        """Add or replace a backend; its `state` is unchanged unless the body sets it."""
         key = key_in(request)
         fields = fields_in(await read_object(request), key)
         caller = request[CALLER]
@@ -106,7 +106,10 @@ class Writes:
             networks = caller.networks
         none_match = request.headers.get("If-None-Match")
         if none_match not in (None, "*"):
-            raise ApiProblem("bad-request", "If-None-Match takes only *: create, do not replace")
+            raise ApiProblem(
+                "bad-request",
+                "If-None-Match must be *, which creates the backend only if it does not exist",
+            )
         common = self.common(request)
         entry = self._instance.store.registry.upstreams.get(common["upstream"])
         there = entry.backends.get(key) if entry and not none_match else None
@@ -133,7 +136,7 @@ class Writes:
         "PATCH", BACKEND, Need.WRITE, "WriteResult", body="BackendSpec", takes=f"for {WRITE}"
     )
     async def patch_backend(self, request: web.Request) -> web.Response:
-        """Change what is said of a backend, and nothing else."""
+        """Update the given fields of a backend."""
         key = self._present_key(request)
         fields = fields_in(await read_object(request), key)
         lasts = seconds_in(request.query.get("for"), "for")
@@ -143,7 +146,7 @@ class Writes:
 
     @Operation("DELETE", BACKEND, Need.REGISTER, "WriteResult", takes=f"{WRITE} now")
     async def delete_backend(self, request: web.Request) -> web.Response:
-        """Take a backend out; what runs there is finished, or cut."""
+        """Remove a backend; its in-flight requests finish unless `now` is set."""
         key = self._present_key(request)
         now = flag(request, "now")
         response = await self.write(request, RemoveBackend(key=key, **self.common(request)))
@@ -153,14 +156,14 @@ class Writes:
 
     @Operation("PATCH", UPSTREAM, Need.WRITE, "WriteResult", body="UpstreamPatch", takes=WRITE)
     async def patch_upstream(self, request: web.Request) -> web.Response:
-        """Change several backends in one revision."""
+        """Update several backends of an upstream atomically."""
         body = await read_object(request)
         edits = edits_in(body)
         return await self.write(request, PatchUpstream(edits=edits, **self.common(request)))
 
     @Operation("DELETE", UPSTREAM, Need.ADMIN, "WriteResult", takes=WRITE)
     async def delete_upstream(self, request: web.Request) -> web.Response:
-        """Forget an upstream that no config names."""
+        """Delete an upstream that is no longer in any member's config."""
         common = self.common(request)
         naming = await named_by(self._instance, common["upstream"], force=common["force"])
         return await self.write(request, RemoveUpstream(named_by=naming, **common))
@@ -172,7 +175,7 @@ class Writes:
 
     @Operation("POST", BACKEND + "/renew", Need.REGISTER, "Lease", takes="note")
     async def renew(self, request: web.Request) -> web.Response:
-        """Extend a lease by its whole ttl, without a revision; 404: register again."""
+        """Renew a backend's lease for its full TTL; on 404, register the backend again."""
         only(await read_object(request))
         key = self._present_key(request)
         by = by_of(request, self._instance)
@@ -183,7 +186,9 @@ class Writes:
         instance = self._instance
         wait = request.query.get("wait")
         if wait not in (None, "all"):
-            raise ApiProblem("bad-request", f'"{wait}" is not a value of ?wait', "it takes all")
+            raise ApiProblem(
+                "bad-request", f'"{wait}" is not a valid value for ?wait', "use ?wait=all"
+            )
         await self._until_known(command.upstream)
         reply = await decide(instance, await self._deregistering(command))
         refuse(reply)
@@ -289,7 +294,8 @@ async def decide(instance: Instance, command: Command) -> Reply:
         raise ApiProblem(
             "unknown-outcome",
             error.message,
-            error.hint or "repeat it with this idempotency_key: it will not act twice",
+            error.hint
+            or "retry with the same idempotency_key; the change will not be applied twice",
             idempotency_key=command.idempotency_key,
         ) from None
 
@@ -312,7 +318,7 @@ def key_in(request: web.Request) -> str:
 def address_in(text: object) -> str:
     """Return an address in its one spelling, or answer what is wrong with it."""
     if not isinstance(text, str):
-        raise ApiProblem("bad-request", "an address is a text", 'like "10.0.0.5:80"')
+        raise ApiProblem("bad-request", "an address must be a string", 'for example "10.0.0.5:80"')
     try:
         return str(backend_address(text))
     except BadAddressError as error:
@@ -324,13 +330,13 @@ def fields_in(body: Mapping[str, Any], key: str) -> Fields:
     for name in body:
         if name not in FIELDS:
             close = get_close_matches(name, FIELDS, n=1)
-            hint = f'did you mean "{close[0]}"?' if close else f"there are {', '.join(FIELDS)}"
+            hint = f'did you mean "{close[0]}"?' if close else f"valid fields: {', '.join(FIELDS)}"
             raise ApiProblem("bad-request", f'"{name}" is not a field of a backend', hint)
     if body.get("name") not in (None, key):
         raise ApiProblem(
             "bad-request",
-            f'the body names "{body["name"]}", the path "{key}"',
-            "a backend's name is the key in the path",
+            f'the name "{body["name"]}" in the body differs from "{key}" in the path',
+            "use the same name in both, or omit it from the body",
         )
     address = address_in(body["address"]) if "address" in body else None
     return Fields(
@@ -360,7 +366,7 @@ def edits_in(body: Mapping[str, Any]) -> tuple[tuple[str, Fields | None], ...]:
     for text, said in backends.items():
         key = canonical_key(text)
         if said is not None and not isinstance(said, dict):
-            raise ApiProblem("bad-request", f'what is said of "{text}" must be an object or null')
+            raise ApiProblem("bad-request", f'the value for "{text}" must be an object or null')
         edits.append((key, None if said is None else fields_in(said, key)))
     return tuple(edits)
 
@@ -378,7 +384,7 @@ def if_match_in(header: str | None) -> IfMatch:
 def _key_of(said: Any) -> str:
     key = (said.get("name") or said.get("address")) if isinstance(said, dict) else None
     if not isinstance(key, str):
-        raise ApiProblem("bad-request", "each of the backends needs its name or address")
+        raise ApiProblem("bad-request", "each backend must have a name or an address")
     return key
 
 
@@ -386,7 +392,7 @@ def _whole(body: Mapping[str, Any], name: str) -> int | None:
     value = as_whole(body.get(name))
     if value is None or (isinstance(value, int) and not isinstance(value, bool)):
         return value
-    raise ApiProblem("bad-request", f"{name} must be a whole number")
+    raise ApiProblem("bad-request", f"{name} must be an integer")
 
 
 def _flag(body: Mapping[str, Any], name: str) -> bool | None:
@@ -412,5 +418,5 @@ def _labels(body: Mapping[str, Any]) -> Mapping[str, str | None] | None:
     if not isinstance(labels, dict) or not all(
         value is None or isinstance(value, str) for value in labels.values()
     ):
-        raise ApiProblem("bad-request", "labels must be an object of texts")
+        raise ApiProblem("bad-request", "labels must be an object with string values")
     return labels

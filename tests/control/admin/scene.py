@@ -134,7 +134,7 @@ def upstreams() -> list[Plain]:
         "failures_per_s": 0.4,
         "ejections": 2,
     }
-    slower = {"source": "api", "unlike": {"p50_ms": "takes 46 ms, 11 ms are usual"}}
+    slower = {"source": "api", "unlike": {"p50_ms": "responds in 46 ms (upstream median: 11 ms)"}}
     shop = [
         backend("shop-1", "10.0.0.11:8080", 212.4),
         backend("shop-2", "10.0.0.12:8080", 208.9),

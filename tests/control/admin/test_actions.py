@@ -52,7 +52,7 @@ def test_a_stop_is_passed_on(
     with caplog.at_level(logging.INFO, logger="lb.audit"):
         answer = office.ask("POST", "/v1/stop", body)
 
-    said = "audit: a stop of a was asked for, by this machine's operator"
+    said = "audit: shutdown of a requested by a local user"
     assert said in caplog.messages
 
     assert answer.status == 202
@@ -113,7 +113,7 @@ def test_explain_does_not_deny_who_goes_on_until_its_first_check(office: Office)
 
     first, second = explained(office)["candidates"]
 
-    assert first["reason"] == "only if it took traffic before: checking"
+    assert first["reason"] == "only if it was already receiving traffic: checking"
     assert second["reason"] == "yes"
 
 
@@ -170,7 +170,7 @@ def test_explain_takes_the_listener_that_speaks_as_the_url_says() -> None:
 
     assert explain(Question("GET", "https://x.org/"), serving)["listener"] == "secure"
     assert explain(Question("GET", "http://x.org/"), serving)["listener"] == "plain"
-    with pytest.raises(ApiProblem, match="port does not tell"):
+    with pytest.raises(ApiProblem, match="cannot determine the listener"):
         explain(Question("GET", "https://x.org:9443/"), serving)
 
 
@@ -178,7 +178,7 @@ def test_explain_says_what_a_request_will_not_become(office: Office) -> None:
     def because(upgrade: str) -> str:
         return str(explained(office, headers=[["Upgrade", upgrade]])["reason"])
 
-    assert "Upgrade: tcp is taken off" in because("tcp")
+    assert "Upgrade: tcp is removed" in because("tcp")
     assert "Upgrade" not in because("WebSocket")
 
 

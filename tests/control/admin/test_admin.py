@@ -185,11 +185,11 @@ def test_a_backend_in_trouble_is_named(office: Office) -> None:
             meters.observe(base, seconds)
 
     assert said() == {
-        "b": "12 of its last 32 requests failed: it answers 5xx",
-        "e": "5 of its last 5 requests failed: it does not answer, and clients leave",
+        "b": "12 of its last 32 requests failed: it returns 5xx",
+        "e": "5 of its last 5 requests failed: clients disconnect before it responds",
     }
     recent.turn(instance.reading())
-    assert said()["f"].startswith("half of its answers take over ")
+    assert said()["f"].startswith("its median response time is ")
     assert "g" not in said()
     for _ in range(TURNS):
         recent.turn(instance.reading())
@@ -256,7 +256,7 @@ def test_who_could_not_be_asked_for_a_request_is_named(office: Office) -> None:
     office.instance.group.said["exchange"] = {"b": {}, "c": {"error": "no answer in time"}}
 
     detail = office.get("/v1/requests/1-1").plain["detail"]
-    assert detail == "nobody remembers a request 1-1, but not all were asked: c could not be"
+    assert detail == "no record of request 1-1 was found; these members could not be reached: c"
 
 
 @pytest.mark.parametrize(

@@ -71,14 +71,14 @@ def a_route_is_gone(office: Office) -> None:
 @pytest.mark.parametrize(
     ("name", "happens", "words"),
     [
-        ("accept-paused", clients_wait, "NEW CLIENTS WAIT"),
-        ("accept-paused", clients_are_turned_away, "WAIT, 12 were turned away of late"),
-        ("disk-slow", the_disk_is_slow, "takes over 0.9 s here"),
-        ("plugin-off", a_plugin_is_off, "plugin tea is off"),
-        ("log-lost", lines_are_lost, "7 lines of the access log were lost"),
-        ("log-stale", a_log_was_rotated_badly, "can be opened by now"),
-        ("unknown-proxy", a_proxy_is_unknown, "listener.web.trusted_proxies lacks a proxy"),
-        ("client-errors", a_route_is_gone, "mostly 404; 1% are usual"),
+        ("accept-paused", clients_wait, "NEW CONNECTIONS ARE WAITING"),
+        ("accept-paused", clients_are_turned_away, "WAITING (12 recently rejected)"),
+        ("disk-slow", the_disk_is_slow, "takes over 0.9 s on this instance"),
+        ("plugin-off", a_plugin_is_off, "plugin tea is disabled"),
+        ("log-lost", lines_are_lost, "7 access log lines were recently dropped"),
+        ("log-stale", a_log_was_rotated_badly, "can be opened again"),
+        ("unknown-proxy", a_proxy_is_unknown, "add the proxy to listener.web.trusted_proxies"),
+        ("client-errors", a_route_is_gone, "mostly 404 (normally 1%)"),
     ],
 )
 def test_everybody_says_what_is_wrong(
@@ -100,9 +100,15 @@ def test_everybody_says_what_is_wrong(
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda folder: None, "the folder {folder} does not exist; make it, then lb's USR1"),
-        (lambda folder: folder.write_text(""), "Not a directory; mend that"),
-        (lambda folder: (folder / "access.log").mkdir(parents=True), "Is a directory; mend that"),
+        (
+            lambda folder: None,
+            "the directory {folder} does not exist; create it, then send SIGUSR1",
+        ),
+        (lambda folder: folder.write_text(""), "Not a directory; fix this error"),
+        (
+            lambda folder: (folder / "access.log").mkdir(parents=True),
+            "Is a directory; fix this error",
+        ),
     ],
 )
 def test_a_log_that_cannot_be_opened_has_the_reason(
@@ -124,7 +130,7 @@ def test_a_full_disk_is_told(office: Office, monkeypatch: pytest.MonkeyPatch) ->
     full = SimpleNamespace(f_bavail=3, f_frsize=4096, f_files=9, f_favail=9)
     monkeypatch.setattr(os, "statvfs", lambda path: full)
 
-    assert "the disk of node.data_dir is full" in run("status", office=office).stdout
+    assert "the disk that holds node.data_dir is full" in run("status", office=office).stdout
 
 
 def test_no_alarm_without_what_is_usual(office: Office) -> None:

@@ -66,10 +66,10 @@ def test_what_an_address_stands_for(office: Office, said: str, meant: str) -> No
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["block", "nobody"], "is no address or network"),
-        (["block", "0.0.0.0/0"], "is everybody"),
+        (["block", "nobody"], "is not a valid IP address or network"),
+        (["block", "0.0.0.0/0"], "would block every client"),
         (["block", "203.0.113.7", "--for", "31d"], "at most 30 days"),
-        (["block", "203.0.113.7", "--for", "0s"], "a block of no time is none"),
+        (["block", "203.0.113.7", "--for", "0s"], "must be greater than zero"),
     ],
 )
 def test_what_cannot_be_is_refused(office: Office, words: list[str], says: str) -> None:

@@ -84,13 +84,13 @@ def test_backends_are_steered_where_one_looks(view: View, backends: list[Backend
 
     view.press(f"Drain {second}")
     view.shows(view.row(second), "draining")
-    view.shows("#notes", f"{second} drains")
+    view.shows("#notes", f"{second} is draining")
     view.press("Undo")
     view.shows(view.row(second), "active")
 
     view.press(f"Edit {first}")
     view.tab.get_by_label("Weight").fill("7")
-    view.tab.get_by_label("This holds").select_option("30m")
+    view.tab.get_by_label("Duration").select_option("30m")
     view.tab.get_by_label("Note").fill("it is new")
     view.press("Save")
     expect(view.row(first).locator("[data-title=Weight]")).to_have_text("7", timeout=PATIENCE_MS)
@@ -107,7 +107,7 @@ def test_backends_are_steered_where_one_looks(view: View, backends: list[Backend
     view.press("Remove this backend")
     remove = view.tab.get_by_role("button", name="Remove", exact=True)
     expect(remove).to_be_disabled()
-    view.tab.get_by_label(f"Type {third} to go on").fill(third)
+    view.tab.get_by_label(f"Type {third} to confirm").fill(third)
     remove.click()
     expect(view.row(third)).to_have_count(0, timeout=PATIENCE_MS)
 
@@ -129,7 +129,7 @@ def test_what_is_refused_is_said_and_may_be_insisted_on(
         view.tab.get_by_label("State").select_option("disabled")
         view.press("Save")
         view.shows("dialog .trouble", "would be left without an active backend")
-        view.press("Do it anyway")
+        view.press("Apply anyway")
         view.shows(view.row(first), "disabled")
         for address in (first, second):
             view.press(f"Enable {address}")
@@ -151,8 +151,8 @@ def test_it_says_when_the_instance_is_gone(
 
             daemon.end()
 
-            view.shows("#trouble", "does not answer")
-            view.shows("#state", "no answer")
+            view.shows("#trouble", "is not responding")
+            view.shows("#state", "not responding")
             assert view.abroad == []
     finally:
         daemon.end()

@@ -72,7 +72,7 @@ def test_every_view_fits_and_is_drawn(
             "upstreams": "connection refused",
             "traffic": "api.shop.example",
             "requests": "HTTP/2 from 203.0.113.9",
-            "cluster": "3 of 3 instances answer",
+            "cluster": "3 of 3 instances responding",
             "changes": "backup on db1",
             "instance": "/etc/lb/lb.toml",
         }.items():
@@ -83,7 +83,7 @@ def test_every_view_fits_and_is_drawn(
             if name in ("overview", "upstreams"):
                 view.shows("#tiles", "1,063")
                 expect(view.tab.locator("#events-state")).to_have_text(
-                    re.compile("following|interrupted"), timeout=PATIENCE_MS
+                    re.compile("connected|connection lost"), timeout=PATIENCE_MS
                 )
                 view.tab.screenshot(path=folder / f"{name}-{size}-{scheme}.png")
         ground = view.tab.evaluate("getComputedStyle(document.body).backgroundColor")
@@ -96,7 +96,7 @@ def test_every_view_fits_and_is_drawn(
 def test_members_are_shown_and_followed(view: View, fake: Stage) -> None:
     view.open("cluster")
 
-    view.shows("#group-state", "3 voters: any 1 may be lost")
+    view.shows("#group-state", "3 voters: 1 can fail without losing the quorum")
     view.shows("#group-facts", "leader lb-2, term 3, revision 31, committed 4410, applied 4410")
     view.shows(view.row("10.0.9.2:9901"), "leader")
     view.shows(view.row("api/10.0.1.22:9000"), "unhealthy")
@@ -134,7 +134,7 @@ def test_what_can_be_done_is_in_sight_beside_long_names(
 
 def test_a_backend_that_is_unlike_the_others_stands_out(view: View) -> None:
     view.open("upstreams")
-    view.shows(view.row("10.0.1.23:9000"), "takes 46 ms, 11 ms are usual")
+    view.shows(view.row("10.0.1.23:9000"), "responds in 46 ms (upstream median: 11 ms)")
 
     expect(view.tab.locator("td.odd")).to_have_text(["46 ms"])
 
@@ -169,7 +169,7 @@ def test_what_is_wrong_stands_first(view: View, fake: Stage) -> None:
     now["workers"][1]["up"] = False
     failing = {"upstream": "api", "backend": "b", "reason": "7 of its last 9 requests failed"}
     now["traffic"] = now["traffic"] | {"backends_in_trouble": [failing]}
-    off = "plugin tea is off: it failed too often; the log says why"
+    off = "plugin tea is disabled because it failed too often; see the daemon log"
     now["alarms"] = [{"alarm": "plugin-off", "text": off, "view": "requests"}]
     view.open()
     view.shows("#state", "ready")
@@ -196,11 +196,13 @@ def test_what_is_wrong_stands_first(view: View, fake: Stage) -> None:
 
 def test_who_floods_is_found_from_the_alarm_and_blocked(view: View, fake: Stage) -> None:
     now = scene.overview()
-    now["alarms"] = [{"alarm": "accept-paused", "text": "NEW CLIENTS WAIT", "view": "clients"}]
+    now["alarms"] = [
+        {"alarm": "accept-paused", "text": "NEW CONNECTIONS ARE WAITING", "view": "clients"}
+    ]
     fake.says("GET /v1/overview", now)
     fake.says("PUT /v1/clients/203.0.113.7/block", {"revision": 32})
     view.open()
-    view.tab.get_by_role("link", name="NEW CLIENTS WAIT").click(timeout=PATIENCE_MS)
+    view.tab.get_by_role("link", name="NEW CONNECTIONS ARE WAITING").click(timeout=PATIENCE_MS)
     view.shows(view.row("203.0.113.7"), "9,800")
 
     view.press("Block 203.0.113.7")
@@ -231,11 +233,11 @@ def test_what_changed_is_listed_and_can_be_undone(view: View, fake: Stage) -> No
     [
         (
             {"state": "no-quorum", "quorum": False, "leader": "", "age_s": 75.0},
-            "No quorum: traffic goes on by the last good registry, known to be current 1m 15s ago",
+            "No quorum: traffic is still served with the last known state (confirmed 1m 15s ago)",
         ),
         (
             {"state": "forming", "leader": "", "members": [], "waiting_for": ["b", "c"]},
-            "No group yet: waiting for b, c",
+            "The cluster has not formed yet: waiting for b, c",
         ),
         (
             {"state": "damaged", "detail": "raft/wal-7.log at 4096"},
@@ -264,7 +266,7 @@ def test_the_leader_is_moved_once_that_is_confirmed(view: View, fake: Stage) -> 
     view.open("cluster")
 
     view.press("Make lb-1 the leader")
-    view.shows("dialog", "Hand leadership to lb-1?")
+    view.shows("dialog", "Transfer leadership to lb-1?")
     view.press("Cancel")
     assert not [each for each in fake.asked if each.method == "POST"]
     view.press("Make lb-1 the leader")
@@ -288,7 +290,7 @@ def test_a_stale_table_is_refused_and_true_again(view: View, fake: Stage) -> Non
 
     view.press("Drain shop-1")
 
-    view.shows("#notes", "Somebody changed it meanwhile")
+    view.shows("#notes", "Another change was made first")
     now = scene.overview()
     now["upstreams"][0]["backends"][0] |= {"weight": 9, "revision": 32}
     fake.says("GET /v1/overview", now)
@@ -323,20 +325,20 @@ def test_a_route_is_split_and_a_lock_ended(view: View, fake: Stage) -> None:
 
     view.open("traffic")
     view.press("Split shop")
-    view.tab.get_by_label("Also to").select_option("search")
+    view.tab.get_by_label("Add upstream").select_option("search")
     view.tab.get_by_label("search", exact=True).fill("5")
-    view.press("Share out")
+    view.press("Apply split")
     view.shows("dialog .trouble", "add up to 105 %")
     view.tab.get_by_label("shop", exact=True).fill("95")
-    view.press("Share out")
-    view.shows("#notes", "shop is shared out")
+    view.press("Apply split")
+    view.shows("#notes", "The traffic split for shop was updated")
     assert fake.last("PUT").plain == {"shares": {"shop": "95%", "search": "5%"}}
 
     view.open("changes")
-    view.press("End it")
-    view.tab.get_by_label("Type backup to go on").fill("backup")
-    view.press("End it", view.tab.locator("dialog"))
-    view.shows("#notes", "backup is free")
+    view.press("Break lock")
+    view.tab.get_by_label("Type backup to confirm").fill("backup")
+    view.press("Break lock", view.tab.locator("dialog"))
+    view.shows("#notes", "Lock backup was released")
     assert fake.last("POST").path == "/v1/locks/backup/break"
     assert view.errors == []
 
@@ -345,7 +347,7 @@ def test_thousands_of_backends_are_searched_not_drawn(view: View, fake: Stage) -
     some = [scene.backend(f"b{i}", f"10.1.0.{i}:80", 1.0) for i in range(200)]
     fake.says("GET /v1/overview", with_upstream(scene.upstream("many", some, all=5000, found=5000)))
     view.open("upstreams")
-    view.shows("#more-text", "200 of 5,000 backends are shown")
+    view.shows("#more-text", "Showing 200 of 5,000 backends")
 
     view.tab.keyboard.press("/")
     view.tab.keyboard.type("b42")
@@ -369,12 +371,12 @@ def test_of_thousands_of_upstreams_those_in_trouble_come_first(view: View, fake:
     fake.says("GET /v1/overview", {**scene.overview(), "upstreams": many})
     view.open("upstreams")
     view.shows("#upstream-panels article >> nth=0", "u777")
-    view.shows("#more-text", "50 of 1,000 backends are shown, those in trouble first")
+    view.shows("#more-text", "Showing 50 of 1,000 backends, with problems first")
     expect(view.tab.locator("#upstream-panels article")).to_have_count(50)
 
     view.tab.locator("#tabs a", has_text="Overview").click()
     view.shows("#summary tbody tr >> nth=0", "u777")
-    view.shows("#summary", "200 of 1,000 are shown")
+    view.shows("#summary", "Showing 200 of 1,000 rows")
     assert view.errors == []
 
 
@@ -387,9 +389,9 @@ def test_who_was_removed_comes_back_with_its_labels(view: View, fake: Stage) -> 
     view.open("upstreams")
     view.press("Edit b")
     view.press("Remove this backend")
-    view.tab.get_by_label("Type b to go on").fill("b")
+    view.tab.get_by_label("Type b to confirm").fill("b")
     view.press("Remove", view.tab.locator("dialog"))
-    view.shows("#notes", "b is removed")
+    view.shows("#notes", "b was removed")
     view.press("Undo", view.tab.locator("#notes"))
     view.shows("#notes", "Undone")
 
@@ -403,7 +405,7 @@ def test_a_page_of_the_version_before_says_so(view: View, fake: Stage) -> None:
     view.shows("#state", "ready")
     fake.says("GET /v1/overview", {**scene.overview(), "version": "9.0.0", "workers": None})
 
-    view.shows("#trouble", "This page is not of version 9.0.0, which answers: reload it")
+    view.shows("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
 
 
 def test_who_was_slower_may_save_after_a_second_look(view: View, fake: Stage) -> None:
@@ -418,7 +420,7 @@ def test_who_was_slower_may_save_after_a_second_look(view: View, fake: Stage) ->
     view.press("Edit b")
     view.tab.get_by_label("Weight").fill("7")
     view.press("Save")
-    view.shows("dialog .trouble", "Somebody changed it meanwhile")
+    view.shows("dialog .trouble", "Another change was made first")
     now(revision=32, weight=5)
     weight = view.tab.locator("#upstream-panels [data-title=Weight]")
     expect(weight).to_have_text("5", timeout=PATIENCE_MS)
@@ -473,7 +475,7 @@ def test_events_that_were_missed_are_said_to_be(view: View, fake: Stage) -> None
 
     view.open("changes")
 
-    view.shows("#events li >> nth=1", "events from revision 9 on were missed")
+    view.shows("#events li >> nth=1", "missed events starting at revision 9")
     view.shows("#events li >> nth=0", "of-later")
 
 
@@ -484,7 +486,7 @@ def test_a_token_is_asked_for_and_swapped(view: View, fake: Stage) -> None:
     fake.refuses("POST /v1/session", 401, "unauthorized", "that is not a token of ours")
     view.open()
 
-    view.shows("#session", "wants a token")
+    view.shows("#session", "requires a token")
     view.shows("#state", "signed out")
     expect(view.tab.locator("#panels")).to_be_hidden()
     view.tab.get_by_label("Token").fill("wrong")

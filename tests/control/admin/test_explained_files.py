@@ -21,8 +21,8 @@ from lb.model import Files, Listener, Respond, Route, WorkerConfig
         ("GET", "/s/docs", None, 404, "docs"),
         ("GET", "/s/b.css", None, 404, "b.css: no such file"),
         ("GET", "/s/b.css", "app", None, "b.css: no such file"),
-        ("GET", "/s/.env", None, 404, "no name of a file"),
-        ("POST", "/s/a.css", None, 405, "only read"),
+        ("GET", "/s/.env", None, 404, "not a valid file name"),
+        ("POST", "/s/a.css", None, 405, "only for GET and HEAD"),
         ("POST", "/s/a.css", "app", None, "the route"),
     ],
 )

@@ -21,30 +21,31 @@ TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
         ({}, ""),
         (
             {("shop", "a", *TIMEOUT): 3},
-            "of late 3 of 116 requests failed: 3 backend_timeout, all at a (3 of its 40)",
+            "3 of 116 recent requests failed: 3 backend_timeout, all at a (3 of its 40)",
         ),
         (
             {("shop", "a", *TIMEOUT): 3, ("shop", "a", "GET", "500", "ok"): 1},
-            "of late 4 of 116 requests failed: 3 backend_timeout, 1 answered 500,"
+            "4 of 116 recent requests failed: 3 backend_timeout, 1 returned 500,"
             " all at a (4 of its 40)",
         ),
         (
             {("shop", "a", *TIMEOUT): 2, ("shop", "b", *TIMEOUT): 1, ("blog", "c", *TIMEOUT): 1},
-            "of late 4 of 116 requests failed: 4 backend_timeout"
+            "4 of 116 recent requests failed: 4 backend_timeout"
             " at shop/a (2 of its 40) and shop/b (1 of its 38) and blog/c (1 of its 9)",
         ),
         (
             {("shop", "", "GET", "503", "no_backend"): 7},
-            "of late 7 of 116 requests failed: 7 no_backend at upstream shop",
+            "7 of 116 recent requests failed: 7 no_backend at upstream shop",
         ),
         (
             {("", "", "GET", "503", "resource_limited"): 1},
-            "of late 1 of 116 requests failed: 1 resource_limited",
+            "1 of 116 recent requests failed: 1 resource_limited",
         ),
         (
             {("shop", "a", "POST", "502", "backend_stale"): 2},
-            "of late 2 of 116 requests failed: 2 backend_stale, all at a (2 of its 40);"
-            " a closed a kept connection instead of answering (2 POST): see keepalive.idle_max",
+            "2 of 116 recent requests failed: 2 backend_stale, all at a (2 of its 40);"
+            " a closed an idle keep-alive connection instead of responding (2 POST):"
+            " see keepalive.idle_max",
         ),
     ],
 )
@@ -66,7 +67,7 @@ def test_every_view_says_it_alike(office: Office) -> None:
 
     told = office.get("/v1/status").plain["traffic"]["failures"]
 
-    assert told == "of late 2 of 2 requests failed: 2 backend_timeout, all at b (2 of its 2)"
+    assert told == "2 of 2 recent requests failed: 2 backend_timeout, all at b (2 of its 2)"
     assert office.get("/v1/overview").plain["traffic"]["failures"] == told
     assert told in run("status", office=office).stdout
 

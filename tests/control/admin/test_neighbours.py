@@ -83,7 +83,9 @@ def test_it_is_seen_in_what_the_workers_counted(office: Office) -> None:
 
     recent.turn(office.instance.reading())
 
-    assert recent.unlike == {"app": {odd: {"requests_per_s": "gets 15% of its share of requests"}}}
+    assert recent.unlike == {
+        "app": {odd: {"requests_per_s": "receives 15% of the requests expected for its weight"}}
+    }
 
 
 def test_lb_top_says_it_too() -> None:

@@ -37,8 +37,8 @@ def test_each_is_asked_up_to_the_first_that_answers(tmp_path: Path) -> None:
     refused = list(trial(question))[-1]
 
     assert said == {
-        "forward_auth": "asks somebody else, who was not asked now",
-        "ip_filter": "lets it pass",
-        "maintenance": "answers 503",
+        "forward_auth": "not evaluated, because it may call an external service",
+        "ip_filter": "allows the request",
+        "maintenance": "returns 503",
     }
     assert (refused["name"], refused["at"], refused["status"]) == ("ip_filter", "route.a", 403)

@@ -310,8 +310,8 @@ def test_a_register_token_keeps_to_leases_of_its_upstreams(office: Office) -> No
 @pytest.mark.parametrize(
     ("method", "path", "body", "words"),
     [
-        ("PUT", LEASED, {"weight": 2}, "for a time"),
-        ("PUT", LEASED, None, "for a time"),
+        ("PUT", LEASED, {"weight": 2}, "must set a ttl"),
+        ("PUT", LEASED, None, "must set a ttl"),
         ("PUT", FIRST, {"ttl": "15s"}, "no lease"),
         ("DELETE", FIRST, None, "no lease"),
         ("POST", f"{FIRST}/renew", None, "no lease"),

@@ -50,12 +50,12 @@ def is_forced_up(office: Office) -> None:
     ("happens", "usable", "why"),
     [
         (fails_its_checks, False, "status 503"),
-        (is_ejected, False, "ejected, since it does not answer in time"),
-        (is_forced_down, False, "forced down on this instance alone"),
+        (is_ejected, False, "ejected: it does not answer in time"),
+        (is_forced_down, False, "forced down on this instance only"),
         (is_drained, False, "new kernel"),
         (has_no_weight, False, "its weight is 0"),
         (fails_requests, True, "7 of its last 7 requests failed"),
-        (is_forced_up, True, "forced up on this instance alone"),
+        (is_forced_up, True, "forced up on this instance only"),
     ],
 )
 def test_everybody_says_the_same_and_why(

@@ -126,7 +126,7 @@ def test_guesses_are_told_once_a_minute(caplog: pytest.LogCaptureFixture) -> Non
         wrong.add("10.0.0.2", "secret")
 
     assert len(caplog.messages) == 2
-    assert "50 wrong tokens" in caplog.messages[1]
+    assert "50 invalid tokens" in caplog.messages[1]
     assert "10.0.0.2" in caplog.messages[1]
     assert "secret" not in caplog.text
 
@@ -188,7 +188,7 @@ def test_a_session_ends_when_it_is_closed(office: Office) -> None:
     assert closed.status == 200
     assert "Max-Age=0" in closed.headers["Set-Cookie"]
     gone = office.get("/v1/status", **session)
-    assert (gone.status, gone.plain["detail"]) == (401, "the session has ended")
+    assert (gone.status, gone.plain["detail"]) == (401, "the session has expired")
 
 
 @pytest.mark.parametrize("key", ["", "0" * 64, "\xff", "another session's"])

@@ -202,7 +202,7 @@ def test_the_command_line_shows_its_token(tmp_path: Path) -> None:
         refused = lb_says(office, *drain, LB_TOKEN=TOKENS["read"])
 
         assert waiting.exit_code == 4
-        assert "this needs a token" in waiting.stderr
+        assert "this request requires a token" in waiting.stderr
         assert refused.exit_code == 4
         assert "role read" in refused.stderr
 

@@ -209,8 +209,8 @@ def test_a_weight_may_come_from_a_language_without_whole_numbers(office: Office)
     ("path", "body", "code", "says"),
     [
         (FIRST, {"wieght": 3}, "bad-request", 'did you mean "weight"?'),
-        (FIRST, {"weight": "3"}, "bad-request", "whole number"),
-        (FIRST, {"weight": True}, "bad-request", "whole number"),
+        (FIRST, {"weight": "3"}, "bad-request", "must be an integer"),
+        (FIRST, {"weight": True}, "bad-request", "must be an integer"),
         (FIRST, {"weight": 1001}, "invalid", "0 to 1000"),
         (FIRST, {"weight": -1}, "invalid", "0 to 1000"),
         (FIRST, {"state": "gone"}, "bad-request", "active"),

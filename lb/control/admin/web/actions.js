@@ -30,10 +30,10 @@ export function say(text, undo = null) {
 
 export function inWords(error) {
   if (error.code === "precondition-failed") {
-    return "Somebody changed it meanwhile. What you see now is how it is: look, and do it again.";
+    return "Another change was made first. Review the current values and try again.";
   }
-  if (error.name === "TimeoutError") return "No answer came in time: it may or may not have been done.";
-  if (error instanceof TypeError) return "The instance cannot be reached: nothing was done.";
+  if (error.name === "TimeoutError") return "The request timed out. The change may or may not have been applied.";
+  if (error instanceof TypeError) return "Cannot reach the instance. Check whether the change was applied.";
   const hint = error.hint ? `. ${error.hint[0].toUpperCase()}${error.hint.slice(1)}` : "";
   return `${error.message[0].toUpperCase()}${error.message.slice(1)}${hint}.`;
 }
@@ -43,7 +43,7 @@ export async function act(done, request, undo = null) {
   try {
     await ask(...request);
   } catch (error) {
-    say(error instanceof NoTokenError ? "The session has ended." : inWords(error));
+    say(error instanceof NoTokenError ? "The session has expired." : inWords(error));
     lookAgain();
     return false;
   }
@@ -60,7 +60,7 @@ export function openDialog({ title, intro = "", fields = [], verb, className = "
   trouble.setAttribute("role", "alert");
   const go = make("button", className || "first", verb);
   go.type = "submit";
-  const anyway = button("Do it anyway", "danger", () => send(true));
+  const anyway = button("Apply anyway", "danger", () => send(true));
   anyway.hidden = true;
   const cancel = button("Cancel", "", () => dialog.close());
   const form = make("form", "", make("h2", "", title));
@@ -71,7 +71,7 @@ export function openDialog({ title, intro = "", fields = [], verb, className = "
     confirmed.autocomplete = "off";
     confirmed.addEventListener("input", () => { go.disabled = confirmed.value !== typed; });
     go.disabled = true;
-    form.append(label(`Type ${typed} to go on`, confirmed));
+    form.append(label(`Type ${typed} to confirm`, confirmed));
   }
   form.append(trouble, make("div", "buttons", cancel, anyway, go));
 

@@ -23,7 +23,7 @@ function* alarms({ alarms: also, certificates, config, elsewhere, cluster: group
   const down = workers.filter((each) => !each.up).length;
   if (down) yield ["instance", `${down} of ${workers.length} workers are down`];
   const silent = group.members.filter((each) => each.live === false).map((each) => each.name);
-  const lost = group.detail || (silent.length ? `not heard: ${silent.join(", ")}` : "");
+  const lost = group.detail || (silent.length ? `Members not responding: ${silent.join(", ")}` : "");
   if (isWell(group) && lost) yield ["cluster", lost]; // Else it stands above every view.
   if (config.error) yield ["instance", `The last reload failed: ${config.error.split("\n")[0]}`];
   else if (config.on_disk.startsWith("invalid")) yield ["instance", `The config on disk is ${config.on_disk}`];

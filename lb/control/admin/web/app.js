@@ -29,8 +29,8 @@ let round = 0; // Raised when the page is shown, hidden, or looked at anew: what
 const workers = new Table("Workers", [
   { title: "Worker", show: (each) => each.slot },
   { title: "State", fill: wordCell((each) => (each.up ? ["up", "good", ""] : ["down", "bad", ""])) },
-  { title: "Process", number: true, show: (each) => each.pid },
-  { title: "Edition", number: true, show: (each) => each.edition },
+  { title: "PID", number: true, show: (each) => each.pid },
+  { title: "Config snapshot", number: true, show: (each) => each.edition },
   { title: "Restarts", number: true, show: (each) => each.restarts },
 ], (each) => each.slot);
 
@@ -48,7 +48,7 @@ async function look() {
     try {
       draw(overview, view);
     } catch (error) { // After an upgrade it may tell what the page of before does not know.
-      trouble(`This page is not of version ${overview.version}, which answers: reload it (${error.message}).`);
+      trouble(`Cannot display the data from Accord ${overview.version}. Reload the page (${error.message}).`);
     }
     followEvents();
   } catch (error) {
@@ -65,9 +65,9 @@ async function look() {
       location.hash = "#upstreams";
       return;
     }
-    mark("bad", "no answer");
-    trouble(error.code ? `The instance refuses: ${error.message}.`
-      : `The instance does not answer: ${error.message}. What is below is old.`);
+    mark("bad", "not responding");
+    trouble(error.code ? `The instance returned an error: ${error.message}.`
+      : `The instance is not responding: ${error.message}. The data below is out of date.`);
   }
   timer = setTimeout(look, EVERY_MS);
 }
@@ -90,9 +90,9 @@ function draw(overview, view) {
   else if (overview.ready) mark("good", "ready");
   else mark("bad", `not ready: ${overview.not_ready_reason}`);
   facts("facts", {
-    cluster: group.role === "leader" ? "leads" : `${group.role}, leader ${group.leader || "none"}`,
+    cluster: group.role === "leader" ? "leader" : `${group.role}, leader ${group.leader || "none"}`,
     config: `generation ${overview.config.generation}`,
-    up: span(overview.uptime_s),
+    uptime: span(overview.uptime_s),
     version: overview.version,
   });
   trouble(isWell(group) ? "" : `${alarm(group)}.`);

@@ -14,28 +14,28 @@ const locks = new Table("Locks", [
   { title: "Lock", className: "name", show: (each) => each.name },
   { title: "Held by", show: (each) => each.owner },
   { title: "Since", show: (each) => ago(each.since) },
-  { title: "Ends unless renewed", show: (each) => `after ${span(each.ttl)}` },
+  { title: "TTL", show: (each) => span(each.ttl) },
   { title: "Waiting", number: true, show: (each) => each.waiting.length },
   {
     title: "",
     className: "acts needs-admin",
     fill(cell, lock) {
-      cell.append(button("End it", "", () => breakLock(lock())));
+      cell.append(button("Break lock", "", () => breakLock(lock())));
     },
   },
-], (each) => each.name, "Nobody holds a lock. lb lock run NAME -- COMMAND takes one.", (each) => !each.waiting.length);
+], (each) => each.name, "No locks are held. Acquire one with: lb lock run NAME -- COMMAND", (each) => !each.waiting.length);
 
 const rollouts = new Table("Rollouts", [
   { title: "Rollout", className: "name", show: (each) => `${each.id} ${each.name}` },
   {
     title: "State",
     fill: wordCell((each) => [
-      each.state + (each.id === inForce ? ", in force" : ""),
+      each.state + (each.id === inForce ? ", active" : ""),
       each.id === inForce ? "good" : TONES[each.state] ?? "faint",
-      each.confirm_by ? `reverts in ${span(each.confirm_by - Date.now() / 1000)} unless confirmed` : each.reason,
+      each.confirm_by ? `rolls back in ${span(each.confirm_by - Date.now() / 1000)} unless confirmed` : each.reason,
     ]),
   },
-  { title: "Offered", show: (each) => `${ago(each.at)} by ${whose(each.by)}` },
+  { title: "Started", show: (each) => `${ago(each.at)} by ${whose(each.by)}` },
   {
     title: "Votes",
     show: (each) => Object.entries(each.votes).map(([name, { vote }]) => `${name} ${vote ?? "…"}`).join(", "),
@@ -44,12 +44,12 @@ const rollouts = new Table("Rollouts", [
     title: "",
     className: "acts needs-admin",
     fill(cell, rollout) {
-      const confirm = button("Keep", "first", () => end(rollout(), "confirm", "Keep it",
-        "It stays in force, and no longer reverts by itself."));
-      const back = button("Take back", "", () => end(rollout(), "rollback", "Take it back",
-        "Every instance goes back to the config before."));
+      const confirm = button("Confirm", "first", () => end(rollout(), "confirm", "Confirm rollout",
+        "The config stays active and will not be rolled back automatically."));
+      const back = button("Roll back", "", () => end(rollout(), "rollback", "Roll back config",
+        "All instances return to the previous config."));
       const release = button("Detach", "", () => end(rollout(), "detach", "Detach",
-        "From its next reload on, each instance goes by its own file again."));
+        "Each instance uses its own config file again from its next reload."));
       cell.append(confirm, back, release);
       return (each) => {
         confirm.hidden = !each.confirm_by;
@@ -58,11 +58,11 @@ const rollouts = new Table("Rollouts", [
       };
     },
   },
-], (each) => each.id, "Nothing was rolled out: each instance goes by its own file.");
+], (each) => each.id, "No rollouts. Each instance uses its own config file.");
 
-const history = new Table("What changed", [
-  { title: "When", className: "when", show: (each) => time(each.at) },
-  { title: "What", className: "reason", show: (each) => each.text },
+const history = new Table("Change history", [
+  { title: "Time", className: "when", show: (each) => time(each.at) },
+  { title: "Change", className: "reason", show: (each) => each.text },
   { title: "By", className: "reason", show: (each) => (each.by && whose(each.by)) || "–" },
   {
     title: "",
@@ -102,14 +102,14 @@ export async function followChanges() {
 
 function breakLock(lock) {
   openDialog({
-    title: `End the lock ${lock.name}?`,
-    intro: `${lock.owner} still counts on it, and learns of this only when it renews. `
-      + "Whatever it guards should check the token.",
+    title: `Break the lock ${lock.name}?`,
+    intro: `${lock.owner} will not notice until it next renews the lock. `
+      + "The protected resource should check the fencing token.",
     typed: lock.name,
-    verb: "End it",
+    verb: "Break lock",
     className: "danger",
     submit: () => [`/v1/locks/${encodeURIComponent(lock.name)}/break`, "POST"],
-    done: () => ({ text: `${lock.name} is free.` }),
+    done: () => ({ text: `Lock ${lock.name} was released.` }),
   });
 }
 
@@ -129,8 +129,8 @@ function offer() {
   text.rows = 10;
   text.required = true;
   text.spellcheck = false;
-  const within = choice([["2m", "reverts in 2 minutes unless kept"], ["10m", "reverts in 10 minutes unless kept"],
-    ["", "stays at once"]], "2m");
+  const within = choice([["2m", "Roll back in 2 minutes unless confirmed"], ["10m", "Roll back in 10 minutes unless confirmed"],
+    ["", "No confirmation required"]], "2m");
   let name = "config";
   file.addEventListener("change", async () => {
     if (!file.files.length) return;
@@ -139,11 +139,11 @@ function offer() {
   });
   openDialog({
     title: "Roll out a config",
-    intro: "Every instance checks it first. It comes into force on all of them, or on none.",
-    fields: [label("File", file), label("Config", text), label("After that", within)],
+    intro: "Every instance validates the config first. It is then applied on all instances or on none.",
+    fields: [label("File", file), label("Config", text), label("Confirmation", within)],
     verb: "Roll out",
     submit: () => ["/v1/rollouts", "POST",
       { config: text.value, name, ...(within.value ? { confirm_within: within.value } : {}) }],
-    done: (answer) => ({ text: `${answer.name} is in force on all instances.` }),
+    done: (answer) => ({ text: `${answer.name} is active on all instances.` }),
   });
 }

@@ -4,7 +4,7 @@ import { act, choice, input, label, openDialog } from "./actions.js";
 import { Table, button, byId, count, number, setText, time, whose } from "./page.js";
 import { ask } from "./session.js";
 
-const FOR = [["10m", "10 minutes"], ["1h", "an hour"], ["24h", "a day"]];
+const FOR = [["10m", "10 minutes"], ["1h", "1 hour"], ["24h", "1 day"]];
 
 const clients = new Table("Clients", [
   { title: "Client", className: "name", show: (each) => each.client },
@@ -24,13 +24,13 @@ const clients = new Table("Clients", [
       const block = button("", "", () => (client().blocked ? letIn(client().client) : keepOut(client().client)));
       cell.append(block);
       return (each) => {
-        const text = each.blocked ? "Let in" : "Block";
+        const text = each.blocked ? "Unblock" : "Block";
         setText(block, text);
         block.setAttribute("aria-label", `${text} ${each.client}`);
       };
     },
   },
-], (each) => each.client, "Nobody has asked in the last ten seconds.");
+], (each) => each.client, "No client requests in the last 10 seconds.");
 
 export function placeClients() {
   byId("clients").append(clients.element);
@@ -39,7 +39,7 @@ export function placeClients() {
 export async function followClients() {
   const { clients: found, unreachable } = await ask("/v1/clients");
   clients.update(found, (each) => (each.blocked ? "out" : ""));
-  setText(byId("clients-trouble"), unreachable.length ? `not counted: ${unreachable.join(", ")}` : "");
+  setText(byId("clients-trouble"), unreachable.length ? `Unreachable members are not included: ${unreachable.join(", ")}` : "");
 }
 
 function pathOf(client) {
@@ -47,16 +47,16 @@ function pathOf(client) {
 }
 
 function letIn(client) {
-  return act(`${client} may ask again.`, [pathOf(client), "DELETE"]);
+  return act(`${client} is unblocked.`, [pathOf(client), "DELETE"]);
 }
 
 function keepOut(client) {
   const lasts = choice(FOR, "1h");
-  const note = input("text", "", { placeholder: "why, for those who look later" });
+  const note = input("text", "", { placeholder: "Reason (optional)" });
   openDialog({
     title: `Block ${client}?`,
-    intro: "What it does now is cut, and all that it asks is answered with 403, on every instance.",
-    fields: [label("For", lasts), label("Note", note)],
+    intro: "All instances abort this client's in-flight requests and return 403 for new ones.",
+    fields: [label("Duration", lasts), label("Note", note)],
     verb: "Block",
     className: "danger",
     submit: () => [`${pathOf(client)}?${new URLSearchParams({ for: lasts.value, note: note.value })}`, "PUT"],

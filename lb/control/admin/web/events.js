@@ -19,7 +19,7 @@ export function followEvents() {
 function open() {
   closeEvents();
   if (failed > 1 && next !== null) {
-    show(make("li", "warn", `events from revision ${next} on were missed`));
+    show(make("li", "warn", `missed events starting at revision ${next}`));
     next = null;
   }
   const query = new URLSearchParams(next === null ? {} : { from: next });
@@ -27,7 +27,7 @@ function open() {
   source = new EventSource(`v1/events?${query}`);
   source.addEventListener("open", () => {
     failed = 0;
-    state("following");
+    state("connected");
   });
   source.addEventListener("created", (event) => {
     next ??= JSON.parse(event.data).from;
@@ -44,11 +44,11 @@ function open() {
   });
   source.addEventListener("error", () => {
     if (source.readyState !== EventSource.CLOSED) {
-      state("interrupted; going on in a moment");
+      state("connection lost; reconnecting");
       return;
     }
     failed += 1;
-    state("no events at present; trying again");
+    state("event stream unavailable; retrying");
     source = null;
     timer = setTimeout(open, AGAIN_MS);
   });

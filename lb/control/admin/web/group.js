@@ -12,9 +12,9 @@ const SILENT_MS = 5000;
 
 const WORDS = {
   "no-quorum": "No quorum",
-  "removed": "This instance was removed from its group",
-  "damaged": "The log of this instance is damaged",
-  "halted": "This instance has stopped following the group",
+  "removed": "This instance was removed from the cluster",
+  "damaged": "This instance's cluster log is damaged",
+  "halted": "This instance has stopped applying cluster changes",
 };
 
 let group = null;
@@ -29,8 +29,8 @@ const members = new Table("Members", [
   { title: "p99", number: true, show: (each) => told(each, (said) => millis(said.p99_ms)) },
   { title: "Connections", number: true, less: true, show: (each) => told(each, (said) => count(said.connections)) },
   { title: "Usable", number: true, show: (each) => told(each, (said) => `${said.usable} of ${said.backends}`) },
-  { title: "Match", number: true, less: true, hint: "The last entry of its log that is the leader's", show: (each) => each.match },
-  { title: "Lag", number: true, less: true, hint: "Entries behind the leader", show: (each) => each.lag },
+  { title: "Match", number: true, less: true, hint: "Index of the last log entry that matches the leader's log", show: (each) => each.match },
+  { title: "Lag", number: true, less: true, hint: "Log entries behind the leader", show: (each) => each.lag },
   { title: "Last contact", number: true, show: contact },
   { title: "Version", less: true, show: (each) => each.version || "–" },
   { title: "Config", show: (each) => (each.config_hash || "–").slice(0, HASH_SHOWN) },
@@ -51,7 +51,7 @@ const members = new Table("Members", [
 function role(member) {
   const said = summaries[member.name];
   const why = said && !said.error && !said.ready ? `not ready: ${said.not_ready_reason}` : said?.error ?? "";
-  if (member.live === false) return [member.role, "bad", "silent"];
+  if (member.live === false) return [member.role, "bad", "not responding"];
   if (member.name === group.leader) return ["leader", why ? "warn" : "good", why];
   return [member.role, why ? "warn" : "faint", why];
 }
@@ -85,9 +85,9 @@ export async function followInstances() {
   if (group) drawGroup(group);
   const said = Object.entries(summaries).filter(([, each]) => !each.error);
   const sum = (of) => said.reduce((all, [, each]) => all + of(each), 0);
-  setText(byId("group-sum"), `All together: ${number(sum(sumOf))} requests/s, `
+  setText(byId("group-sum"), `Cluster total: ${number(sum(sumOf))} requests/s, `
     + `${number(sum((each) => each["5xx"]))} of them 5xx, ${count(sum((each) => each.connections))} connections, `
-    + `${said.length} of ${Object.keys(summaries).length} instances answer.`);
+    + `${said.length} of ${Object.keys(summaries).length} instances responding.`);
   drawTrouble(said);
 }
 
@@ -104,7 +104,7 @@ function drawTrouble(said) {
           : ["usable", "good", ""])),
       })),
     ];
-    trouble = new Table("Backends that are out", columns, (each) => each.key, "Every instance can use every backend.");
+    trouble = new Table("Unavailable backends", columns, (each) => each.key, "Every instance can use every backend.");
     trouble.names = names.join();
     byId("group-trouble").replaceChildren(trouble.element);
   }
@@ -117,10 +117,10 @@ function drawTrouble(said) {
 function inOrder(state) {
   const voters = state.members.filter((member) => member.role === "voter").length;
   if (state.detail) return state.detail;
-  if (state.store) return `what is agreed on is in ${state.store}`;
-  if (voters < 2) return "one voter: it agrees with itself";
-  if (voters === 2) return "two voters: neither may be lost";
-  return `${voters} voters: any ${state.failure_tolerance} may be lost`;
+  if (state.store) return `the cluster state is stored in ${state.store}`;
+  if (voters < 2) return "1 voter: no redundancy";
+  if (voters === 2) return "2 voters: both are needed for a quorum";
+  return `${voters} voters: ${state.failure_tolerance} can fail without losing the quorum`;
 }
 
 export function isWell(state) {
@@ -129,21 +129,21 @@ export function isWell(state) {
 
 export function alarm(state) {
   if (state.state === "forming" && !state.store) {
-    const waiting = (state.waiting_for ?? []).join(", ") || "the others";
-    return `No group yet: waiting for ${waiting}; traffic goes by this instance's file`;
+    const waiting = (state.waiting_for ?? []).join(", ") || "the other members";
+    return `The cluster has not formed yet: waiting for ${waiting}; routing uses this instance's config file`;
   }
   const what = WORDS[state.state] ?? (state.quorum ? state.state : WORDS["no-quorum"]);
-  const age = state.age_s >= 1 ? `, known to be current ${span(state.age_s)} ago` : "";
+  const age = state.age_s >= 1 ? ` (confirmed ${span(state.age_s)} ago)` : "";
   const detail = state.detail ? ` (${state.detail})` : "";
-  return `${what}${detail}: traffic goes on by the last good registry${age}, and nothing can be changed`;
+  return `${what}${detail}: traffic is still served with the last known state${age}, but changes cannot be made`;
 }
 
 function transfer(to) {
   openDialog({
-    title: `Hand leadership to ${to}?`,
-    intro: "Writes wait for a moment; traffic does not.",
+    title: `Transfer leadership to ${to}?`,
+    intro: "Changes pause briefly during the transfer. Traffic is not affected.",
     verb: "Make leader",
     submit: () => ["/v1/cluster/transfer-leader", "POST", { to }],
-    done: (answer) => ({ text: `${answer.leader} leads.` }),
+    done: (answer) => ({ text: `${answer.leader} is now the leader.` }),
   });
 }

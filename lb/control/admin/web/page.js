@@ -67,7 +67,7 @@ export class Table {
     if (this.element.closest("[hidden]")) return;
     const shown = this.isWell ? firstOf(items, ROWS_MAX, this.isWell) : items;
     this.rest.hidden = shown.length === items.length;
-    setText(this.rest, `${count(shown.length)} of ${count(items.length)} are shown, those in trouble first.`);
+    setText(this.rest, `Showing ${count(shown.length)} of ${count(items.length)} rows, with problems first.`);
     const seen = new Set();
     let next = this.body.firstElementChild;
     for (const item of shown) {

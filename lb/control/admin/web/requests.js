@@ -10,7 +10,7 @@ const BRIEF = 5;
 let askedAt = -Infinity;
 
 const columns = [
-  { title: "When", show: (each) => ago(Date.parse(each.ts) / 1000) },
+  { title: "Time", show: (each) => ago(Date.parse(each.ts) / 1000) },
   {
     title: "Request",
     className: "name reason",
@@ -25,18 +25,18 @@ const columns = [
     },
   },
   {
-    title: "Answer",
+    title: "Status",
     fill: wordCell((each) => [String(each.status), each.status >= 500 ? "bad" : "warn", ""]),
   },
-  { title: "Why", show: (each) => each.outcome.replaceAll("_", " ") },
+  { title: "Outcome", show: (each) => each.outcome.replaceAll("_", " ") },
   { title: "Upstream", show: (each) => each.upstream || "–" },
-  { title: "Tries", className: "reason", show: (each) => each.tries.map((tried) => tried.endpoint ?? tried.backend).join(", ") || "none" },
-  { title: "Took", number: true, show: (each) => millis(each.duration_ms) },
+  { title: "Attempts", className: "reason", show: (each) => each.tries.map((tried) => tried.endpoint ?? tried.backend).join(", ") || "none" },
+  { title: "Duration", number: true, show: (each) => millis(each.duration_ms) },
 ];
 const tableOf = (caption) => new Table(caption, columns, (each) => each.id + each.ts,
-  "None since this instance's workers began.");
-const failed = tableOf("Requests that failed");
-const brief = tableOf("The last requests that failed");
+  "No failed requests since the workers started.");
+const failed = tableOf("Failed requests");
+const brief = tableOf("Recent failed requests");
 
 export function placeRequests() {
   byId("failed").append(failed.element);
@@ -75,24 +75,24 @@ async function tell(title, request) {
 function show(title, told) {
   const known = make("dl", "facts");
   facts(known, {
-    when: told.ts && time(Date.parse(told.ts) / 1000),
+    time: told.ts && time(Date.parse(told.ts) / 1000),
     id: told.id,
-    from: told.proto ? `${told.client}, in ${told.proto}` : told.client,
-    through: told.node && `${told.node}, worker ${told.worker}, listener ${told.listener}`,
-    answer: told.id ? `${told.status}, ${told.outcome.replaceAll("_", " ")}, in ${millis(told.duration_ms)}` : told.status,
+    client: told.proto ? `${told.client} (${told.proto})` : told.client,
+    instance: told.node && `${told.node}, worker ${told.worker}, listener ${told.listener}`,
+    response: told.id ? `${told.status}, ${told.outcome.replaceAll("_", " ")}, in ${millis(told.duration_ms)}` : told.status,
     route: told.route || "none",
-    because: told.reason || null,
+    reason: told.reason || null,
     upstream: told.upstream,
     ...Object.fromEntries((told.tries ?? []).map((tried, i) =>
-      [`try ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${tried.outcome.replaceAll("_", " ")} after ${millis(tried.duration_ms)}`])),
+      [`attempt ${i + 1}`, `${tried.backend}${tried.endpoint ? ` at ${tried.endpoint}` : ""}: ${tried.outcome.replaceAll("_", " ")} after ${millis(tried.duration_ms)}`])),
   });
   const candidates = new Table("Candidates", [
     { title: "Backend", className: "name", show: (each) => each.backend },
     {
-      title: told.id ? "Could it be chosen then?" : "Can it be chosen?",
+      title: told.id ? "Eligible at the time" : "Eligible",
       className: "reason",
       fill: wordCell((each) => [each.reason, each.eligible ? "good" : "warn",
-        each.tried ? `tried: ${each.tried.replaceAll("_", " ")}` : ""]),
+        each.tried ? `attempt outcome: ${each.tried.replaceAll("_", " ")}` : ""]),
     },
   ], (each) => each.backend + each.address);
   candidates.update(told.candidates);

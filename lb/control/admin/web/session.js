@@ -12,7 +12,7 @@ export class NoTokenError extends Error {}
 
 export class Refusal extends Error {
   constructor(problem, status, path) {
-    super(problem.detail ?? `${path} answered ${status}`);
+    super(problem.detail ?? `${path} returned ${status}`);
     this.code = problem.code ?? "";
     this.hint = problem.hint ?? "";
   }
@@ -28,7 +28,7 @@ export async function ask(path, method = "GET", body = undefined, headers = {}) 
   const answer = await fetch(path.slice(1), options); // Relative: a proxy may have us below a path.
   if (answer.ok) return answer.status === 204 ? null : answer.json();
   const problem = await answer.json().catch(() => ({}));
-  if (answer.status === 401) throw new NoTokenError(problem.detail ?? "a token is needed");
+  if (answer.status === 401) throw new NoTokenError(problem.detail ?? "a token is required");
   throw new Refusal(problem, answer.status, path);
 }
 

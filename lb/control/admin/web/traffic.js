@@ -42,13 +42,13 @@ const listeners = new Table("Listeners", [
     fill: nameCell((each) => [each.name, `${each.addresses.join(", ")}${each.tls ? " · TLS" : ""}`]),
   },
   { title: "Connections", number: true, show: (each) => count(each.connections) },
-  { title: "At most", number: true, less: true, show: (each) => count(each.connections_max) },
+  { title: "Limit", number: true, less: true, show: (each) => count(each.connections_max) },
   ...CLASSES,
-  { title: "HTTP/2", number: true, less: true, hint: "Of the requests", show: (each) => shareOf(each.http2, sumOf(each)) },
+  { title: "HTTP/2", number: true, less: true, hint: "Percentage of requests that use HTTP/2", show: (each) => shareOf(each.http2, sumOf(each)) },
   { title: "In/s", number: true, show: (each) => octets(each.bytes_in) },
   { title: "Out/s", number: true, show: (each) => octets(each.bytes_out) },
-  { title: "Refused", number: true, show: (each) => count(each.refused), hint: "Connections, ever" },
-  { title: "Over a limit", number: true, show: (each) => count(each.limited) },
+  { title: "Refused", number: true, show: (each) => count(each.refused), hint: "Connections refused since the instance started" },
+  { title: "Over limit", number: true, show: (each) => count(each.limited) },
 ], (each) => each.name, "No listener in the config.");
 
 const routes = new Table("Routes", [
@@ -57,11 +57,11 @@ const routes = new Table("Routes", [
     className: "name",
     fill: nameCell((each) => [
       each.name || "no route",
-      each.to.length ? `to ${each.to.join(", ")}` : each.name ? "answers by itself" : "not found",
+      each.to.length ? `to ${each.to.join(", ")}` : each.name ? "served by Accord" : "not found",
     ]),
   },
   ...CLASSES,
-  { title: "Kept", number: true, less: true, hint: "Answered from the cache", show: (each) => shareOf(each.kept, sumOf(each)) },
+  { title: "Cache hits", number: true, less: true, hint: "Percentage of requests served from the cache", show: (each) => shareOf(each.kept, sumOf(each)) },
   { title: "p50", number: true, show: (each) => millis(each.p50_ms) },
   { title: "p99", number: true, show: (each) => millis(each.p99_ms) },
   {
@@ -76,15 +76,15 @@ const routes = new Table("Routes", [
       };
     },
   },
-], (each) => `${each.name}/${each.name ? "" : each.to.join()}`, "No request yet.", (each) => !each["5xx"]);
+], (each) => `${each.name}/${each.name ? "" : each.to.join()}`, "No requests yet.", (each) => !each["5xx"]);
 
 const certificates = new Table("Certificates", [
   { title: "Names", className: "name", show: (each) => (each.names ?? []).join(", ") || each.cert },
   {
-    title: "Ends",
+    title: "Expires",
     className: "reason",
     fill: wordCell((each) => {
-      if (!each.expires) return each.error ? ["refused", "bad", each.trouble] : ["–", "faint", ""];
+      if (!each.expires) return each.error ? ["error", "bad", each.trouble] : ["–", "faint", ""];
       const left = each.expires - Date.now() / 1000;
       const tone = left < 0 ? "bad" : left < 21 * 86400 ? "warn" : "good";
       const day = time(each.expires);
@@ -92,7 +92,7 @@ const certificates = new Table("Certificates", [
     }),
   },
   { title: "Used by", className: "reason", show: (each) => each.used_by.join(", ") },
-], (each) => `${each.cert}/${each.used_by.join()}`, "No certificate: no listener speaks TLS.", (each) => !each.trouble);
+], (each) => `${each.cert}/${each.used_by.join()}`, "No certificates. No listener uses TLS.", (each) => !each.trouble);
 
 const summary = new Table("Upstreams", [
   {
@@ -113,11 +113,11 @@ const summary = new Table("Upstreams", [
   },
   { title: "Requests/s", number: true, show: (each) => number(sumOf(each)) },
   FAILING,
-  { title: "Active", number: true, show: (each) => count(each.active) },
-  { title: "Waiting", number: true, show: (each) => count(each.queue) },
+  { title: "In flight", number: true, show: (each) => count(each.active) },
+  { title: "Queued", number: true, show: (each) => count(each.queue) },
   { title: "Retries", number: true, show: (each) => count(each.retries) },
   { title: "Ejections", number: true, show: (each) => count(each.ejections) },
-], (each) => each.name, "No upstream yet.", isInOrder);
+], (each) => each.name, "No upstreams yet.", isInOrder);
 
 export function placeTraffic() {
   byId("listeners").append(listeners.element);
@@ -143,16 +143,16 @@ function drawTiles({ traffic, upstreams }) {
   const all = upstreams.reduce((sum, each) => sum + each.all, 0);
   const share = total ? (100 * traffic["5xx"]) / total : 0;
   const tone = usable === all ? "good" : usable ? "warn" : "bad";
-  tile("Requests a second", number(total), "", points.map(sumOf));
+  tile("Requests per second", number(total), "", points.map(sumOf));
   tile("Errors", `${share.toFixed(share && share < 10 ? 1 : 0)} %`, share ? "bad" : "",
     points.map((each) => each["5xx"]));
   const [half, most] = [millis(traffic.p50_ms), millis(traffic.p99_ms)];
   const [, unit] = most.split(" ");
-  tile("Time, p50 / p99", `${half.replace(` ${unit}`, "")} / ${most}`, "",
+  tile("Latency p50 / p99", `${half.replace(` ${unit}`, "")} / ${most}`, "",
     points.map((each) => each.p99_ms));
   tile("Connections", count(traffic.connections), "", points.map((each) => each.connections));
-  tile("Out a second", octets(traffic.bytes_out), "", points.map((each) => each.bytes_out));
-  tile("Backends usable", `${count(usable)} of ${count(all)}`, tone === "good" ? "" : tone, null);
+  tile("Sent per second", octets(traffic.bytes_out), "", points.map((each) => each.bytes_out));
+  tile("Usable backends", `${count(usable)} of ${count(all)}`, tone === "good" ? "" : tone, null);
   usableBar ??= bar();
   usableBar.className = `share ${tone}`;
   usableBar.firstElementChild.style.width = `${all ? (100 * usable) / all : 0}%`;
@@ -187,9 +187,9 @@ export async function followHistory() {
     [ask("/v1/traffic"), ask(`/v1/changes?since=${hourAgo}&limit=${MARKS}`)]);
   points = table.map((row) => Object.fromEntries(columns.map((column, i) => [column, row[i]])));
   charts ??= [
-    new Chart(byId("by-class"), "Requests a second", ["2xx", "3xx", "4xx", "5xx"].map((name) =>
+    new Chart(byId("by-class"), "Requests per second", ["2xx", "3xx", "4xx", "5xx"].map((name) =>
       ({ name, tone: `of-${name}`, stacked: true, of: (point) => point[name] })), number),
-    new Chart(byId("times"), "Time to the last byte", ["p50", "p99"].map((name) =>
+    new Chart(byId("times"), "Request duration", ["p50", "p99"].map((name) =>
       ({ name, tone: `of-${name}`, of: (point) => point[`${name}_ms`] })), millis),
   ];
   for (const chart of charts) chart.draw(points, seconds, changes);
@@ -215,26 +215,26 @@ async function splitRoute(route) {
     more.value = "";
   });
   const path = `/v1/splits/${encodeURIComponent(route)}`;
-  const fields = [lines, label("Also to", more)];
+  const fields = [lines, label("Add upstream", more)];
   if (present?.source === "api") {
-    fields.push(button("As the config file says", "link", () => {
+    fields.push(button("Reset to the config file", "link", () => {
       dialog.close();
-      act(`${route} goes by the config file again.`, [path, "DELETE"], [path, "PUT", { shares }]);
+      act(`${route} uses the split in the config file again.`, [path, "DELETE"], [path, "PUT", { shares }]);
     }));
   }
   const dialog = openDialog({
-    title: `Share out ${route}`,
-    intro: "In per cent, on every instance of the group. A client stays where it is as far as its share allows.",
+    title: `Split traffic for ${route}`,
+    intro: "Enter a percentage for each upstream. The split applies to all instances, and clients stay on their current upstream where possible.",
     fields,
-    verb: "Share out",
+    verb: "Apply split",
     submit() {
       const wanted = [...inputs].filter(([, value]) => Number(value.value) > 0);
       const sum = wanted.reduce((all, [, value]) => all + Number(value.value), 0);
-      if (Math.abs(sum - 100) > 0.001) return `The shares add up to ${sum} %, not to 100 %.`;
+      if (Math.abs(sum - 100) > 0.001) return `The percentages must add up to 100 %, but they add up to ${sum} %.`;
       return [path, "PUT", { shares: Object.fromEntries(wanted.map(([name, value]) => [name, `${Number(value.value)}%`])) }];
     },
     done: () => ({
-      text: `${route} is shared out.`,
+      text: `The traffic split for ${route} was updated.`,
       undo: present?.source === "api" ? [path, "PUT", { shares }] : [path, "DELETE"],
     }),
   });

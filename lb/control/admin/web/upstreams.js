@@ -10,8 +10,8 @@ import { ask } from "./session.js";
 const ROWS = 400;
 const ROWS_MORE = 2000;
 const PANELS = 50; // With thousands of upstreams the page would stand still for seconds.
-const FOR = [["", "until somebody changes it"], ["10m", "for 10 minutes"], ["30m", "for 30 minutes"],
-  ["2h", "for 2 hours"], ["24h", "for a day"]];
+const FOR = [["", "until changed"], ["10m", "for 10 minutes"], ["30m", "for 30 minutes"],
+  ["2h", "for 2 hours"], ["24h", "for 1 day"]];
 
 const panels = new Map(); // Name: { element, head, table }.
 let rows = ROWS;
@@ -53,7 +53,7 @@ export function drawUpstreams(upstreams) {
   const found = upstreams.reduce((sum, each) => sum + each.found, 0);
   byId("upstreams-none").hidden = upstreams.length > 0;
   byId("more-line").hidden = shown >= found;
-  setText(byId("more-text"), `${count(shown)} of ${count(found)} backends are shown, those in trouble first.`);
+  setText(byId("more-text"), `Showing ${count(shown)} of ${count(found)} backends, with problems first.`);
 }
 
 function addPanel(name) {
@@ -66,7 +66,7 @@ function addPanel(name) {
   title.href = `#upstreams/${encodeURIComponent(name)}`;
   const add = button("Add backend", "needs-write", () => addBackend(name));
   const table = new Table(`Backends of ${name}`, columnsOf(() => upstream), (each) => each.key,
-    "No backend. Add one here, or in the config file.");
+    "No backends. Add one here or in the config file.");
   const element = make("article", "card",
     make("header", "", make("h3", "", title), usable, facts, alarm, leaving, add), table.element);
   const panel = {
@@ -79,13 +79,13 @@ function addPanel(name) {
         next.balance ?? "not in the config",
         next.protocol === "h2" ? "HTTP/2" : "",
         `${number(sumOf(next))} requests/s`,
-        next.queue ? `${next.queue} waiting` : "",
+        next.queue ? `${next.queue} queued` : "",
         next.retries ? `${count(next.retries)} retries` : "",
         next.ejections ? `${count(next.ejections)} ejections` : "",
       ].filter(Boolean).join(" · "));
-      setText(alarm, next.panic ? "panic: health is ignored" : "");
+      setText(alarm, next.panic ? "panic mode: health is ignored" : "");
       setText(leaving, next.leaving.map((each) =>
-        `${each.address} leaving: ${each.in_flight} left`).join(", "));
+        `${each.address} removed: ${each.in_flight} still in flight`).join(", "));
       table.update(next.backends, (each) => (each.usable && !each.reason ? "" : "out"));
     },
   };
@@ -111,7 +111,7 @@ function columnsOf(upstream) {
         backend.key === backend.address ? "" : backend.address,
         backend.backup ? "backup" : "",
         backend.ttl ? `lease ${span(backend.ttl)}` : "",
-        backend.suspect ? "not renewed" : "",
+        backend.suspect ? "lease expired" : "",
       ].filter(Boolean).join(" · ")]),
     },
     {
@@ -135,7 +135,7 @@ function columnsOf(upstream) {
       title: "Downtime",
       number: true,
       less: true,
-      hint: "How long it was unhealthy, as this instance saw it",
+      hint: "Total time that this instance has seen the backend as unhealthy",
       show: (backend) => {
         const now = backend.health === "unhealthy" && backend.since
           ? Date.now() / 1000 - backend.since : 0;
@@ -176,7 +176,7 @@ function measured(title, field, show, toneOf = () => "") {
 
 function stateMore(backend) {
   if (backend.state === "draining" && backend.in_flight) {
-    return `${backend.in_flight} request${backend.in_flight === 1 ? "" : "s"} left`;
+    return `${backend.in_flight} request${backend.in_flight === 1 ? "" : "s"} in flight`;
   }
   return backend.until ? `until ${time(backend.until)}` : "";
 }
@@ -203,7 +203,7 @@ function turn(upstream, backend) {
   const path = pathOf(upstream.name, backend.key);
   const state = backend.state === "active" ? "draining" : "active";
   const done = state === "draining"
-    ? `${backend.key} drains: it gets no new requests.` : `${backend.key} takes requests again.`;
+    ? `${backend.key} is draining and receives no new requests.` : `${backend.key} is active again.`;
   return act(done, [path, "PATCH", { state }, condition(backend)],
     [path, "PATCH", { state: backend.state }]);
 }
@@ -213,16 +213,16 @@ function editBackend(upstream, latest) {
   let refused = false; // Who has been told that somebody was faster means it by what there is now.
   const path = pathOf(upstream.name, backend.key);
   const weight = input("number", backend.weight, { min: 0, max: 1000, required: true });
-  const state = choice([["active", "active: takes requests"], ["draining", "draining: no new requests"],
-    ["disabled", "disabled: none at all"]], backend.state);
+  const state = choice([["active", "active: receives requests"], ["draining", "draining: no new requests"],
+    ["disabled", "disabled: no requests"]], backend.state);
   const lasts = choice(FOR, "");
-  const note = input("text", "", { placeholder: "why, for those who look later" });
+  const note = input("text", "", { placeholder: "Reason (optional)" });
   const known = make("dl", "facts");
   facts(known, { address: backend.address, "set by": backend.source });
   ask(`${path}?view=cluster`).then((all) => facts(known, {
     address: all.address,
     "set by": all.source,
-    changed: all.changed && `${ago(all.changed.at)} by ${whose(all.changed.by) || "somebody here"}`,
+    changed: all.changed && `${ago(all.changed.at)} by ${whose(all.changed.by) || "a local user"}`,
     "last check": all.last_check && `${all.last_check.reason}, ${millis(all.last_check.ms)}`,
     ...Object.fromEntries(Object.entries(all.members ?? {}).map(([name, seen]) =>
       [`seen by ${name}`, seen.error ?? `${seen.health}, ${seen.in_flight} in flight`])),
@@ -230,8 +230,8 @@ function editBackend(upstream, latest) {
   const dialog = openDialog({
     title: `${backend.key} in ${upstream.name}`,
     fields: [
-      known, label("Weight", weight, "Its share of new requests, beside the others' weights; 0 to 1000."),
-      label("State", state), label("This holds", lasts), label("Note", note),
+      known, label("Weight", weight, "Relative share of new requests, from 0 to 1000."),
+      label("State", state), label("Duration", lasts), label("Note", note),
       button("Remove this backend", "danger link", () => {
         dialog.close();
         removeBackend(upstream, backend);
@@ -244,7 +244,7 @@ function editBackend(upstream, latest) {
       const changes = {};
       if (Number(weight.value) !== backend.weight) changes.weight = Number(weight.value);
       if (state.value !== backend.state) changes.state = state.value;
-      if (!Object.keys(changes).length) return "Nothing is changed yet.";
+      if (!Object.keys(changes).length) return "There are no changes to save.";
       const query = new URLSearchParams();
       if (lasts.value) query.set("for", lasts.value);
       if (note.value) query.set("note", note.value);
@@ -265,13 +265,13 @@ function removeBackend(upstream, backend) {
   ask(path).then((all) => Object.assign(said, { labels: all.labels })).catch(() => null);
   openDialog({
     title: `Remove ${backend.key}?`,
-    intro: "It leaves the upstream on every instance of the group. What runs there is finished first.",
+    intro: "The backend is removed from the upstream on all instances. Its in-flight requests are allowed to finish.",
     typed: backend.key,
     verb: "Remove",
     className: "danger",
     submit: (force) => [`${path}${force ? "?force=true" : ""}`, "DELETE", undefined, condition(backend)],
     done: () => ({
-      text: `${backend.key} is removed.`,
+      text: `${backend.key} was removed.`,
       undo: backend.ttl ? null : [path, "PUT", said],
     }),
   });
@@ -279,7 +279,7 @@ function removeBackend(upstream, backend) {
 
 function addBackend(upstream) {
   const address = input("text", "", { required: true, placeholder: "10.0.0.5:80" });
-  const name = input("text", "", { placeholder: "the address" });
+  const name = input("text", "", { placeholder: "Defaults to the address" });
   const weight = input("number", 1, { min: 0, max: 1000, required: true });
   const backup = input("checkbox", false);
   const note = input("text", "");
@@ -287,7 +287,7 @@ function addBackend(upstream) {
   openDialog({
     title: `Add a backend to ${upstream}`,
     fields: [label("Address", address, "host:port, https://host:port or unix:/path"), label("Name", name),
-      label("Weight", weight), label("Backup: only used when no other can be", backup), label("Note", note)],
+      label("Weight", weight), label("Backup: used only when no primary backend is available", backup), label("Note", note)],
     verb: "Add",
     submit: () => [
       `${path()}?${new URLSearchParams({ note: note.value })}`,
@@ -296,7 +296,7 @@ function addBackend(upstream) {
       { "If-None-Match": "*" },
     ],
     done: () => ({
-      text: `${name.value || address.value} is added.`,
+      text: `${name.value || address.value} was added.`,
       undo: [path(), "DELETE"],
     }),
   });
