@@ -372,6 +372,57 @@ TEMPLATE_FIELDS = (
     *JSON_FIELDS, "endpoint", "time", "plugin", "cache", "body_out", "protocol", "target",
     "user_agent", "referer", "header",
 )  # fmt: skip
+# The source of docs/reference/access-log.md. A test requires an entry for every field.
+FIELD_DESCRIPTIONS: Final = {
+    "ts": "Time at which the request ended, in UTC: `2026-02-03T23:30:05.250Z`.",
+    "id": "Request ID. Pass it to `lb explain` to see how the request was routed.",
+    "node": "Name of the instance (`node.name`).",
+    "worker": "Number of the worker process that handled the request.",
+    "listener": "Name of the listener that received the request.",
+    "client": (
+        "Client IP address. Behind a trusted proxy, this is the address that the proxy reports."
+    ),
+    "method": "Request method.",
+    "scheme": "`http` or `https`.",
+    "host": "Host that the client requested.",
+    "path": "Request path as the client sent it, without the query string.",
+    "query": "Query string, without the leading `?`.",
+    "proto": "HTTP version of the request: `HTTP/1.0`, `HTTP/1.1` or `HTTP/2`.",
+    "status": (
+        "Response status code, or 499 if the client disconnected before the response started."
+    ),
+    "duration_ms": "Total duration of the request, in milliseconds.",
+    "connect_ms": (
+        "Time to connect to the backend, in milliseconds; `null` if no connection was opened."
+    ),
+    "first_byte_ms": (
+        "Time from the start of the attempt to the backend's response headers, in milliseconds; "
+        "`null` if no backend responded."
+    ),
+    "bytes_in": "Request body bytes received from the client.",
+    "bytes_out": "Response bytes sent to the client, including headers.",
+    "route": "Name of the matching route; empty if there is none.",
+    "upstream": "Name of the upstream; empty if there is none.",
+    "backend": (
+        "Name or address of the last backend that was tried. For a static file, this is the "
+        "route's directory."
+    ),
+    "tries": "One entry per attempt to reach a backend; see [Attempts](#attempts).",
+    "reused": "Whether the request was sent on an existing keep-alive connection to the backend.",
+    "outcome": "How the request ended; see [Outcomes](#outcomes).",
+    "plugin": "Name of the plugin that produced the response, if any.",
+    "cache": "Cache result, on routes with caching; see [Cache results](#cache-results).",
+    "endpoint": (
+        "Address of the last attempt. A backend with a DNS name can have several addresses."
+    ),
+    "time": "Time at which the request ended, in Common Log Format: `03/Feb/2026:23:30:05 +0000`.",
+    "body_out": "Response body bytes sent to the client.",
+    "protocol": "Like `proto`, but HTTP/2 is written as `HTTP/2.0`, as in nginx and Apache.",
+    "target": "Path and query string as the client sent them.",
+    "user_agent": "The `User-Agent` request header.",
+    "referer": "The `Referer` request header.",
+    "header": "Any request header, written as `{header:NAME}`.",
+}
 
 
 def _shorten(line_of: Callable[[Record], bytes], record: Record, longest: int) -> bytes:

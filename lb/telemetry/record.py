@@ -11,6 +11,95 @@ RECORD_FIELDS: Final = (
     "upstream_name",
 )  # fmt: skip
 
+# The values of `Record.end` and `Record.cache`, for docs/reference/access-log.md. A test compares
+# them with the values that the proxy uses.
+OUTCOME_DESCRIPTIONS: Final = {
+    "ok": (
+        "The response was sent in full, whatever its status. It came from a backend, the cache, a "
+        "static file, a plugin or a route's `respond` setting."
+    ),
+    "client_closed": (
+        "The client disconnected before the response was complete. The status is 499 if the "
+        "response had not started."
+    ),
+    "client_timeout": (
+        "The client stalled for longer than `timeouts.header` or `timeouts.stall` (408), or the "
+        "backend aborted the request at a deadline that the client had set."
+    ),
+    "client_slow": "The client sent its request body more slowly than `body_rate` allows (408).",
+    "client_limited": "The client exceeded `connections_per_client` (429).",
+    "client_error": (
+        "The request was malformed or not supported (usually 400), or it was caught in a proxy "
+        "loop (508)."
+    ),
+    "too_large": (
+        "The request body, request line or headers exceeded a size limit (413, 414 or 431)."
+    ),
+    "no_route": "No route matches the request (404), or the method is not allowed (405).",
+    "denied": (
+        "The client is blocked, a plugin rejected the request, or a static file is not readable "
+        "(usually 401 or 403)."
+    ),
+    "rate_limited": "A rate limit rejected the request (429).",
+    "no_backend": "The upstream has no usable backend (503).",
+    "queue_timeout": (
+        "The request timed out in the queue while all backends were at "
+        "`limits.requests_per_backend` (503)."
+    ),
+    "resource_limited": (
+        "The instance ran out of a resource, such as connections, file descriptors, local ports "
+        "or memory (503)."
+    ),
+    "overloaded": "The worker was overloaded and rejected the request (load shedding, 503).",
+    "backend_refused": "The connection to the backend failed (502).",
+    "backend_connect_timeout": "Connecting to the backend timed out (504).",
+    "backend_tls": "The TLS handshake with the backend failed (502).",
+    "backend_reset": "The backend reset the connection before its response was complete (502).",
+    "backend_closed": "The backend closed the connection before its response was complete (502).",
+    "backend_reset_stream": "An HTTP/2 backend reset the request's stream (502).",
+    "backend_unprocessed": "An HTTP/2 backend reported that it did not process the request.",
+    "backend_timeout": (
+        "The backend exceeded `timeouts.response_header`, `timeouts.stall` or the route's "
+        "`timeout` (504)."
+    ),
+    "backend_bad_response": "The backend's response was not valid HTTP (502).",
+    "backend_stale": (
+        "Only in `tries`: the backend closed an idle keep-alive connection instead of responding. "
+        "If the request is not retried, its outcome is `backend_reset`."
+    ),
+    "backend_status": (
+        "Only in `tries`: the backend returned a status listed in `retries.statuses`, so the "
+        "request was retried."
+    ),
+    "tunnel_idle": "A tunnel, such as a WebSocket, was idle for `timeouts.tunnel`.",
+    "shutdown": (
+        "Accord aborted the request because the instance was shutting down, or because the "
+        "backend was being drained or removed (503)."
+    ),
+    "plugin_error": "A plugin failed while handling the request (500).",
+    "our_error": (
+        "Accord could not complete the request, for example because it could not read a file (500 "
+        "or 503)."
+    ),
+}
+CACHE_DESCRIPTIONS: Final = {
+    "hit": "The response was served from the cache.",
+    "collapsed": (
+        "The request waited for a concurrent request with the same cache key, and shared its "
+        "response."
+    ),
+    "revalidated": (
+        "The cached response had expired, and the backend confirmed with a 304 that it is still "
+        "valid."
+    ),
+    "stale": (
+        "An expired response was served, because it was being refreshed or because the backend "
+        "failed."
+    ),
+    "miss": "The cache had no usable response, so the request was sent to a backend.",
+    "pass": "The request or its response was not cacheable.",
+}
+
 
 class Record:
     """One request. An exchange is its own record: to log it costs the data path one `append`."""

@@ -1,0 +1,167 @@
+"""Generate docs/reference/access-log.md: `PYTHONPATH=tests python -m reference.access_log`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from lb.config.schema import AccessLog
+from lb.telemetry.access_log_format import (
+    COMBINED,
+    FIELD_DESCRIPTIONS,
+    FIELDS,
+    TEMPLATE_FIELDS,
+    JsonFormat,
+    Redaction,
+    TextFormat,
+)
+from lb.telemetry.record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS, Record
+
+PAGE: Final = Path(__file__).parents[2] / "docs/reference/access-log.md"
+TEMPLATE: Final = '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}'
+EXAMPLE: Final = {
+    "backend_key": "10.0.0.5:80",
+    "body_out": 512,
+    "bytes_in": 0,
+    "bytes_out": 640,
+    "cache": "",
+    "client_address": "203.0.113.7",
+    "connect_s": None,
+    "end": "ok",
+    "ended": 1_770_161_405.25,
+    "first_byte_s": 0.0118,
+    "host": b"shop.example",
+    "listener_name": "web",
+    "method": b"GET",
+    "minor": 1,
+    "octets": b"GET /cart?page=2 HTTP/1.1\r\nUser-Agent: curl/8.14.1\r\n\r\n",
+    "plugin": "",
+    "request_id": b"3f9c2a71-1b",
+    "reused": True,
+    "route_name": "shop",
+    "scheme": b"https",
+    "seconds": 0.0124,
+    "status": 200,
+    "target": b"/cart?page=2",
+    "tries": [("10.0.0.5:80", 0.0124, "ok", "")],
+    "upstream_name": "app",
+}
+
+
+def example(template: str = "") -> str:
+    """Return the example request as a log line: in JSON, unless a template is given."""
+    record = Record()
+    for name, value in EXAMPLE.items():
+        setattr(record, name, value)
+    common = Redaction(()), "lb-1", 0
+    formatter = TextFormat(template, *common) if template else JsonFormat(*common)
+    return formatter.lines([record])[0].decode().rstrip()
+
+
+def table(heading: str, descriptions: Mapping[str, str], names: Iterable[str]) -> str:
+    rows = [f"| `{name}` | {descriptions[name]} |" for name in names]
+    return "\n".join([f"| {heading} | Description |", "| --- | --- |", *rows])
+
+
+def page() -> str:
+    """Return the text of the page."""
+    template_only = [name for name in TEMPLATE_FIELDS if name not in FIELDS]
+    return f"""\
+# Access log format and fields
+
+<!-- Generated from lb/telemetry by `make docs`. Do not edit. -->
+
+This page describes the access log's formats, its fields, and the values of `outcome` and `cache`.
+Accord writes one line per request, when the request ends.
+`access_log.output` sets the destination: a file path, `"stdout"` or `"off"`.
+
+## Formats
+
+`access_log.format` is `"json"`, `"combined"` or a template.
+The default is `"{AccessLog().format}"`.
+
+### JSON
+
+Each line is one JSON object.
+The `plugin` and `cache` fields are present only if they have a value.
+
+```json
+{example()}
+```
+
+### Combined
+
+`"combined"` is the Combined Log Format of nginx and Apache.
+
+```text
+{example(COMBINED)}
+```
+
+It is equivalent to this template:
+
+```text
+{COMBINED}
+```
+
+### Custom templates
+
+A template is one line of text with field names in braces.
+
+```toml
+[access_log]
+format = '{TEMPLATE}'
+```
+
+```text
+{example(TEMPLATE)}
+```
+
+An empty or missing value is written as `-`.
+For a literal brace, write `{{{{` or `}}}}`.
+Values can contain spaces, so put quotes around fields such as `user_agent`.
+
+### Escaping and redaction
+
+In every format, non-ASCII bytes that a client sent are written as `\\xNN`.
+In the text formats, control characters, double quotes and backslashes are escaped in the same way.
+
+`access_log.redact` lists the values to replace with `***`: `"query"`, and request header names.
+Redacting `"query"` also hides the query string of the `Referer` header.
+
+## Fields
+
+These fields are available in JSON and in templates.
+
+{table("Field", FIELD_DESCRIPTIONS, FIELDS)}
+
+These fields are available only in templates.
+
+{table("Field", FIELD_DESCRIPTIONS, template_only)}
+
+## Attempts
+
+A request that is retried has several attempts, which `tries` lists in order.
+In JSON, each attempt is an object with `backend`, `duration_ms` and `outcome`.
+It also has `endpoint` if the address that was used differs from `backend`.
+In a template, attempts are written as `backend:duration_ms:outcome` and separated by commas.
+
+## Outcomes
+
+The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
+The status codes in parentheses apply if the response has not started.
+After it has started, Accord aborts the response and logs the status that was already sent.
+For causes and fixes, see [Troubleshooting](../how-to/troubleshooting.md).
+
+{table("Outcome", OUTCOME_DESCRIPTIONS, OUTCOME_DESCRIPTIONS)}
+
+## Cache results
+
+On routes with [caching](../how-to/caching.md), the `cache` field has one of these values.
+
+{table("Value", CACHE_DESCRIPTIONS, CACHE_DESCRIPTIONS)}
+"""
+
+
+if __name__ == "__main__":
+    PAGE.write_text(page())

@@ -1,0 +1,89 @@
+"""Generate docs/reference/metrics.md: `PYTHONPATH=tests python -m reference.metrics`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from lb.control.admin.alarms import ALARMS
+from lb.telemetry.exposition import standard_metrics
+from lb.telemetry.metric_names import FAMILIES, METHODS, OTHER_METHOD
+from lb.telemetry.metrics import BOUNDS
+
+PAGE: Final = Path(__file__).parents[2] / "docs/reference/metrics.md"
+
+# A metric belongs to the first section that has a prefix of its name, after `lb_`.
+SECTIONS: Final = {
+    "Requests": ("request", "response", "failures", "rate_limited"),
+    "Backends and upstreams": ("backend", "upstream", "retries", "ejections", "health", "queue"),
+    "Cache": ("cache",),
+    "Listeners and TLS": ("connections", "limit", "http2", "tls", "untrusted"),
+    "Plugins": ("plugin",),
+    "Cluster": ("cluster", "registry"),
+    "Config": ("config",),
+    "Workers and the instance": ("",),
+}
+
+INTRODUCTION: Final = """\
+# Prometheus metrics
+
+<!-- Generated from lb/telemetry/metric_names.py by `make docs`. Do not edit. -->
+
+This page lists every metric that Accord exports, with its type and labels.
+For scrape configuration, alerts and the Grafana dashboard, see [Monitoring](../how-to/monitoring.md).
+
+Each instance serves its own metrics at `GET /metrics` on `admin.address`, and on `admin.probe_address` if that is set.
+The format is Prometheus text, or OpenMetrics if the `Accept` header requests it.
+
+- Values are summed over the instance's workers, unless the metric has a `worker` label.
+- Times are in seconds and sizes are in bytes.
+- A series may be absent until its first event has been counted.
+- The `method` label is one of {methods}, or `{other}`.
+- The `outcome` label takes the values listed in the [access log reference](access-log.md).
+- The `alarm` label is one of {alarms}.
+- Histogram buckets have these upper bounds, in seconds: {bounds} and `+Inf`.
+
+The *registry*, which some descriptions mention, is the replicated record of backends and their state.
+"""
+
+
+def code_list(names: tuple[str, ...]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def table(rows: list[str]) -> str:
+    return "| Metric | Type | Labels | Description |\n| --- | --- | --- | --- |\n" + "".join(rows)
+
+
+def page() -> str:
+    """Return the text of the page."""
+    rows: dict[str, list[str]] = {title: [] for title in SECTIONS}
+    for name, family in FAMILIES.items():
+        short = name.removeprefix("lb_")
+        title = next(title for title, prefixes in SECTIONS.items() if short.startswith(prefixes))
+        labels = code_list(family.labels) or "-"
+        rows[title].append(f"| `{name}` | {family.kind} | {labels} | {family.meaning} |\n")
+    process = [
+        f"| `{each.name}` | {each.kind} | - | {each.meaning} |\n"
+        for each in standard_metrics("")
+        if each.name not in FAMILIES
+    ]
+    return "\n".join(
+        [
+            INTRODUCTION.format(
+                methods=code_list(tuple(METHODS.values())),
+                other=OTHER_METHOD,
+                alarms=code_list(ALARMS),
+                bounds=", ".join(f"{bound:g}" for bound in BOUNDS),
+            ),
+            *(f"## {title}\n\n{table(lines)}" for title, lines in rows.items()),
+            "## Controller process\n",
+            "These standard metrics describe only the controller, which serves the admin API.",
+            "For the processes that handle traffic, use the `lb_worker_*` metrics.\n",
+            table(process),
+        ]
+    )
+
+
+if __name__ == "__main__":
+    PAGE.write_text(page())
