@@ -88,7 +88,7 @@ class DaemonLog(logging.Handler):
             notice = logging.makeLogRecord(
                 {"name": __name__, "levelno": logging.WARNING, "levelname": "WARNING"}
             )
-            notice.msg = f"log lines dropped: {lost} could not be written"
+            notice.msg = f"{lost} log lines were dropped because they could not be written"
             lines = [*self._lines(notice), *lines]
         self._writer.write(lines)
 

@@ -255,8 +255,8 @@ FAMILIES: dict[str, Family] = {
     ),
     "lb_untrusted_forwarded_total": _counter(
         "listener proto",
-        "Requests from clients outside trusted_proxies, sampled once per second, by their "
-        "X-Forwarded-Proto header.",
+        "Plain HTTP requests from clients outside trusted_proxies, sampled once per second per "
+        "worker. The proto label is https if X-Forwarded-Proto claims HTTPS, otherwise `nothing`.",
     ),
     "lb_alarm": _gauge(
         "alarm",

@@ -30,9 +30,10 @@ INTRODUCTION: Final = """\
 <!-- Generated from lb/telemetry/metric_names.py by `make docs`. Do not edit. -->
 
 This page lists every metric that Accord exports, with its type and labels.
-For scrape configuration, alerts and the Grafana dashboard, see [Monitoring](../how-to/monitoring.md).
+For scraping, alerts and the Grafana dashboard, see [Monitoring](../how-to/monitoring.md).
 
-Each instance serves its own metrics at `GET /metrics` on `admin.address`, and on `admin.probe_address` if that is set.
+Each instance serves its own metrics at `GET /metrics` on `admin.address`.
+If `admin.probe_address` is set, they are also served there, without authentication.
 The format is Prometheus text, or OpenMetrics if the `Accept` header requests it.
 
 - Values are summed over the instance's workers, unless the metric has a `worker` label.
@@ -43,7 +44,7 @@ The format is Prometheus text, or OpenMetrics if the `Accept` header requests it
 - The `alarm` label is one of {alarms}.
 - Histogram buckets have these upper bounds, in seconds: {bounds} and `+Inf`.
 
-The *registry*, which some descriptions mention, is the replicated record of backends and their state.
+In the descriptions, the *registry* is the replicated record of backends and their state.
 """
 
 

@@ -195,7 +195,7 @@ def test_a_stopped_reader_costs_lines_no_time_and_is_told_later(
     handler.close()
     os.close(reader)
     # One notice or more, for the reader may have been given a little room in between.
-    told = sum(map(int, re.findall(rb"log lines dropped: (\d+) could not be written", received)))
+    told = sum(map(int, re.findall(rb"(\d+) log lines were dropped", received)))
     assert 0 < told <= number
     for line in received[: received.rindex(b"\n")].splitlines():
         assert re.match(rb"\d{4}-\d\d-\d\dT\S+Z (info|warning) worker 1\[\d+\]: \d+ ", line)

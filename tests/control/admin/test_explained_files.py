@@ -14,10 +14,10 @@ from lb.model import Files, Listener, Respond, Route, WorkerConfig
 @pytest.mark.parametrize(
     ("method", "path", "upstream", "status", "said"),
     [
-        ("GET", "/s/a.css", None, 200, "has a.css"),
+        ("GET", "/s/a.css", None, 200, "contains a.css"),
         ("GET", "/s/", None, 404, "index.html: no such file"),
-        ("GET", "/s/about", None, 200, "has about"),
-        ("GET", "/s/report", "app", 404, "route guard guards report.html"),
+        ("GET", "/s/about", None, 200, "contains about"),
+        ("GET", "/s/report", "app", 404, "report.html is protected by route guard"),
         ("GET", "/s/docs", None, 404, "docs"),
         ("GET", "/s/b.css", None, 404, "b.css: no such file"),
         ("GET", "/s/b.css", "app", None, "b.css: no such file"),
