@@ -26,7 +26,7 @@ OUTCOME_DESCRIPTIONS: Final = {
         "The client stalled for longer than `timeouts.header` or `timeouts.stall` (408), or the "
         "backend aborted the request at a deadline that the client had set."
     ),
-    "client_slow": "The client sent its request body more slowly than `limits.body_rate` allows (408).",
+    "client_slow": "The request body arrived more slowly than `limits.body_rate` (408).",
     "client_limited": "The client exceeded `connections_per_client` (429).",
     "client_error": (
         "The request was malformed or not supported (usually 400), or it was caught in a proxy "

@@ -576,7 +576,8 @@ def test_openapi_names_every_path_that_there_is(office: Office) -> None:
         for method, operation in operations.items():
             names.add(operation["operationId"])
             if method == "get" and "{" not in path and path != "/v1/events":
-                assert office.get(path).status == 200, path
+                expected = 403 if path == "/v1/cluster/backup" else 200  # It requires a token.
+                assert office.get(path).status == expected, path
     assert len(names) == sum(map(len, served["paths"].values()))
     for refused in ("/v1/status", APP, FIRST, "/v1/config"):
         assert office.ask("POST", refused, {}).status in (404, 405), refused

@@ -90,7 +90,7 @@ def test_backends_are_steered_where_one_looks(view: View, backends: list[Backend
 
     view.press(f"Edit {first}")
     view.tab.get_by_label("Weight").fill("7")
-    view.tab.get_by_label("Duration").select_option("30m")
+    view.tab.get_by_role("dialog").get_by_label("Duration").select_option("30m")
     view.tab.get_by_label("Note").fill("it is new")
     view.press("Save")
     expect(view.row(first).locator("[data-title=Weight]")).to_have_text("7", timeout=PATIENCE_MS)
