@@ -216,7 +216,7 @@ def test_status_tells_how_it_is(office: Office) -> None:
 
     assert result.exit_code == 0
     assert "127.0.0.1:9001  in use, but 7 of its last 7 requests failed" in result.stdout
-    assert "plugin tea is off" in result.stdout
+    assert "plugin tea is disabled" in result.stdout
     assert result.stdout.startswith("a  ready  version ")
     assert "workers    1 of 1 up" in result.stdout
     assert "app: 1 of 2 backends usable" in result.stdout

@@ -48,6 +48,101 @@ EXAMPLE: Final = {
     "upstream_name": "app",
 }
 
+TEXT: Final = """\
+# Access log format and fields
+
+<!-- Generated from lb/telemetry by `make docs`. Do not edit. -->
+
+This page describes the access log's formats, its fields, and the values of `outcome` and `cache`.
+Accord writes one line per request, when the request ends.
+`access_log.output` sets the destination: a file path, `"stdout"` or `"off"`.
+
+## Formats
+
+`access_log.format` is `"json"`, `"combined"` or a template.
+The default is `"{default}"`.
+
+### JSON
+
+Each line is one JSON object.
+The `plugin` and `cache` fields are present only if they have a value.
+
+```json
+{json_line}
+```
+
+### Combined
+
+`"combined"` is the Combined Log Format of nginx and Apache.
+
+```text
+{combined_line}
+```
+
+It is equivalent to this template:
+
+```text
+{combined}
+```
+
+### Custom templates
+
+A template is one line of text with field names in braces.
+
+```toml
+[access_log]
+format = '{template}'
+```
+
+```text
+{template_line}
+```
+
+An empty or missing value is written as `-`.
+For a literal brace, write `{{{{` or `}}}}`.
+Values can contain spaces, so put quotes around fields such as `user_agent`.
+
+### Escaping and redaction
+
+In every format, non-ASCII bytes that a client sent are written as `\\xNN`.
+In the text formats, control characters, double quotes and backslashes are escaped in the same way.
+
+`access_log.redact` lists the values to replace with `***`: `"query"`, and request header names.
+Redacting `"query"` also hides the query string of the `Referer` header.
+
+## Fields
+
+These fields are available in JSON and in templates.
+
+{fields}
+
+These fields are available only in templates.
+
+{template_fields}
+
+## Attempts
+
+A request that is retried has several attempts, which `tries` lists in order.
+In JSON, each attempt is an object with `backend`, `duration_ms` and `outcome`.
+It also has `endpoint` if the address that was used differs from `backend`.
+In a template, attempts are written as `backend:duration_ms:outcome` and separated by commas.
+
+## Outcomes
+
+The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
+The status codes in parentheses apply if the response has not started.
+After it has started, Accord aborts the response and logs the status that was already sent.
+For causes and fixes, see [Troubleshooting](../how-to/troubleshooting.md).
+
+{outcomes}
+
+## Cache results
+
+On routes with [caching](../how-to/caching.md), the `cache` field has one of these values.
+
+{cache_results}
+"""
+
 
 def example(template: str = "") -> str:
     """Return the example request as a log line: in JSON, unless a template is given."""
@@ -67,100 +162,18 @@ def table(heading: str, descriptions: Mapping[str, str], names: Iterable[str]) -
 def page() -> str:
     """Return the text of the page."""
     template_only = [name for name in TEMPLATE_FIELDS if name not in FIELDS]
-    return f"""\
-# Access log format and fields
-
-<!-- Generated from lb/telemetry by `make docs`. Do not edit. -->
-
-This page describes the access log's formats, its fields, and the values of `outcome` and `cache`.
-Accord writes one line per request, when the request ends.
-`access_log.output` sets the destination: a file path, `"stdout"` or `"off"`.
-
-## Formats
-
-`access_log.format` is `"json"`, `"combined"` or a template.
-The default is `"{AccessLog().format}"`.
-
-### JSON
-
-Each line is one JSON object.
-The `plugin` and `cache` fields are present only if they have a value.
-
-```json
-{example()}
-```
-
-### Combined
-
-`"combined"` is the Combined Log Format of nginx and Apache.
-
-```text
-{example(COMBINED)}
-```
-
-It is equivalent to this template:
-
-```text
-{COMBINED}
-```
-
-### Custom templates
-
-A template is one line of text with field names in braces.
-
-```toml
-[access_log]
-format = '{TEMPLATE}'
-```
-
-```text
-{example(TEMPLATE)}
-```
-
-An empty or missing value is written as `-`.
-For a literal brace, write `{{{{` or `}}}}`.
-Values can contain spaces, so put quotes around fields such as `user_agent`.
-
-### Escaping and redaction
-
-In every format, non-ASCII bytes that a client sent are written as `\\xNN`.
-In the text formats, control characters, double quotes and backslashes are escaped in the same way.
-
-`access_log.redact` lists the values to replace with `***`: `"query"`, and request header names.
-Redacting `"query"` also hides the query string of the `Referer` header.
-
-## Fields
-
-These fields are available in JSON and in templates.
-
-{table("Field", FIELD_DESCRIPTIONS, FIELDS)}
-
-These fields are available only in templates.
-
-{table("Field", FIELD_DESCRIPTIONS, template_only)}
-
-## Attempts
-
-A request that is retried has several attempts, which `tries` lists in order.
-In JSON, each attempt is an object with `backend`, `duration_ms` and `outcome`.
-It also has `endpoint` if the address that was used differs from `backend`.
-In a template, attempts are written as `backend:duration_ms:outcome` and separated by commas.
-
-## Outcomes
-
-The `outcome` field reports how a request or an attempt ended, like HAProxy's termination state.
-The status codes in parentheses apply if the response has not started.
-After it has started, Accord aborts the response and logs the status that was already sent.
-For causes and fixes, see [Troubleshooting](../how-to/troubleshooting.md).
-
-{table("Outcome", OUTCOME_DESCRIPTIONS, OUTCOME_DESCRIPTIONS)}
-
-## Cache results
-
-On routes with [caching](../how-to/caching.md), the `cache` field has one of these values.
-
-{table("Value", CACHE_DESCRIPTIONS, CACHE_DESCRIPTIONS)}
-"""
+    return TEXT.format(
+        default=AccessLog().format,
+        json_line=example(),
+        combined_line=example(COMBINED),
+        combined=COMBINED,
+        template=TEMPLATE,
+        template_line=example(TEMPLATE),
+        fields=table("Field", FIELD_DESCRIPTIONS, FIELDS),
+        template_fields=table("Field", FIELD_DESCRIPTIONS, template_only),
+        outcomes=table("Outcome", OUTCOME_DESCRIPTIONS, OUTCOME_DESCRIPTIONS),
+        cache_results=table("Value", CACHE_DESCRIPTIONS, CACHE_DESCRIPTIONS),
+    )
 
 
 if __name__ == "__main__":
