@@ -34,6 +34,7 @@ NAMESAKES_MAX = 2  # As a section of the config and its value in the model are.
 
 LONG_FILES: dict[str, str] = {
     "lb/proxy/clients/client_http1.py": "HTTP/1.1 with clients, both ways",
+    "lb/proxy/clients/client_http2.py": "its memory, flood and shutdown rules share stream state",
     "lb/proxy/exchange.py": "the life of one request is read in one place",
 }
 LONG_FUNCTIONS: dict[str, str] = {}

@@ -23,20 +23,24 @@ SHARE_BYTES_MAX: Final = 1024 * 1024  # of responses that wait for one client in
 SHARE_BYTES_MIN: Final = 16 * 1024
 PROGRESS_BYTES_MIN: Final = 4096  # A client that reads less within a stall timeout is stalled.
 CREDIT_S: Final = 5.0  # Credit is about what a connection transfers in this time.
+# One read from a backend brings up to 256 KiB, however slow the client is. A connection therefore
+# has at least this much credit for `READER_S` after any progress.
+READER_BYTES: Final = 384 * 1024
+READER_S: Final = 10.0
 NEWCOMER_S: Final = 0.1  # is added to each stall time, so that size decides among newcomers
 
 
 class Account(ABC):
     """The part of a `Budget` that one connection uses."""
 
-    __slots__ = ("_credit", "_moved", "_moved_at", "_reviewed_at", "charge", "held")
+    __slots__ = ("_credit", "_moved", "_moved_at", "_reads_until", "_reviewed_at", "charge", "held")
 
     def __init__(self, now: float) -> None:
         self.held = 0  # bytes, as last reported to the budget
         self.charge = 0  # of these, the bytes without credit at the last review
         self._credit = 0.0
         self._moved = 0
-        self._moved_at = self._reviewed_at = now
+        self._moved_at = self._reads_until = self._reviewed_at = now
 
     @abstractmethod
     def measure(self) -> int:
@@ -66,9 +70,11 @@ class Account(ABC):
         else:
             self._moved += moved
             self._moved_at = now
+            self._reads_until = now + READER_S
         self._credit = (self._credit + moved) * CREDIT_S / (CREDIT_S + now - self._reviewed_at)
         self._reviewed_at = now
-        self.charge = max(0, self.held - int(self._credit) - self.invited())
+        credit = max(int(self._credit), READER_BYTES if now < self._reads_until else 0)
+        self.charge = max(0, self.held - credit - self.invited())
 
     def stalled_for(self, now: float) -> float:
         """Return the seconds since the connection last made progress."""

@@ -72,13 +72,16 @@ class BreachError(Exception):
 class Limits:
     """What the other end may do."""
 
-    __slots__ = ("block_bytes", "continuations", "fields", "head_bytes", "streams")
+    __slots__ = ("block_bytes", "continuations", "entries", "fields", "head_bytes", "streams")
 
-    def __init__(self, streams: int, head_bytes: int, fields: int, block_bytes: int) -> None:
+    def __init__(
+        self, streams: int, head_bytes: int, fields: int, block_bytes: int, entries: int
+    ) -> None:
         self.streams = streams  # at once
         self.head_bytes = head_bytes  # Past these two it costs the message,
         self.fields = fields
         self.block_bytes = block_bytes  # and past this the connection: unread it can't go on.
+        self.entries = entries  # More HPACK entries in one block also end the connection.
         self.continuations = max(8, 2 * block_bytes // FRAME_BYTES_MAX)
 
 
@@ -93,7 +96,7 @@ class Connection(Sender):
     ) -> None:
         super().__init__(settings, promises, server=server)
         self._limits = limits
-        self._decoder = Decoder(limits.head_bytes, limits.fields)
+        self._decoder = Decoder(limits.head_bytes, limits.fields, limits.entries)
         self._greeted = False
         self._preface = PREFACE if server else b""  # that is still to come
         self._partial = b""  # a frame that is not whole
@@ -111,8 +114,7 @@ class Connection(Sender):
     @property
     def held(self) -> int:
         """The bytes of memory in queued bodies, unwritten frames and incomplete input."""
-        block = self._block_size if self._block_of else 0
-        return self._queues_held + self.backlog + len(self._partial) + block
+        return self._queues_held + self.backlog + len(self._partial) + self._decoder.held
 
     def discard(self) -> None:
         """Close, and free all that `held` counts. No further frame is sent or received."""
@@ -122,6 +124,7 @@ class Connection(Sender):
             stream.trailers = None
             stream.queued = stream.held = 0
         self._ready.clear()
+        self._decoder.discard()
         self._out, self._partial = [], b""
         self.queued = self._queues_held = self._out_size = self._block_of = 0
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from lb.http2.codes import ErrorCode, Setting
 from lb.http2.connection import Connection, Limits
+from lb.http2.hpack import WORK_MAX
 from lb.http2.windows import FIRST_WINDOW, OF_THIS_WORKER
 
 STREAMS_MAX: Final = 128  # at once: 100, and some for who opens them before it is told
@@ -16,13 +17,16 @@ HEAD_FIELDS_MAX: Final = 256
 # backend it may be an error with a request's dump, and others have calls on the connection.
 CLIENT_BLOCK_MAX: Final = 256 * 1024
 BACKEND_BLOCK_MAX: Final = 16 * 1024 * 1024
+CLIENT_ENTRIES_MAX: Final = 16 * HEAD_FIELDS_MAX  # in one block; limits the time to decode it
 # Token buckets of one client connection: the burst, and the refill per second.
 RESETS: Final = (500, 1000)  # for streams that are cancelled early
 NUISANCES: Final = (500, 50)  # for PING, SETTINGS and oversized headers
 BACKEND_STREAMS_MAX: Final = 100  # at once, where the backend does not say how many it takes
 
-_OF_CLIENTS: Final = Limits(STREAMS_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, CLIENT_BLOCK_MAX)
-_OF_BACKENDS: Final = Limits(0, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, BACKEND_BLOCK_MAX)
+_OF_CLIENTS: Final = Limits(
+    STREAMS_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, CLIENT_BLOCK_MAX, CLIENT_ENTRIES_MAX
+)
+_OF_BACKENDS: Final = Limits(0, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, BACKEND_BLOCK_MAX, WORK_MAX)
 
 
 def with_client(head_bytes: int) -> Connection:

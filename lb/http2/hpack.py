@@ -22,6 +22,7 @@ FIELD_BYTES: Final = 32  # that each field counts for, beyond its octets
 REPEATED_BYTES_MAX: Final = 4096  # of a block that is kept in case that it comes again
 # Limits the CPU time for one block. A field, a table size update and 4 decoded bytes each count 1.
 WORK_MAX: Final = 256 * 1024
+_FIELD_MEMORY: Final = 96  # bytes that the objects of a field take in addition to FIELD_BYTES
 _NUMBER_BYTES_MAX: Final = 4
 # A longer string cannot fit into the table, because a Huffman code has at most 30 bits.
 _INDEXABLE_BYTES_MAX: Final = TABLE_BYTES_MAX * 4
@@ -80,12 +81,14 @@ class HpackError(Exception):
 class _OpenBlock:
     """The decoder's position within a header block that arrives in several fragments."""
 
-    __slots__ = ("begun", "expects", "fields", "indexed", "name", "rest", "size", "skip", "work")
+    __slots__ = ("begun", "entries", "expects", "fields", "indexed", "name", "rest", "size", "skip",
+                 "work")  # fmt: skip
 
     def __init__(self) -> None:
         self.fields: list[Field] | None = []  # None once the block is over a limit
         self.size = 0  # of `fields`, as RFC 9113 6.5.2 counts it
         self.work = 0  # see WORK_MAX
+        self.entries = 0  # fields and table size updates, including dropped ones
         self.begun = False  # A field has been read, so no table size update may follow.
         self.expects = _FIELD
         self.indexed = False  # The current field is added to the table.
@@ -97,10 +100,18 @@ class _OpenBlock:
 class Decoder:
     """Reads what the other end has compressed."""
 
-    __slots__ = ("_block", "_bytes", "_count_max", "_open", "_size_max", "_sizes", "_table",
-                 "_table_max", "repeated")  # fmt: skip
+    __slots__ = ("_block", "_bytes", "_count_max", "_entries_max", "_open", "_size_max", "_sizes",
+                 "_table", "_table_max", "_whole_max", "repeated")  # fmt: skip
 
-    def __init__(self, size_max: int, count_max: int) -> None:
+    def __init__(self, size_max: int, count_max: int, entries_max: int = WORK_MAX) -> None:
+        """
+        Drop blocks of more than `size_max` bytes or `count_max` fields.
+
+        A block of more than `entries_max` entries is not read to its end, which is an HpackError.
+        """
+        self._entries_max = entries_max
+        # Each entry takes a byte, so the entries of a block up to this size need not be counted.
+        self._whole_max = min(entries_max, _INDEXABLE_BYTES_MAX)
         self._size_max = size_max
         self._count_max = count_max
         self._table: list[Field] = []  # the newest last
@@ -111,13 +122,26 @@ class Decoder:
         self.repeated: tuple[Field, ...] | None = None  # its fields, the very same each time
         self._open: _OpenBlock | None = None
 
+    @property
+    def held(self) -> int:
+        """The bytes of memory that an incomplete block occupies."""
+        state = self._open
+        if state is None:
+            return 0
+        fields = 0 if state.fields is None else state.size + _FIELD_MEMORY * len(state.fields)
+        return fields + len(state.rest) + len(state.name or b"")
+
+    def discard(self) -> None:
+        """Free an incomplete block. No further block can be decoded after that."""
+        self._open = None
+
     def decode(self, block: bytes) -> tuple[Field, ...] | None:
         """
         Return a block's fields, or None if they are over a limit. Raises HpackError.
 
         After `feed`, `block` is the last fragment.
         """
-        if self._open is not None or len(block) > _INDEXABLE_BYTES_MAX:
+        if self._open is not None or len(block) > self._whole_max:
             return self._finish(block)
         if block == self._block:
             return self.repeated
@@ -175,7 +199,8 @@ class Decoder:
             else:
                 state.expects = _NAME_STRING
         state.work += 1
-        if state.work > WORK_MAX:
+        state.entries += 1
+        if state.work > WORK_MAX or state.entries > self._entries_max:
             raise HpackError("a header block with far too many fields")
         return at
 

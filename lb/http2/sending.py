@@ -198,6 +198,22 @@ class Sender:
         """Whether the peer's windows would let a new body be sent immediately."""
         return self.sends > 0 and not self._ready and self._first_sends >= FRAME_BYTES_MAX
 
+    def is_open(self, number: int, size: int) -> bool:
+        """Whether `size` more bytes of a stream's body would be sent without waiting."""
+        stream = self.streams.get(number)
+        if stream is None or stream.queued or self._ready:
+            return False
+        return min(stream.sends, self.sends) >= size
+
+    def compact(self) -> None:
+        """Free the sent part of large queued pieces, at the price of copying the rest."""
+        for stream in self.streams.values():
+            sent = stream.offset
+            if sent >= FRAME_BYTES_MAX and stream.queue and sent * 4 >= len(stream.queue[0]):
+                stream.queue[0] = stream.queue[0][sent:]
+                stream.offset = 0
+                self._hold(stream, -sent)
+
     def _hold(self, stream: Stream, size: int) -> None:
         stream.held += size
         self._queues_held += size

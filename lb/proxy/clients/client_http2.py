@@ -372,7 +372,7 @@ class Http2Connection(Http2Socket):
             or ((self.lagging or self.clogged) and not self._has_room())
         ):
             self._waiting[stream] = fields, []
-            stream.charge(size_in_memory(fields), 0)
+            stream.charge(size_in_memory(fields) + STREAM_BYTES, 0)
         else:
             stream.begin(fields, now)
 
@@ -402,8 +402,6 @@ class Http2Connection(Http2Socket):
         self.lagging.discard(stream)
         if code:
             self.connection_limits.count_reset(engines.reason(code))
-        else:
-            self._resets += 1.0  # A hedging client cancels one attempt for each that completes.
         if stream in self._waiting:
             self._catch_up(self._waiting.pop(stream)[1], now)
         # However the client made the stream end, a backend may have worked for nothing.
@@ -548,8 +546,7 @@ class Http2Connection(Http2Socket):
         size = self.engine.held + self._transport.get_write_buffer_size()
         if self.end_reason:
             return 0 if self.end_reason == "memory" else size
-        streams = len(self.lagging) + len(self._waiting)
-        return size + self.header_bytes + self.body_bytes + streams * STREAM_BYTES
+        return size + self.header_bytes + self.body_bytes + len(self.lagging) * STREAM_BYTES
 
     def _report(self) -> list[Account]:
         """Tell the budget what is held now; return the accounts that it has shed."""
@@ -563,6 +560,8 @@ class Http2Connection(Http2Socket):
         if self.body_bytes:
             for stream in self.streams.values():
                 stream.count_body()
+        if self.worker.budget.tight:
+            self.engine.compact()
         if self.throttled or self._waiting:
             self.write_soon()  # Other clients may have freed memory.
         return self._measure()
@@ -572,7 +571,9 @@ class Http2Connection(Http2Socket):
         if self._transport.is_closing():
             return 0
         unread = self.engine.backlog + unacknowledged(self._transport)
-        return self.engine.sent - unread + self.forwarded
+        # A new client has had no time to acknowledge anything, so its first bytes are trusted.
+        sent = self.engine.sent
+        return max(sent - unread, min(sent, PROGRESS_BYTES_MIN)) + self.forwarded
 
     def shed(self, size: int) -> None:
         """
@@ -581,11 +582,13 @@ class Http2Connection(Http2Socket):
         This may be called from within any exchange, so exchanges are only ended by a later `write`.
         """
         self.connection_limits.met("http2_memory")
-        goal = self._measure() - size
+        freed = 0  # The RST_STREAM frames are not deducted: the next write usually frees them.
         if not self.end_reason:
             for stream in sorted(self.streams.values(), key=self._held_by, reverse=True):
-                if not self._held_by(stream) or self._measure() <= goal:
+                held = self._held_by(stream)
+                if not held or freed >= size:
                     break
+                freed += held
                 # A request that has not begun is safe to retry (RFC 9113 8.7).
                 begun = stream not in self._waiting
                 self.reset(
@@ -594,7 +597,7 @@ class Http2Connection(Http2Socket):
                 stream.charge(0, 0)
                 stream.is_shed = True
                 self.lagging.discard(stream)
-        if self._measure() > max(goal, UNCOUNTED_BYTES_MAX):
+        if size - freed > (UNCOUNTED_BYTES_MAX if freed else 0):
             if not self.end_reason:
                 self.connection_limits.count_goaway("memory", self.info.address)
             self.end_reason = "memory"

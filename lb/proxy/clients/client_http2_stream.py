@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 # Headers up to this size are part of what every request costs. The budget counts the rest.
 ORDINARY_HEADER_BYTES: Final = 1024
-HEADER_COPIES: Final = 3  # as received, as parsed, and as forwarded
+HEADER_COPIES: Final = 4  # the whole head, its field block, the kept fields, the forwarded block
 
 
 class Http2Stream(Client):
@@ -105,8 +105,18 @@ class Http2Stream(Client):
 
     def throttle(self) -> None:
         """Read no more of the response until `look` finds that the connection has room."""
-        if not self.clogged and self.exchange is not None:
+        if not self.clogged and self.exchange is not None and not self._is_read():
             self._clog()
+
+    def _is_read(self) -> bool:
+        """
+        Whether the client has taken all of the response so far, and has room for more.
+
+        Such a stream is never throttled: a client that reads its responses one after the other
+        would wait for it forever, while the unread ones use up the connection's share.
+        """
+        connection = self._connection
+        return not connection.clogged and connection.engine.is_open(self.id, PROGRESS_BYTES_MIN)
 
     # Called by the connection: what the client sends.
 
@@ -191,7 +201,9 @@ class Http2Stream(Client):
     def look(self) -> bool:
         """Resume the response if the client has caught up with it; return whether it has."""
         connection = self._connection
-        if not self.clogged or self.is_shed or (connection.throttled and not self._answered):
+        if not self.clogged or self.is_shed:
+            return False
+        if connection.throttled and not self._answered and not self._is_read():
             return False
         if connection.engine.queued_body_size(self.id) >= QUEUE_LOW:
             return False
