@@ -1,0 +1,271 @@
+"""The HTTP/2 memory budget and the limits of one connection, without sockets or clocks."""
+
+from __future__ import annotations
+
+import gc
+import random
+import tracemalloc
+from contextlib import suppress
+
+import pytest
+
+from http2.kit import PREFACE, SETTINGS, frame
+from lb.http2.budget import (
+    PROGRESS_BYTES_MIN,
+    READER_BYTES,
+    READER_S,
+    UNCOUNTED_BYTES_MAX,
+    Account,
+    Budget,
+)
+from lb.http2.codes import ErrorCode
+from lb.http2.connection import ACKNOWLEDGEMENTS_MAX, UNWRITTEN_MAX, Connection
+from lb.http2.engine import CLIENT_ENTRIES_MAX, with_client
+from lb.http2.events import ConnectionClosed, RequestReceived
+from lb.http2.sending import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    MORE,
+    PING,
+    RESET,
+    WINDOW,
+    EngineError,
+)
+
+KIB = 1024
+GET = b"\x82\x86\x84\x01\x01a"
+OK = [(b":status", b"200")]
+
+
+def initial_window(size: int) -> bytes:
+    return frame(4, 0, 0, b"\0\x04" + size.to_bytes(4, "big"))
+
+
+def window(stream: int, size: int) -> bytes:
+    return frame(WINDOW, 0, stream, size.to_bytes(4, "big"))
+
+
+def greeted() -> Connection:
+    engine = with_client(8 * KIB)
+    engine.receive_data(PREFACE + SETTINGS)
+    engine.data_to_send()
+    engine.events()
+    return engine
+
+
+def close_codes(engine: Connection) -> list[int]:
+    return [each.error_code for each in engine.events() if isinstance(each, ConnectionClosed)]
+
+
+class Frames:
+    """Generates a client's frames at random. Most are valid, so that the connection lasts."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self.rng = rng
+        self.last = -1
+        self.in_block = False
+
+    def next(self) -> bytes:
+        rng = self.rng
+        padding = b"\x00\x01x\x64" + b"v" * 100
+        if self.in_block:
+            self.in_block = rng.random() < 0.7
+            flags = 0 if self.in_block else END_HEADERS
+            return frame(MORE, flags, self.last, padding * rng.randrange(40))
+        if self.last < 0 or rng.random() < 0.4:
+            self.last += 2
+            self.in_block = rng.random() < 0.15
+            flags = rng.choice([0, END_STREAM]) | (0 if self.in_block else END_HEADERS)
+            return frame(HEADERS, flags, self.last, GET + padding * rng.choice([0, 0, 60]))
+        stream = rng.randrange(1, self.last + 1, 2)
+        if rng.random() < 0.01:
+            return frame(rng.randrange(12), rng.randrange(256), stream, rng.randbytes(4))
+        return rng.choice([
+            frame(DATA, rng.choice([0, 0, END_STREAM]), stream, bytes(rng.choice([0, 1, 3000]))),
+            frame(RESET, 0, stream, bytes(4)),
+            frame(PING, 0, 0, bytes(8)),
+            window(rng.choice([0, stream]), rng.choice([1, 5000, 100_000])),
+            initial_window(rng.choice([0, 0, 1, 20_000])),
+        ])  # fmt: skip
+
+
+class Peer(Account):
+    """A connection that answers each request at once, and is closed if it has to shed."""
+
+    def __init__(self, rng: random.Random, now: float) -> None:
+        super().__init__(now)
+        self.engine = greeted()
+        self.frames = Frames(rng)
+        self.closed = False
+
+    def measure(self) -> int:
+        return self.engine.held
+
+    def transferred(self) -> int:
+        return self.engine.sent - self.engine.backlog
+
+    def shed(self, size: int) -> None:
+        self.engine.discard()
+        self.engine.release()
+        self.closed = True
+
+    def step(self, rng: random.Random) -> None:
+        engine = self.engine
+        engine.receive_data(self.frames.next())
+        for event in engine.events():
+            if isinstance(event, ConnectionClosed):
+                self.shed(0)
+            elif isinstance(event, RequestReceived):
+                with suppress(EngineError):
+                    engine.send_response(event.stream_id, OK)
+                    for size in rng.choice([[10] * 50, [5000], [100_000]]):
+                        engine.send_data(event.stream_id, bytes(size))
+                    engine.send_trailers(event.stream_id, [(b"x", bytes(rng.choice([1, 3000])))])
+        if rng.random() < 0.1:
+            engine.data_to_send(rng.choice([1, 50_000]))
+            engine.compact()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_frame_sequence_exceeds_the_budget(seed: int) -> None:
+    """The limit holds for the reported bytes, and for the memory that is really allocated."""
+    rng, budget, now, shed = random.Random(seed), Budget(1024 * KIB, 256 * KIB), 0.0, 0
+    peers = [Peer(rng, now) for _ in range(4)]
+    gc.collect()
+    tracemalloc.start()
+    try:
+        for _ in range(800):
+            now += rng.choice([0.0, 0.001, 0.1])
+            peer = rng.choice(peers)
+            peer.step(rng)
+            shed += len(budget.report(peer, peer.measure(), now))
+            peers = [Peer(rng, now) if each.closed else each for each in peers]
+
+            assert budget.held <= budget.limit
+            uncounted = len(peers) * UNCOUNTED_BYTES_MAX
+            assert sum(each.measure() for each in peers) <= budget.held + uncounted
+            # The stream objects and HPACK tables have their own limits and are not counted.
+            fixed = sum(16 * KIB + 2 * KIB * len(each.engine.streams) for each in peers)
+            assert tracemalloc.get_traced_memory()[0] <= budget.held + uncounted + fixed
+    finally:
+        tracemalloc.stop()
+    assert shed, "the sequence never reached the budget"
+
+
+class Holder(Account):
+    """Holds and transfers as many bytes as a test says."""
+
+    def __init__(self, size: int, moved: int = 0) -> None:
+        super().__init__(0.0)
+        self.size = size
+        self.moved = moved
+
+    def measure(self) -> int:
+        return self.size
+
+    def transferred(self) -> int:
+        return self.moved
+
+    def shed(self, size: int) -> None:
+        self.size = 0
+
+
+def test_slow_readers_are_shed_only_once_they_stall() -> None:
+    budget = Budget(100 * READER_BYTES, 4 * READER_BYTES)
+    readers = [Holder(READER_BYTES, PROGRESS_BYTES_MIN) for _ in range(50)]
+    assert not [shed for each in readers for shed in budget.report(each, each.size, 0.0)]
+    assert not budget.review(0.0)
+    reading, trickling = readers[:25], readers[25:]
+
+    for each in reading:
+        each.moved += PROGRESS_BYTES_MIN
+    for each in trickling:
+        each.moved += 1
+    assert not budget.review(READER_S - 1)
+    shed = budget.review(READER_S + 1)
+
+    assert set(shed) <= set(trickling)
+    assert sum(each.size for each in trickling) <= budget.stalled_limit
+
+
+def test_credit_does_not_lift_the_total_limit() -> None:
+    budget = Budget(10 * READER_BYTES, READER_BYTES)
+    readers = [Holder(READER_BYTES, 10**9) for _ in range(30)]
+    for each in readers:
+        budget.report(each, each.size, 0.0)
+    assert budget.stalled_limit < sum(each.size for each in readers) <= budget.limit
+
+
+def test_unread_acknowledgements_end_the_connection() -> None:
+    engine, ping = greeted(), frame(PING, 0, 0, bytes(8))
+    for _ in range(3):
+        engine.data_to_send()
+        engine.receive_data(ping * ACKNOWLEDGEMENTS_MAX)
+        assert not close_codes(engine)
+    engine.receive_data(ping)
+    assert close_codes(engine) == [ErrorCode.ENHANCE_YOUR_CALM]
+
+
+def test_unread_frames_of_any_kind_are_counted_and_limited() -> None:
+    """Each request here is valid, so no limit on useless frames applies."""
+    engine, codes = greeted(), list[int]()
+    for number in range(1, 2 * UNWRITTEN_MAX, 2):
+        engine.receive_data(frame(HEADERS, END_HEADERS, number, GET))
+        if codes := close_codes(engine):
+            break
+        before = engine.held
+        engine.reset_stream(number, ErrorCode.CANCEL)
+        assert engine.held > before
+    assert codes == [ErrorCode.ENHANCE_YOUR_CALM]
+
+
+def test_an_incomplete_header_block_counts_as_decoded_until_it_is_discarded() -> None:
+    engine = greeted()
+    tracemalloc.start()
+    try:
+        for kind in (HEADERS, MORE, MORE, MORE):
+            # Huffman coding turns these 5,000 bytes into 8,000.
+            engine.receive_data(frame(kind, 0, 1, b"\x00\x01x\xff\x89\x26" + bytes(5000)))
+        assert engine.held >= 32_000
+        before = tracemalloc.get_traced_memory()[0]
+        engine.discard()
+        assert before - tracemalloc.get_traced_memory()[0] >= 32_000
+    finally:
+        tracemalloc.stop()
+    assert engine.held == 0
+
+
+@pytest.mark.parametrize("split", [False, True])
+@pytest.mark.parametrize("excess", [0, 1])
+def test_the_entries_of_a_clients_header_block_are_limited(excess: int, split: bool) -> None:
+    engine, block = greeted(), b"\x90" * (CLIENT_ENTRIES_MAX + excess)
+    if split:
+        engine.receive_data(
+            frame(HEADERS, 0, 1, block[:9]) + frame(MORE, END_HEADERS, 1, block[9:])
+        )
+    else:
+        engine.receive_data(frame(HEADERS, END_HEADERS, 1, block))
+    assert close_codes(engine) == [ErrorCode.COMPRESSION_ERROR] * excess
+
+
+def test_compacting_frees_sent_bytes_and_keeps_the_body_intact() -> None:
+    engine, body = greeted(), random.Random(1).randbytes(100_000)
+    engine.receive_data(frame(HEADERS, END_HEADERS | END_STREAM, 1, GET))
+    engine.send_response(1, OK)
+    engine.data_to_send()
+    engine.send_data(1, body, end_stream=True)
+    sent = engine.data_to_send()
+
+    before = engine.held
+    engine.compact()
+    assert engine.held == before - 65535
+
+    engine.receive_data(window(0, len(body)) + window(1, len(body)))
+    sent += engine.data_to_send()
+    received = b""
+    while sent:
+        end = 9 + int.from_bytes(sent[:3], "big")
+        received, sent = received + sent[9:end], sent[end:]
+    assert (received, engine.held) == (body, 0)
