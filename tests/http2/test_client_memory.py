@@ -126,7 +126,7 @@ def test_shedding_all_streams_leaves_the_connection_open() -> None:
         until(lambda: measure(proxy, lambda each: each.engine.queued) == 100_000, "all responses")
 
         def shed(connection: Http2Connection) -> int:
-            connection.shed(connection.recount())
+            connection.shed(2 * connection.recount())
             return 0
 
         measure(proxy, shed)

@@ -582,6 +582,7 @@ class Http2Connection(Http2Socket):
         This may be called from within any exchange, so exchanges are only ended by a later `write`.
         """
         self.connection_limits.met("http2_memory")
+        size = min(size, self._measure())  # Other connections have to free the rest.
         freed = 0  # The RST_STREAM frames are not deducted: the next write usually frees them.
         if not self.end_reason:
             for stream in sorted(self.streams.values(), key=self._held_by, reverse=True):
