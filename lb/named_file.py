@@ -82,7 +82,7 @@ def judge_public(fd: int) -> None:
         and _identity(place) == (found.st_dev, found.st_ino)
         and all(os.stat(each).st_mode & stat.S_IXOTH for each in Path(place).parents)
     ):
-        raise PermissionError(errno.EACCES, "not everybody on this machine may read it")
+        raise PermissionError(errno.EACCES, "the file is not world-readable")
 
 
 def _is_generated(fd: int, found: os.stat_result) -> bool:
@@ -121,13 +121,13 @@ def open_below(
             os.close(fd)
             raise
         os.close(fd)
-    raise FileNotFoundError(errno.ENOENT, "has no path")
+    raise FileNotFoundError(errno.ENOENT, "the file has been deleted or has no path")
 
 
 def _check_servable(fd: int, place: str, top: str, barred: Sequence[str]) -> None:
     found = os.fstat(fd)
     if not _is_at(place, top) or _is_barred(place, (found.st_dev, found.st_ino), barred):
-        raise FileNotFoundError(errno.ENOENT, "leads elsewhere")
+        raise FileNotFoundError(errno.ENOENT, "the file is private or outside the served directory")
     if stat.S_ISDIR(found.st_mode):
         raise IsADirectoryError(errno.EISDIR, "Is a directory")
     if not stat.S_ISREG(found.st_mode) or _is_generated(fd, found):
@@ -223,7 +223,7 @@ def excuse(error: OSError) -> str:
         case FileNotFoundError():
             return "no such file"
         case PermissionError():
-            return "the user that runs lb may not read it"
+            return "permission denied for the user that runs lb"
         case IsADirectoryError():
             return "is a directory, not a file"
         case _:

@@ -20,18 +20,22 @@ from lb.config.uses import Carrier
 class OrderedName(HostPattern):
     """A host that an authority can ask over HTTP whether it is ours."""
 
-    words = 'host, like "example.com"'
+    words = 'host name, such as "example.com"'
 
     def read(self, value: object) -> str:
         """Take one name."""
         name = HostPattern.read(self, value)
         if name.startswith("*."):
             raise wrong(
-                f"{shown(name)} has to be proved by DNS, which is not done here",
-                "write each name, or have certbot order it: docs/how-to/tls.md",
+                f"{shown(name)} is a wildcard, which requires the unsupported DNS-01 challenge",
+                "list each host name, or obtain the certificate with certbot: see"
+                " docs/how-to/tls.md",
             )
         if name.startswith("[") or name.rpartition(".")[2].isdigit():
-            raise wrong(f"{shown(name)} is an address", "certificates are ordered for names")
+            raise wrong(
+                f"{shown(name)} is an IP address",
+                "Accord requests ACME certificates only for host names",
+            )
         return name
 
 
@@ -39,31 +43,37 @@ class OrderedName(HostPattern):
 class DirectoryUrl(Kind):
     """Where an authority begins."""
 
-    words = 'URL, like "https://acme-v02.api.letsencrypt.org/directory"'
+    words = 'URL, such as "https://acme-v02.api.letsencrypt.org/directory"'
 
     def read(self, value: object) -> str:
         """Take one that is proved by TLS: who answers there decides whom we serve as."""
         text = Text().read(value)
         if not text.startswith("https://"):
-            raise wrong(f"{shown(text)} is no https:// address", "its documentation names one")
+            raise wrong(
+                f"{shown(text)} is not an https:// URL",
+                "see the CA's documentation for its ACME directory URL",
+            )
         return text
 
 
 class Certificate(Carrier):
-    """A certificate that we show, with its chain, and its key."""
+    """A TLS certificate and its private key, from files or from an ACME CA."""
 
     noun = "a certificate"
 
     cert: File = setting(
         "",
-        "A PEM file: the certificate, then those that lead from it to its authority.",
+        "Certificate chain (PEM file): the server certificate, followed by any intermediate"
+        " certificates.",
         "example.pem",
     )
-    key: File = setting("", "A PEM file with its private key, without a passphrase.", "example.key")
+    key: File = setting(
+        "", "Private key of the certificate (PEM file, without a passphrase).", "example.key"
+    )
     acme: Several[Annotated[str, OrderedName()]] = setting(
         [],
-        "Instead of files: names whose certificates are ordered and renewed by themselves, as"
-        " [acme] says; one for each name.",
+        "Host names to obtain and renew certificates for automatically, instead of using cert and"
+        " key. Each name gets its own certificate from the CA in [acme].",
         ["example.com", "www.example.com"],
     )
     folder: str = internal("", "*folder")  # Where those are kept.
@@ -71,12 +81,16 @@ class Certificate(Carrier):
     @model_validator(mode="after")
     def _comes_from_somewhere(self) -> Certificate:
         if self.acme and (self.cert or self.key):
-            raise wrong("a certificate is ordered or lies in files, not both", "leave one out")
+            raise wrong(
+                "a certificate must use either acme or cert and key, not both", "remove one of them"
+            )
         if not self.acme and not (self.cert and self.key):
             key = "key" if self.cert else "cert"
             ordered = "" if self.cert or self.key else ', or acme = ["example.com"]'
             example = type(self).model_fields[key].examples or [""]
-            raise wrong(f"a certificate needs {key}", f"add {key} = {shown(example[0])}{ordered}")
+            raise wrong(
+                f"a certificate requires {key}", f"add {key} = {shown(example[0])}{ordered}"
+            )
         return self
 
     def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
@@ -94,41 +108,50 @@ class Certificate(Carrier):
 
 
 class Acme(Section):
-    """Who is asked for the certificates that `acme` names, by ACME (RFC 8555)."""
+    """The CA that issues certificates automatically through ACME (RFC 8555)."""
 
     noun = "[acme]"
 
-    email: String | None = setting(None, "Whom the authority may write to.", "ops@example.com")
+    email: String | None = setting(
+        None, "Contact email address for the ACME account.", "ops@example.com"
+    )
     directory: Annotated[str, DirectoryUrl()] = setting(
         "https://acme-v02.api.letsencrypt.org/directory",
-        "The authority. To order is to agree to its terms.",
+        "Directory URL of the ACME CA. By requesting certificates, you agree to the CA's terms of"
+        " service.",
         "https://acme.internal/directory",
     )
     ca: File | None = setting(
         None,
-        "A PEM file by which to know the authority itself, where it is a private one.",
+        "CA certificates (PEM file) for verifying the HTTPS certificate of a private ACME server.",
         "internal-ca.pem",
     )
     secret: Annotated[str, PlainSecret()] = setting(
         "",
-        "What the account's key is made of, the same on all instances of a group. Default:"
-        " cluster.secret; alone, one of our own.",
+        "Secret from which the ACME account key is derived. It must be the same on all cluster"
+        " members. Defaults to cluster.secret; a standalone instance generates its own.",
         repr=False,
     )
-    secret_file: File | None = setting(None, "A file that holds it.", "acme.secret")
+    secret_file: File | None = setting(
+        None, "File that contains the ACME secret, as an alternative to `secret`.", "acme.secret"
+    )
     eab_id: String | None = setting(
         None,
-        "Where the authority wants to know whose customer one is, as ZeroSSL does: the id that it"
-        " gives for external account binding,",
+        "Key ID for external account binding (EAB), which some CAs, such as ZeroSSL, require.",
         "kid-1",
     )
     eab_key: Annotated[str, PlainSecret()] = setting(
-        "", "and the HMAC key that goes with it.", repr=False
+        "", "HMAC key for external account binding (EAB).", repr=False
     )
-    eab_key_file: File | None = setting(None, "A file that holds that key.", "zerossl.key")
+    eab_key_file: File | None = setting(
+        None, "File that contains the EAB HMAC key, as an alternative to `eab_key`.", "zerossl.key"
+    )
 
     @model_validator(mode="after")
     def _binding_is_whole(self) -> Acme:
         if bool(self.eab_id) != bool(self.eab_key or self.eab_key_file):
-            raise wrong("eab_id and its key go together", "add eab_id and eab_key_file")
+            raise wrong(
+                "external account binding requires both eab_id and its key",
+                "add eab_id and eab_key_file",
+            )
         return self

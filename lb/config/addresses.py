@@ -72,16 +72,20 @@ def listen_address(text: str) -> Address:
         raise BadAddressError(f'"{text}" is not an address', f'write "{meant[1]}"')
     host, port = _host_and_port(text, "8080")
     if host == "*":
-        raise BadAddressError(f'"{text}" is not an address', f'write ":{port}" for all addresses')
+        raise BadAddressError(
+            f'"{text}" is not an address', f'write ":{port}" to listen on all interfaces'
+        )
     if host == "localhost":
         # A name may resolve to several addresses, today others than tomorrow.
-        raise BadAddressError("a name cannot be listened on", f'write "127.0.0.1:{port}"')
+        raise BadAddressError(
+            "a listen address must use an IP address, not a host name", f'write "127.0.0.1:{port}"'
+        )
     if host:
         try:
             host = str(unmapped(ipaddress.ip_address(host)))
         except ValueError:
             raise BadAddressError(
-                f'"{host}" is not an IP address', f'write ":{port}" for all addresses'
+                f'"{host}" is not an IP address', f'write ":{port}" to listen on all interfaces'
             ) from None
     return Address(host=host, port=port)
 
@@ -106,7 +110,7 @@ def backend_address(text: str) -> Address:
         text = _without_scheme(text, scheme.lower(), rest)
     host, port = _host_and_port(text, "443" if secure else "80", "https://" if secure else "")
     if not host:
-        raise BadAddressError(f'"{text}" names no host', f'write "127.0.0.1:{port}"')
+        raise BadAddressError(f'"{text}" has no host', f'write "127.0.0.1:{port}"')
     try:
         return Address(host=str(unmapped(ipaddress.ip_address(host))), port=port, secure=secure)
     except ValueError:
@@ -120,7 +124,9 @@ def _refuse_path(text: str) -> None:
     if text.startswith("//"):
         raise BadAddressError(f'"{text}" is not an address', f'write "{text.lstrip("/")}"')
     if text.startswith(("/", "./", "../", "@/")):
-        meant = f'write "unix:{text}"' if text.startswith("/") else 'like "unix:/run/app.sock"'
+        meant = (
+            f'write "unix:{text}"' if text.startswith("/") else 'for example "unix:/run/app.sock"'
+        )
         raise BadAddressError(f'"{text}" is not an address', meant)
 
 
@@ -130,13 +136,15 @@ def _without_scheme(text: str, scheme: str, rest: str) -> str:
     if scheme == "https" and rest == bare:
         return rest
     if scheme not in _PLAIN_SCHEMES | _SECURE_SCHEMES:
-        raise BadAddressError(f'"{text}" is not an address', "HTTP is what backends are asked by")
+        raise BadAddressError(
+            f'"{text}" is not an address', "only HTTP and HTTPS backends are supported"
+        )
     secure = scheme in _SECURE_SCHEMES
     if bare and ":" not in bare.rpartition("]")[2]:
         bare += ":443" if secure else ":80"
     hint = f'write "{"https://" if secure else ""}{bare}"' if bare else ""
     if path and hint:
-        hint += f'; the plugin rewrite puts "/{path}" before paths'
+        hint += f'; use the rewrite plugin to add the path prefix "/{path}"'
     raise BadAddressError(f'"{text}" is not an address', hint)
 
 
@@ -147,7 +155,8 @@ def _service(text: str) -> str:
         bare = name.rpartition(":")[0] if ":" in name else name
         hint = f'write "srv://{bare}"' if is_host_name(bare) and bare.startswith("_") else ""
         raise BadAddressError(
-            f'"{text}" is not a service', hint or 'like "srv://_http._tcp.app.example"'
+            f'"{text}" is not a valid SRV address',
+            hint or 'for example "srv://_http._tcp.app.example"',
         )
     return name
 
@@ -158,8 +167,8 @@ def _kubernetes_service(text: str) -> str:
     if found:
         return found[0]
     raise BadAddressError(
-        f'"{text}" is not a service of Kubernetes',
-        'write "kubernetes://NAMESPACE/SERVICE:PORT", the port by its name, or without one',
+        f'"{text}" is not a valid Kubernetes service address',
+        'write "kubernetes://NAMESPACE/SERVICE:PORT", where PORT is an optional port name',
     )
 
 
@@ -187,25 +196,29 @@ def _host_and_port(text: str, example: str, scheme: str = "") -> tuple[str, int]
         if not mark:
             hint = f'write "{scheme}{text}:{example}"'
             if not is_host_name(text) and not re.fullmatch(r"[0-9.]+|\*", text):
-                hint = "a host, a colon, and a port"
+                hint = "use the form HOST:PORT"
             if text.isdigit():
                 hint = f'write ":{text}" or "127.0.0.1:{text}"'
             raise BadAddressError(f'"{text}" has no port', hint if text else "")
         if ":" in host:
             is_ipv6 = "::" in text or text.count(":") >= 7
-            hint = "IPv6 goes in brackets: [::1]:80" if is_ipv6 else "one host and one port"
+            hint = (
+                "put an IPv6 address in brackets: [::1]:80"
+                if is_ipv6
+                else "give exactly one host and one port"
+            )
             raise BadAddressError(f'"{text}" is not an address', hint)
     if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535):
-        raise BadAddressError(f'"{port}" is not a port', "1 to 65535")
+        raise BadAddressError(f'"{port}" is not a port', "it must be between 1 and 65535")
     return host, int(port)
 
 
 def _unix_path(text: str) -> str:
     path = text.removeprefix("unix:")
     if not path.startswith("/"):
-        raise BadAddressError(f'"{text}" has no absolute path', 'like "unix:/run/app.sock"')
+        raise BadAddressError(f'"{text}" has no absolute path', 'for example "unix:/run/app.sock"')
     if not path.isprintable():
-        raise BadAddressError("a path here has no control characters")
+        raise BadAddressError("a Unix socket path must not contain control characters")
     if len(path.encode()) > UNIX_PATH_MAX:
-        raise BadAddressError(f"a unix socket's path has at most {UNIX_PATH_MAX} bytes")
+        raise BadAddressError(f"a Unix socket path must not be longer than {UNIX_PATH_MAX} bytes")
     return path

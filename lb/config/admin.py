@@ -17,101 +17,121 @@ TOKENS_MAX = 1000
 
 
 class Token(Section):
-    """What somebody shows to be let in."""
+    """A bearer token for the admin API."""
 
     noun = "a token"
 
-    name: Named = setting(..., "What it is called where writes are shown and logged.", "ops")
+    name: Named = setting(
+        ..., "Name that identifies the token in the audit log and in the history of changes.", "ops"
+    )
     token: Annotated[str, TokenText()] = setting(
-        "", 'The token, or "sha256:" and its digest: nothing else is kept of it.', repr=False
+        "",
+        'The token itself, or "sha256:" followed by its SHA-256 digest. Accord retains only the'
+        " digest.",
+        repr=False,
     )
     token_file: File | None = setting(
-        None, "A file that holds the token; read again at a reload.", "ops.token"
+        None,
+        "File that contains the token, as an alternative to `token`. It is read again on reload.",
+        "ops.token",
     )
     role: Annotated[str, Choice(ROLES)] = setting(
         ...,
-        "read; register: leased backends of its upstreams; write: backends and locks; admin:"
-        " everything.",
+        'Permissions of the token: "read" gives read-only access, "register" can register backends'
+        ' with a TTL in the listed upstreams, "write" can change backends and locks, and "admin"'
+        " can do everything.",
         "admin",
     )
-    upstreams: Several[Named] = setting([], "Of a register token: where it may register.", ["app"])
+    upstreams: Several[Named] = setting(
+        [], 'Upstreams in which a "register" token can register backends.', ["app"]
+    )
     networks: Several[Annotated[str, Network()]] = setting(
         [],
-        "Of a register token: where its backends may be, names as they resolve; without any,"
-        " everywhere but on this machine and its link.",
+        'Networks in which a "register" token can register backends. Host names are checked by the'
+        " addresses that they resolve to. If empty, any address is allowed except loopback and"
+        " link-local addresses.",
         ["10.0.0.0/8"],
     )
     weight_max: Annotated[int, Whole(1, WEIGHT_MAX)] = setting(
-        100, "Of a register token: the largest weight that it may give."
+        100, 'Maximum weight that a "register" token can give a backend.'
     )
 
     @model_validator(mode="after")
     def _upstreams_fit(self) -> Token:
         if self.role == "register" and not self.upstreams:
             raise wrong(
-                "a register token that names no upstreams may do nothing",
+                "a register token requires at least one upstream",
                 'add upstreams = ["app"]',
                 at=("role",),
             )
         if self.role != "register" and self.upstreams:
             raise wrong(
-                f"a {self.role} token is for all upstreams",
-                'leave them out, or write role = "register"',
+                f"a token with role {self.role} cannot be restricted to upstreams",
+                'remove this key, or set role = "register"',
                 at=("upstreams",),
             )
         if self.role != "register" and self.networks:
             raise wrong(
-                f"a {self.role} token is for backends anywhere",
-                'leave them out, or write role = "register"',
+                f"a token with role {self.role} cannot be restricted to networks",
+                'remove this key, or set role = "register"',
                 at=("networks",),
             )
         return self
 
 
 class AdminTls(Section):
-    """The admin address' certificate."""
+    """The TLS certificate of the admin API."""
 
     noun = "[admin] tls"
 
     cert: File = setting(
-        ..., "A PEM file: the certificate, then those that lead from it to its authority.", "a.pem"
+        ...,
+        "Certificate chain (PEM file): the server certificate, followed by any intermediate"
+        " certificates.",
+        "a.pem",
     )
-    key: File = setting(..., "A PEM file with its private key, without a passphrase.", "a.key")
+    key: File = setting(
+        ..., "Private key of the certificate (PEM file, without a passphrase).", "a.key"
+    )
 
 
 class Admin(Section):
-    """Where operators, the command line and the dashboard talk to this instance."""
+    """The admin API, which serves the CLI, the dashboard and the metrics."""
 
     noun = "[admin]"
 
     address: Annotated[str, ListenAddress()] = restart(
         "127.0.0.1:9900",
-        "Loopback, or a unix socket (mode 0660); any other address needs TLS and tokens.",
+        "Address of the admin API. An address other than loopback or a Unix socket (created with"
+        " mode 0660) requires tls and tokens.",
         "unix:/run/lb/admin.sock",
     )
     tokens: Several[Token] = setting(
         [],
-        "Who may do what. Without any, loopback may do everything that discloses no secret; with"
-        " them, TCP always needs one. A unix socket never does.",
+        "Bearer tokens for the admin API. If none is configured, loopback clients can perform"
+        " every operation that does not disclose secrets. If any is configured, all TCP clients"
+        " need a token. Clients on a Unix socket never need one.",
         [{"name": "ops", "token_file": "ops.token", "role": "admin"}],
     )
     tls: AdminTls | None = restart(
         None,
-        "Speak TLS. The certificate is read again when its files change.",
+        "Serve the admin API over TLS. The certificate is reloaded when its files change.",
         {"cert": "a.pem", "key": "a.key"},
     )
     client_ca: File | None = restart(
         None,
-        "A PEM file with the authorities that callers' certificates must come from; without it"
-        " none is asked for.",
+        "CA certificates (PEM file) for verifying the client certificates of admin API clients"
+        " (mTLS). If unset, no client certificate is requested.",
         "ops-ca.pem",
     )
     hosts: Several[Annotated[str, HostPattern()]] = setting(
-        [], "Names by which a browser may call us.", ["lb.example.com"]
+        [],
+        "Additional host names under which browsers can access the admin API and the dashboard.",
+        ["lb.example.com"],
     )
     probe_address: Annotated[str, ListenAddress()] | None = restart(
         None,
-        "A second, plain address that knows only /livez, /readyz and /metrics.",
+        "Additional plain HTTP address that serves only /livez, /readyz and /metrics.",
         "0.0.0.0:9902",
     )
 
@@ -119,16 +139,16 @@ class Admin(Section):
     @classmethod
     def _names_differ(cls, tokens: list[Token]) -> list[Token]:
         if len(tokens) > TOKENS_MAX:
-            raise wrong(f"these are {len(tokens)} tokens", f"at most {TOKENS_MAX}")
+            raise wrong(f"too many tokens: {len(tokens)}", f"the maximum is {TOKENS_MAX}")
         seen: set[str] = set()
         for index, token in enumerate(tokens):
             if token.name in seen:
-                raise wrong(f"{shown(token.name)} is here twice", at=(str(index), "name"))
+                raise wrong(f"{shown(token.name)} is listed twice", at=(str(index), "name"))
             seen.add(token.name)
         return tokens
 
     @model_validator(mode="after")
     def _tls_fits(self) -> Admin:
         if self.client_ca and not self.tls:
-            raise wrong("client_ca means nothing without tls", "add tls", at=("client_ca",))
+            raise wrong("client_ca has no effect without tls", "add tls", at=("client_ca",))
         return self

@@ -1,18 +1,26 @@
 """
-What of a config's text may be quoted below an error: keys, and no values.
+Masks secrets in the config line that is quoted below an error.
 
-A line has more on it than the mistake, and may be read by those who may not read the file: in a
-log, by a `read` token, in a ticket. Which texts are secrets nobody can tell of a file that is
-broken, so all are blanked. Lengths stay, as carets point at them; so do `${NAMES}`, and numbers
-that are too short to be a secret.
+The line may reach people who cannot read the config file: through a log, a `read` token or a
+ticket. `blanked` therefore masks every value and comment, which works even on invalid TOML.
+If the file could be parsed, `unmasked` then restores each value that the schema shows to be
+harmless. Masking preserves lengths, because carets point into the line. `${NAMES}`, booleans and
+numbers of up to six characters are never masked.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Final
+from collections.abc import Iterable
+from types import UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 
 from lb.config.environment import NAMED
+from lb.config.kinds import without_password
+from lb.config.positions import Path
+from lb.config.schema import Backend, Config, Section, Use
+from lb.config.secrets import Secret
+from lb.config.section import keys_of
 
 _NAME: Final = r"""(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')"""
 _DOTTED: Final = rf"{_NAME}(?:[ \t]*\.[ \t]*{_NAME})*"
@@ -31,6 +39,60 @@ _TEXT: Final = re.compile(
 )
 _REST: Final = re.compile(r"[^\n]*")
 _LETTER: Final = re.compile(r"[^\s]")
+_QUANTITY: Final = re.compile(r'"[\d.]{1,6}(?:ms|[smhd%]|/[smhd]|[KMGT]i?B|B)"')
+_URL_USER: Final = re.compile(r"://[^/:@]*@")
+
+
+def unmasked(path: Path, written: str) -> str | None:
+    """
+    Return a value as an error may quote it, or None if it must stay masked.
+
+    `path` is the key path of the value, and `written` is its TOML text, including any quotes.
+    Credentials in a URL are replaced with stars, so the result has the length of `written`.
+    """
+    if written.startswith(("[", "{", '"""', "'''")):
+        return None  # The items of a list or table are considered separately.
+    if path[:1] != ("include",) and not _is_harmless(Config, path, written):
+        return None
+    shown = without_password(written, lambda password: "*" * len(password))
+    # These may be credentials in a form that `without_password` does not recognise.
+    has_escapes = written.startswith('"') and "\\" in written and written[1] != "~"
+    has_login = ":" in shown.rpartition("@")[0] and "*@" not in shown
+    return None if has_escapes or has_login or _URL_USER.search(shown) else shown
+
+
+def _is_harmless(annotation: Any, path: Path, written: str) -> bool:
+    """Whether `path` leads from a type of the schema to a known key that holds no secret."""
+    origin, inner = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return not _has_secret(inner) and _is_harmless(inner[0], path, written)
+    if origin in (Union, UnionType):
+        return any(_is_harmless(each, path, written) for each in inner if each is not type(None))
+    if origin is list:  # A single value may be written in place of a list.
+        return _is_harmless(inner[0], path[1:] if path and type(path[0]) is int else path, written)
+    if origin is dict:
+        return bool(path) and _is_harmless(inner[1], path[1:], written)
+    if isinstance(annotation, type) and issubclass(annotation, Section):
+        return _is_harmless_key(annotation, path, written)
+    return not path
+
+
+def _is_harmless_key(section: type[Section], path: Path, written: str) -> bool:
+    if not path:
+        return section in (Backend, Use)  # Their short forms are an address and a plugin name.
+    key = str(path[0])
+    field = keys_of(section).get(key)
+    if field is None:
+        # Only the plugin knows which of its settings are secrets, but "100/s" is not one.
+        return section is Use and _QUANTITY.fullmatch(written) is not None
+    # A secret is sometimes pasted in place of the name of its file.
+    if key.endswith("_file") or _has_secret(field.metadata):
+        return False
+    return _is_harmless(field.annotation, path[1:], written)
+
+
+def _has_secret(marks: Iterable[object]) -> bool:
+    return any(isinstance(mark, Secret) for mark in marks)
 
 
 def blanked(text: str) -> str:

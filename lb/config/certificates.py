@@ -71,8 +71,8 @@ def read_pair(cert: str, key: str) -> Pair:
     chain, secret = _read(cert, key), _read(key, key=True)
     if b"ENCRYPTED" in secret:
         raise BadCertificateError(
-            f"{key} wants a passphrase",
-            f"openssl pkey -in {os.path.basename(key)} writes it without one",
+            f"{key} is encrypted with a passphrase, which is not supported",
+            f"decrypt it with `openssl pkey -in {os.path.basename(key)}`",
             key=True,
         )
     try:
@@ -81,11 +81,11 @@ def read_pair(cert: str, key: str) -> Pair:
         names, ends = _names(leaf), leaf.not_valid_after_utc.timestamp()
         starts = leaf.not_valid_before_utc.timestamp()
     except ValueError:
-        raise BadCertificateError(f"{cert} holds no certificate in PEM") from None
+        raise BadCertificateError(f"{cert} contains no PEM certificate") from None
     except (x509.DuplicateExtension, x509.InvalidVersion, x509.UnsupportedGeneralNameType) as error:
         raise BadCertificateError(f"{cert} cannot be used: {error}") from None
     if b"PRIVATE KEY-----" not in secret:
-        raise BadCertificateError(f"{key} holds no private key in PEM", key=True)
+        raise BadCertificateError(f"{key} contains no PEM private key", key=True)
     pem = chain.rstrip() + b"\n" + secret
     _fit(pem, cert, key)
     return Pair(_digest(pem), names, starts, ends, pem, missing)
@@ -101,7 +101,7 @@ def read_bundle(name: str) -> Bundle:
         pem = "".join(ssl.DER_cert_to_PEM_cert(each.public_bytes(Encoding.DER)) for each in found)
         context.load_verify_locations(cadata=pem)
     except (ValueError, ssl.SSLError):
-        raise BadCertificateError(f"{name} holds no certificates in PEM") from None
+        raise BadCertificateError(f"{name} contains no PEM certificates") from None
     return Bundle(_digest(pem.encode()), pem.encode())
 
 
@@ -135,7 +135,7 @@ def check_certificates(
         return (
             [Finding(path, each.message, each.hint)
              for path, each in wrong if path[:2] == ("cluster", "tls")],
-            [f"{each.message}: {_place(path)} does without until it can be read"
+            [f"{each.message}: {_place(path)} runs without this file until it can be loaded"
              for path, each in wrong if path[:2] != ("cluster", "tls")] + list(_oddities(config)),
         )  # fmt: skip
     until = time.monotonic() + patience
@@ -204,24 +204,25 @@ def _oddities(config: Config) -> Iterator[str]:
         except BadCertificateError:
             continue  # That has been said.
         if pair.ends <= now:
-            yield f"{cert} expired at {day_of(pair.ends)}, and nobody will take it: renew it"
+            yield f"{cert} expired at {day_of(pair.ends)}, so clients will reject it: renew it"
         if pair.starts > now:
-            yield f"{cert} is not valid yet, by this machine's clock"
+            yield f"{cert} is not valid yet according to this machine's clock"
         if pair.missing:
             yield (
-                f"{cert} lacks the certificate of {pair.missing}, which signed it: curl and Java"
-                " will refuse it; name the file with the whole chain, certbot's fullchain.pem"
+                f"{cert} lacks the intermediate certificate of {pair.missing}, so clients such as"
+                " curl and Java will reject it; use a file with the full chain, such as certbot's"
+                " fullchain.pem"
             )
         if os.stat(key).st_mode & 0o007:
-            yield f"{key} may be read by everybody on this machine: `chmod o=` ends that"
+            yield f"{key} is world-readable: restrict it with `chmod o=`"
         tls = group_tls(config)
         if tls is None or (tls.cert, tls.key) != (cert, key):
             continue
         names = pair.names
         if config.node.name.lower() not in names:
             yield (
-                f"{tls.cert} is for {', '.join(names) or 'nobody'}: others of the group"
-                f' will not take it for "{config.node.name}"'
+                f"{tls.cert} is issued for {', '.join(names) or 'no host name'}: other cluster"
+                f' members will reject it for "{config.node.name}"'
             )
 
 
@@ -244,14 +245,16 @@ def _fit(pem: bytes, cert: str, key: str) -> None:
     except ssl.SSLError as error:
         if error.reason in MISMATCHES:
             raise BadCertificateError(
-                f"{key} is not the key of {cert}",
-                "the certificate comes first in its file, then its chain",
+                f"private key {key} does not match certificate {cert}",
+                "check the key, and that the certificate comes before its chain in the file",
                 match=False,
             ) from None
-        reason = (error.reason or "not in PEM").replace("_", " ").lower()
+        reason = (error.reason or "invalid PEM").replace("_", " ").lower()
         raise BadCertificateError(
             f"{cert} and {key} cannot be used: {reason}",
-            'each "-----BEGIN" and "-----END" wants a line of its own' if not error.reason else "",
+            'each "-----BEGIN" and "-----END" marker must be on its own line'
+            if not error.reason
+            else "",
         ) from None
 
 

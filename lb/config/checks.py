@@ -21,8 +21,8 @@ NAMED_MAX: Final = 10  # Upstreams, or routes, that are warned of for the same r
 MATCHED: Final = ("listener", "host", "path", "method", "header")  # What tells routes apart.
 
 NOT_SERVED = (
-    "clients see this, and a rollout tells them nothing of an instance's environment",
-    "write it out, or say it in each instance's own file",
+    "this value is sent to clients, so a rollout must not use an environment variable in it",
+    "use a literal value, or set it in each instance's own config file",
 )
 
 
@@ -91,7 +91,7 @@ def _missing(
     # What is no valid name has been reported as that.
     if isinstance(name, str) and NAME.fullmatch(name) and name not in known:
         hint = nearest(name, sorted(known)) or f"add [{what}.{name}]"
-        yield Finding(path, f"there is no {what} {shown(name)}", hint, at_key)
+        yield Finding(path, f"unknown {what} {shown(name)}", hint, at_key)
 
 
 def _table(tree: Mapping[str, Any], key: str) -> Mapping[str, Any]:
@@ -109,7 +109,9 @@ def _addresses(config: Config) -> Iterator[Finding]:
             several = [Address("0.0.0.0", address.port), Address("::", address.port)]
         other = next((taken[each] for each in several if each in taken), None)
         if other is not None:
-            yield Finding(path, f"{text} is taken by {other}", "choose another")
+            yield Finding(
+                path, f"{text} is already used by {other}", "choose another address or port"
+            )
         taken.update(dict.fromkeys(several, owner))
 
 
@@ -133,11 +135,15 @@ def _admin(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
     if missing and not listen_address(admin.address).is_local:
         yield Finding(
             ("admin", "address"),
-            "others could reach this: it needs TLS and tokens",
-            f"add {' and '.join(missing)}, or write a loopback address or a unix socket",
+            "an admin address that other machines can reach requires TLS and tokens",
+            f"add {' and '.join(missing)}, or use a loopback address or a Unix socket",
         )
     if admin.tls and listen_address(admin.address).path:
-        yield Finding(("admin", "tls"), "a unix socket speaks no TLS", "leave it out")
+        yield Finding(
+            ("admin", "tls"),
+            "TLS is not supported when the admin address is a Unix socket",
+            "remove it",
+        )
 
 
 def _group(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
@@ -148,14 +154,15 @@ def _group(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
     if listen.is_everywhere and name not in _table(written, "members"):
         yield Finding(
             ("cluster", "listen"),
-            f"others could not know where {shown(name)} can be reached",
-            f"listen on one address, or add {shown(name)} to members",
+            f"other members cannot determine the address of {shown(name)}",
+            f"listen on a specific IP address, or add {shown(name)} to members",
         )
     known = any(written.get(key) for key in ("tls", "secret", "secret_file"))
     if not known and not _stays_here(group):
         yield Finding(
             ("cluster", "listen"),
-            "others could reach this: members must know each other by tls or a secret",
+            "a cluster that other machines can reach requires tls or a secret to authenticate"
+            " members",
             'add secret_file = "cluster.secret", or tls',
         )
 
@@ -167,8 +174,9 @@ def _acme(config: Config) -> Iterator[Finding]:
             if any(pair.acme for pair in listener.tls):
                 yield Finding(
                     ("listener", name, "tls"),
-                    "members could not answer for each other when the authority asks one of them",
-                    'add [acme] with secret_file = "acme.secret", the same on all',
+                    "cluster members need a shared secret to answer each other's ACME challenges",
+                    'add [acme] with secret_file = "acme.secret", using the same secret on all'
+                    " members",
                 )
 
 
@@ -199,7 +207,7 @@ def _conflicts(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
         yield Finding(
             ("route", second),
             f"routes {shown(first)} and {shown(second)} match the same requests",
-            "let host, path, method or header differ",
+            "give them a different host, path, method or header",
             at_key=True,
         )
 
@@ -212,7 +220,8 @@ def _unreachable(config: Config) -> Iterator[Finding]:
         if listener.upstream is None:
             yield Finding(
                 ("listener", name),
-                f"listener {shown(name)} has several upstreams to choose from, and no route",
+                f"listener {shown(name)} has no upstream or route, and several upstreams are"
+                " defined",
                 f"add upstream = {shown(next(iter(config.upstream)))}, or a [route.NAME]",
                 at_key=True,
             )
@@ -221,7 +230,9 @@ def _unreachable(config: Config) -> Iterator[Finding]:
 def _nothing(config: Config) -> Iterator[Finding]:
     # A file that an editor has just emptied must not take everything away at a reload.
     if not config.listener and not config.route and not config.upstream:
-        yield Finding((), "there is nothing in it to serve", "add a [listener.NAME]")
+        yield Finding(
+            (), "the config defines no listener, route or upstream", "add a [listener.NAME]"
+        )
 
 
 def _warnings(config: Config) -> Iterator[str]:
@@ -234,19 +245,21 @@ def _warnings(config: Config) -> Iterator[str]:
         elif not config.route:
             used |= set(config.upstream)
             if not config.upstream:
-                yield f"listener.{name} has no upstream to go to: it answers 404 to all"
+                yield f"listener.{name} has no upstream, so it returns 404 for every request"
     if not config.listener:
-        yield "there is no listener: no client is served"
+        yield "no listener is defined, so no clients can connect"
     yield from _unasked(config.listener)
     unused = [f"upstream.{name}" for name in config.upstream if name not in used]
-    yield from _of_each(unused, "is used by no listener and no route")
+    yield from _of_each(unused, "is not used by any listener or route")
     strays = [
         f"route.{name}.host: {host}"
         for name, route in config.route.items()
         for host in route.host
         if host[0] == "[" and ":" not in host
     ]
-    yield from _of_each(strays, "is no IPv6 address, though in brackets: no request matches it")
+    yield from _of_each(
+        strays, "is in brackets but is not an IPv6 address, so no request matches it"
+    )
     yield from islice(overtaken(config.route), NAMED_MAX)
     yield from islice(unguarded(config), NAMED_MAX)
     unchecked = [
@@ -254,7 +267,7 @@ def _warnings(config: Config) -> Iterator[str]:
         for name, upstream in config.upstream.items()
         if upstream.health is not None and not upstream.health.active
     ]
-    yield from _of_each(unchecked, 'has neither path nor type = "tcp": nothing is checked')
+    yield from _of_each(unchecked, 'has neither path nor type = "tcp", so no health checks run')
 
 
 def _unasked(listeners: Mapping[str, Listener]) -> Iterator[str]:
@@ -264,9 +277,9 @@ def _unasked(listeners: Mapping[str, Listener]) -> Iterator[str]:
     for name, listener in listeners.items():
         if any(pair.acme for pair in listener.tls) and 80 not in ports:
             yield (
-                f"listener.{name} has certificates by ACME, and nothing here answers at port 80,"
-                ' where the authority asks: add a listener with address = ":80", unless something'
-                " else passes that port on to one without tls"
+                f"listener.{name} uses ACME, but no plain HTTP listener is on port 80, where the"
+                ' CA sends its challenges: add a listener with address = ":80", unless port 80 is'
+                " forwarded to a listener without tls"
             )
 
 
@@ -275,19 +288,20 @@ def _of_each(names: list[str], what: str) -> Iterator[str]:
     for name in names[:NAMED_MAX]:
         yield f"{name} {what}"
     if len(names) > NAMED_MAX:
-        yield f"the same goes for {len(names) - NAMED_MAX} more, the last of them {names[-1]}"
+        yield f"the same applies to {len(names) - NAMED_MAX} more, ending with {names[-1]}"
 
 
 def _warnings_of_shares(name: str, limits: ListenerLimits, workers: int) -> Iterator[str]:
     if limits.connections < workers:
         yield (
-            f"listener.{name}.limits.connections is {limits.connections},"
-            f" less than the {workers} workers: some could accept nobody"
+            f"listener.{name}.limits.connections is {limits.connections}, less than the {workers}"
+            " workers: some workers cannot accept any connection"
         )
     if 0 < limits.connections_per_client < workers:
         yield (
             f"listener.{name}.limits.connections_per_client is {limits.connections_per_client},"
-            f" less than the {workers} workers: each of them takes one"
+            f" less than the {workers} workers: each worker still accepts one connection per"
+            " client"
         )
 
 
@@ -295,7 +309,10 @@ def _warnings_of_admin(config: Config) -> Iterator[str]:
     for token in config.admin.tokens:
         for name in token.upstreams:
             if name not in config.upstream:
-                yield f"admin.tokens: {token.name} may register in {name}, which is not here"
+                yield (
+                    f"admin.tokens: {token.name} may register backends in upstream {name}, which"
+                    " is not defined"
+                )
 
 
 def _warnings_of_group(config: Config) -> Iterator[str]:
@@ -303,12 +320,15 @@ def _warnings_of_group(config: Config) -> Iterator[str]:
     if group is None:
         return
     if group.members and not group.join and name not in group.members:
-        yield f"cluster.members has no {name}, which is this instance: it can only join the others"
+        yield (
+            f"cluster.members does not list this instance ({name}), so it can join the cluster but"
+            " not bootstrap it"
+        )
     if group.security == "none":
-        yield "the group has neither a secret nor tls: any user of this machine can join it"
+        yield "the cluster has neither a secret nor tls: any user of this machine can join it"
     elif group.security == "tls" and (group.secret or group.secret_file):
-        yield "cluster.secret is not used, as there is cluster.tls"
+        yield "cluster.secret is not used, because cluster.tls is set"
     if group.store is None:
         for key in STORE_KEYS:
             if getattr(group, key):
-                yield f"cluster.{key} is not used, as there is no cluster.store"
+                yield f"cluster.{key} is not used, because cluster.store is not set"

@@ -105,7 +105,7 @@ def _tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
         else:
             for path, words in _values(f"{TOKENS} {name}", before[name], after[name]):
                 is_secret = path.endswith(".token")
-                yield TOKENS, f"{TOKENS} {name}: another token" if is_secret else words
+                yield TOKENS, f"{TOKENS} {name}: token changed" if is_secret else words
 
 
 def _code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
@@ -120,9 +120,9 @@ def _code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
 def _backends(path: str, old: Any, new: Any) -> Iterator[tuple[str, str | None]]:
     if old is None or new is None:
         if old is not None:
-            yield f"{path} no longer set: the file says nothing of them", None
+            yield f"{path} no longer set: the config file no longer manages these backends", None
         elif new is not None:
-            yield f"{path} set: {len(new)} of them", None
+            yield f"{path} set: {len(new)} listed", None
         return
     before = {_key(backend): backend for backend in old}
     after = {_key(backend): backend for backend in new}

@@ -5,21 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from difflib import get_close_matches
 from textwrap import wrap
-from typing import Any, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from lb.config import toml
 from lb.config.habits import KEYS
-from lb.config.judge import section_in
-from lb.config.kinds import Kind
+from lb.config.kinds import Choice, Kind
 from lb.config.schema import Backend, Config, RouteCache, Section, Use
-from lb.config.section import keys_of
+from lb.config.section import keys_of, section_in
 from lb.errors import OperatorError
 
 WIDTH = 88
-INCLUDE = 'More files, relative to this one: "conf.d/*.toml". A table stands in one file only.'
+REQUIRED = "none (required)"
+HOST_NAME = "the host name"
+INCLUDE = (
+    'Additional config files or glob patterns, relative to this file, such as "conf.d/*.toml".'
+    " Each table must be defined in only one file."
+)
 
 
 def describe(key: str) -> str:
@@ -29,7 +33,7 @@ def describe(key: str) -> str:
     Of a table it lists the keys; the empty key lists the tables.
     """
     if key == "include":
-        return f"include\n  {INCLUDE}\n  type: list of text"
+        return f"include\n  {INCLUDE}\n  type: list of string"
     section: type[Section] = Config
     field: FieldInfo | None = None
     seen: list[str] = []
@@ -124,7 +128,7 @@ def _key_lines(key: str, field: FieldInfo) -> Iterator[str]:
     for example in field.examples or ():
         yield f"  example: {key.rpartition('.')[2]} = {toml.value(example)}"
     if isinstance(field.json_schema_extra, dict) and field.json_schema_extra.get("restart"):
-        yield "  A change acts after a restart."
+        yield "  Changing this key requires a restart."
 
 
 def _section_lines(key: str, section: type[Section], field: FieldInfo | None) -> Iterator[str]:
@@ -145,10 +149,12 @@ def _wrapped(text: str) -> list[str]:
 
 def _default(field: FieldInfo) -> str:
     """Write the default as the file would have it; empty if there is none."""
-    if field.is_required() or field.default is None:
+    if field.is_required():
+        return REQUIRED
+    if field.default is None:
         return ""
     if field.default is PydanticUndefined:
-        return "this machine's name"
+        return HOST_NAME
     if isinstance(field.default, Section):
         return toml.value(field.default.model_dump(mode="json"))
     kind = _kind(field)
@@ -162,10 +168,12 @@ def _type_words(field: FieldInfo) -> str:
         return kind.describe()
     for annotation in (field.annotation, *get_args(field.annotation)):
         arguments = get_args(annotation)
+        if get_origin(annotation) is Literal:
+            return Choice(arguments).describe()
         if get_origin(annotation) is list:
-            return f"list of: {_words_in(arguments[0])}"
+            return f"list of {_words_in(arguments[0])}"
         if get_origin(annotation) is dict:
-            return f"table of: {_words_in(arguments[0])} = {_words_in(arguments[1])}"
+            return f"table; keys: {_words_in(arguments[0])}; values: {_words_in(arguments[1])}"
     return _words_in(field.annotation)
 
 
@@ -193,7 +201,7 @@ def _unknown(key: str, part: str, section: type[Section]) -> OperatorError:
     near = get_close_matches(part, [each.rpartition(".")[2] for each in known], n=1)
     here = get_close_matches(part, list(keys_of(section)), n=1)
     whole = [each for each in known if near and each.rpartition(".")[2] == near[0]]
-    hint = 'see "lb config doc" for all'
+    hint = 'run "lb config doc" to list all keys'
     nouns = [section.noun, "a route", "an upstream", "a listener"]
     habit = next((noun for noun in nouns if part in KEYS.get(noun, {})), None)
     if habit:
@@ -202,4 +210,4 @@ def _unknown(key: str, part: str, section: type[Section]) -> OperatorError:
         hint = f'did you mean "{here[0]}"?'
     elif whole:
         hint = f"did you mean {' or '.join(whole[:3])}?"
-    return OperatorError(f'"{key}" is not a key', hint)
+    return OperatorError(f'unknown config key "{key}"', hint)

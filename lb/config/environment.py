@@ -36,17 +36,29 @@ def replace(text: str, environ: Mapping[str, str]) -> tuple[str, list[Unset]]:
             return "$"
         if name is None:
             # What follows may be a secret that only happens to have these two letters in it.
-            hint = 'write "$${" for itself, or like "${PORT:-80}"'
-            unset.append(Unset(written, "what follows ${ names no variable", hint))
+            hint = 'write "$${" for a literal "${", or a variable such as "${PORT:-80}"'
+            unset.append(
+                Unset(written, '"${" is not followed by a valid variable name and "}"', hint)
+            )
             return written
         current = environ.get(name)
         if current is None and default is None:
             unset.append(
-                Unset(written, f"{name} is not set", f'set it, or write "${{{name}:-...}}"')
+                Unset(
+                    written,
+                    f"environment variable {name} is not set",
+                    f'set it, or give a default: "${{{name}:-...}}"',
+                )
             )
             return written
         if current is not None and not _is_text(current):
-            unset.append(Unset(written, f"{name} holds bytes that are not UTF-8", "set it anew"))
+            unset.append(
+                Unset(
+                    written,
+                    f"environment variable {name} is not valid UTF-8",
+                    "set it to a UTF-8 value",
+                )
+            )
             return written
         return (current or default or "") if default is not None else (current or "")
 

@@ -21,7 +21,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from lb.config import environment
-from lb.config.blanking import blanked
+from lb.config.blanking import blanked, unmasked
 from lb.config.kinds import shown, without_password
 from lb.config.positions import (
     PATH_PARTS_MAX,
@@ -33,7 +33,7 @@ from lb.config.positions import (
     line_starts,
     scan,
 )
-from lb.config.problem import Problem, excerpt
+from lb.config.problem import SOURCE_COLUMNS_MAX, Problem, excerpt
 from lb.config.rollout import OWN, Rolled, digest_of
 from lb.config.secrets import without_text
 from lb.named_file import excuse, read_named
@@ -80,11 +80,11 @@ class SourceFile:
         """
         Make an error at a place of this file, or about the file as a whole.
 
-        Of the line's values the one in this place is shown if it is `quoted`, and no other.
+        The quoted line shows harmless values, and also the value at `place` if `quoted` is true.
         """
         if place is None:
             return Problem(self.name, 0, 0, message, hint=hint)
-        line, blank = self.line(place.line), self._blanked(place.line)
+        line, blank = self.line(place.line), self._masked(place)
         start, end = place.column - 1, place.column - 1 + place.width
         if quoted and line[start : start + 1] not in ("[", "{"):
             value = without_password(line[start:end], lambda password: "*" * len(password))
@@ -99,6 +99,19 @@ class SourceFile:
         if not self.lines:
             self.lines = self.text.split("\n")
         return self.lines[number - 1] if number <= len(self.lines) else ""
+
+    def _masked(self, place: Position) -> str:
+        """Return the line of `place`, with every value that may be a secret masked."""
+        line, masked = self.line(place.line), self._blanked(place.line)
+        if not self.tree:  # The file could not be parsed, so its keys are not known.
+            return masked
+        for path, (number, column, width) in self.positions.values.items():
+            # Values further away are cut from the excerpt anyway.
+            if number == place.line and abs(column - place.column) <= SOURCE_COLUMNS_MAX:
+                start, end = column - 1, column - 1 + width
+                if value := unmasked(path, line[start:end]):
+                    masked = masked[:start] + value + masked[end:]
+        return masked
 
     def _blanked(self, number: int) -> str:
         if not self.blank_lines:
@@ -147,10 +160,10 @@ class ConfigFiles:
 
     def read(self, name: str) -> None:
         """Read a file and what it includes into `tree`."""
-        hint = 'make one with "lb init", or name another with -c'
+        hint = 'create one with "lb init", or specify another file with -c'
         self._add(name, (), lambda message: Problem(name, 0, 0, message, hint=hint))
         if self._draft and os.path.realpath(self._draft.place) not in self._read:
-            message = f'no "include" of {name} leads to it'
+            message = f'no "include" in {name} matches this file'
             self.problems.append(Problem(self._draft.place, 0, 0, message))
 
     def replace_shared(self, rolled: Rolled) -> None:
@@ -168,8 +181,8 @@ class ConfigFiles:
         self.rolled_variables = self._replace_variables(source)
         if "include" in source.tree:
             place = source.positions.keys.get(("include",))
-            message = "a rollout is one file: it can't include others"
-            self.problems.append(source.problem(place, message, "write them into it"))
+            message = "a rollout must be a single file and cannot use include"
+            self.problems.append(source.problem(place, message, "copy the included files into it"))
         self.rolled_out = digest_of(source.tree)
         self._join(source)
 
@@ -239,11 +252,11 @@ class ConfigFiles:
         excuse = ""
         if real in within:
             loop = " -> ".join([*(self._read[each] for each in within), name])
-            excuse = f"includes go round: {loop}"
+            excuse = f"circular include: {loop}"
         elif real in self._read:
             excuse = "is included twice"
         elif len(self._read) == FILES_MAX:
-            excuse = f"is one more than {FILES_MAX} files"
+            excuse = f"exceeds the limit of {FILES_MAX} config files"
         if excuse:
             self.problems.append(blame(excuse))
             return
@@ -273,8 +286,8 @@ class ConfigFiles:
         self.add_to_digest(content)
         if len(content) > self._bytes_left:
             self._bytes_left = 0
-            message = "the configuration is larger than 1 MiB, all files together"
-            self.problems.append(Problem(name, 0, 0, message, hint="nothing needs that much"))
+            message = "the config files are larger than 1 MiB in total"
+            self.problems.append(Problem(name, 0, 0, message, hint="reduce their size"))
             return None
         self._bytes_left -= len(content)
         try:
@@ -282,7 +295,7 @@ class ConfigFiles:
         except UnicodeDecodeError as error:
             before = SourceFile(name, content[: error.start].decode())
             place = before.place_at(len(before.text))
-            message = f"not UTF-8: byte 0x{content[error.start]:02x}"
+            message = f"invalid UTF-8: byte 0x{content[error.start]:02x}"
             self.problems.append(
                 Problem(name, place.line, place.column, message, hint="save it as UTF-8")
             )
@@ -325,8 +338,8 @@ class ConfigFiles:
                 yield path, pattern
             else:
                 place = source.positions.values.get(path)
-                message = f"{shown(pattern)} is not a file or pattern"
-                self.problems.append(source.problem(place, message, 'like "conf.d/*.toml"'))
+                message = f"{shown(pattern)} is not a file name or glob pattern"
+                self.problems.append(source.problem(place, message, 'for example "conf.d/*.toml"'))
 
     def _include(
         self, source: SourceFile, path: Path, pattern: str, within: tuple[str, ...]
@@ -340,7 +353,7 @@ class ConfigFiles:
             above = os.path.join(folder, os.path.dirname(pattern))
             if not (names or glob.has_magic(above) or os.path.isdir(above or ".")):
                 self.warnings.append(
-                    f'include "{pattern}" reads nothing: there is no folder {above}'
+                    f'include "{pattern}" matches no files: directory {above} does not exist'
                 )
         for name in names:
             file = os.path.join(folder, name)
@@ -381,7 +394,7 @@ class ConfigFiles:
         what = ".".join(str(part) for part in path)
         what = f"[{what}]" if isinstance(value, dict) else f'"{what}"'
         place = source.positions.keys.get(path)
-        hint = f"first in {self.where(path)}"
+        hint = f"first defined in {self.where(path)}"
         self.problems.append(source.problem(place, f"{what} is defined twice", hint))
 
 
@@ -453,7 +466,7 @@ def _toml_problem(source: SourceFile, text: str) -> Problem:
     else:
         place = source.place_at(len(source.text.rstrip()))
     hint = _toml_hint(message, source.line(place.line), place.column - 1)
-    return source.problem(place, f"not TOML: {message[:1].lower()}{message[1:]}", hint)
+    return source.problem(place, f"invalid TOML: {message[:1].lower()}{message[1:]}", hint)
 
 
 def _toml_hint(message: str, line: str, at: int) -> str:
@@ -462,9 +475,9 @@ def _toml_hint(message: str, line: str, at: int) -> str:
         if line.startswith(word, at):
             return f'write "{word.lower()}"'
     if message.startswith("Expected '='") and line.startswith(":", at):
-        return '"=" goes between a key and its value'
+        return 'use "=" between a key and its value'
     if message.startswith(("Expected newline", "Invalid value")) and _BARE_TEXT.search(line):
-        return "text goes in quotes"
+        return "put strings in quotes"
     return ""
 
 
@@ -477,7 +490,7 @@ def _repeat(source: SourceFile) -> Problem | None:
     what = f'"{path[-1]}"'
     if source.line(again.line).lstrip().startswith("["):
         what = f"[{'.'.join(map(str, path))}]"
-    return source.problem(again, f"{what} is defined twice", f"first on line {first.line}")
+    return source.problem(again, f"{what} is defined twice", f"first defined on line {first.line}")
 
 
 def _within(source: SourceFile, place: Position | None, written: str) -> Position | None:

@@ -20,13 +20,14 @@ def find_config(given: str | None, environ: Mapping[str, str]) -> str:
         if os.path.exists(path):
             if _is_planted(path):
                 raise UsageError(
-                    f"{os.path.abspath(path)} belongs to another user, in a folder for everybody",
-                    "name it with -c if it is meant",
+                    f"{os.path.abspath(path)} is owned by another user and is in a world-writable"
+                    " directory",
+                    "if you trust this file, specify it with -c",
                 )
             return path
     raise UsageError(
-        f"no configuration: looked for $LB_CONFIG, ./{', '.join(DEFAULT_FILES)}",
-        'name one with -c, or make one with "lb init"',
+        f"no config file found: tried $LB_CONFIG, ./{', '.join(DEFAULT_FILES)}",
+        'specify one with -c, or create one with "lb init"',
     )
 
 

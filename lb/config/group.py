@@ -21,13 +21,16 @@ VOTERS_MAX = 7
 class GroupListen(ListenAddress):
     """Where other members reach us: TCP, as they are on other machines."""
 
-    words = 'address, like "10.0.0.1:9901", ":9901"'
+    words = 'address, such as "10.0.0.1:9901" or ":9901"'
 
     def read(self, value: object) -> str:
         """Take an address with a port."""
         text = ListenAddress.read(self, value)
         if listen_address(text).path:
-            raise wrong("members talk over TCP", 'like "127.0.0.1:9901"')
+            raise wrong(
+                "the cluster address must be a TCP address, not a Unix socket",
+                'for example "127.0.0.1:9901"',
+            )
         return text
 
 
@@ -35,19 +38,21 @@ class GroupListen(ListenAddress):
 class MemberAddress(Kind):
     """Where a member is, as others reach it."""
 
-    words = 'address, like "10.0.0.2:9901", "lb-2.example:9901"'
+    words = 'address, such as "10.0.0.2:9901" or "lb-2.example:9901"'
 
     def read(self, value: object) -> str:
         """Take a host and a port."""
         if is_number(value):
-            raise wrong(f"{shown(value)} is no address", 'like "10.0.0.2:9901"')
+            raise wrong(f"{shown(value)} is not an address", 'for example "10.0.0.2:9901"')
         try:
             address = backend_address(self.text(value))
         except BadAddressError as error:
             hint = error.hint.replace(":80", ":9901")
-            raise wrong(str(error).replace("backends are", "members are"), hint) from None
+            raise wrong(str(error), hint) from None
         if address.path or address.secure:
-            raise wrong(f"{shown(value)} is no member's address", 'like "10.0.0.2:9901"')
+            raise wrong(
+                f"{shown(value)} is not a valid member address", 'for example "10.0.0.2:9901"'
+            )
         return str(address)
 
 
@@ -63,86 +68,109 @@ class Voter(Kind):
             return value
         if value in ("true", "false"):
             return value == "true"
-        raise wrong(f'{shown(value)} is none of true, false and "auto"')
+        raise wrong(f'{shown(value)} is not true, false or "auto"')
 
     def schema(self) -> dict[str, Any]:
         return {"enum": [True, False, "auto"]}
 
 
 class GroupTls(Section):
-    """By which certificates members know each other."""
+    """Mutual TLS (mTLS) between cluster members."""
 
-    noun = "a group's tls"
+    noun = "[cluster] tls"
 
     cert: File = setting(
-        ..., "A PEM file: this member's certificate, which carries its name.", "a.pem"
+        ...,
+        "Certificate of this member (PEM file). It must be issued for the member's node.name.",
+        "a.pem",
     )
-    key: File = setting(..., "A PEM file with its private key, without a passphrase.", "a.key")
+    key: File = setting(
+        ..., "Private key of the certificate (PEM file, without a passphrase).", "a.key"
+    )
     ca: File = setting(
-        ..., "A PEM file with the group's own authority; no other is believed.", "cluster-ca.pem"
+        ...,
+        "CA certificate (PEM file) for verifying other members. No other CA is trusted.",
+        "cluster-ca.pem",
     )
 
 
 class Group(Section):
-    """The instances that agree on backends. Left out: a group of one."""
+    """Clustering: replicate the backends and their state between instances."""
 
     noun = "[cluster]"
 
     listen: Annotated[str, GroupListen()] = restart(
-        ..., "Where other members reach us.", "10.0.0.1:9901"
+        ...,
+        "Address on which this instance accepts connections from other cluster members.",
+        "10.0.0.1:9901",
     )
     members: dict[Named, Annotated[str, MemberAddress()]] = restart(
         {},
-        "The first members, by name, as others reach them.",
+        "Initial members that bootstrap the cluster. Each entry maps a member's node.name to the"
+        " address at which the other members reach it.",
         {"a": "10.0.0.1:9901", "b": "10.0.0.2:9901", "c": "10.0.0.3:9901"},
     )
     join: Several[Annotated[str, MemberAddress()]] = restart(
         [],
-        "Instead of members, or with them: instances of a running group to ask.",
+        "Addresses of members of an existing cluster to join. Use it instead of `members` or in"
+        " addition to it.",
         ["10.0.0.2:9901"],
     )
     voter: Annotated[Literal["auto"] | bool, Voter()] = restart(
         "auto",
-        'Whether this instance votes; "auto": as long as there are fewer voters than `voters`.',
+        'Whether this instance is a voting member. With "auto", it becomes a voter if the cluster'
+        " has fewer voters than `voters`.",
         False,
     )
     voters: Annotated[int, Whole(1, VOTERS_MAX)] = restart(
-        3, "How many voters there should be: 3, or 5 where two may fail at once; an odd number."
+        3,
+        "Target number of voting members, which must be odd. 3 voters tolerate one failure, and 5"
+        " tolerate two.",
     )
     election: ElectionRule | None = setting(
         None,
-        "By which rule a leader is elected. A group that runs changes over once the files of all"
-        " members name the same one.",
+        'Leader election algorithm: "paxos" or "raft". A new cluster uses "paxos" by default. A'
+        " running cluster switches once the config files of all members specify the same"
+        " algorithm.",
         "raft",
     )
     store: Annotated[str, StoreUrl()] | None = setting(
         None,
-        "An existing etcd, ZooKeeper or Redis that keeps what is agreed on, instead of a log of"
-        " our own. A password has a key of its own.",
+        "URL of an external etcd, ZooKeeper or Redis store that holds the cluster state instead of"
+        " the embedded Raft/Paxos log. The scheme is etcd://, zookeeper:// or redis://. Put the"
+        " password in store_password, not in the URL.",
         "etcd://10.0.0.9:2379,10.0.0.10:2379",
     )
     store_password: Annotated[str, PlainSecret()] = setting(
-        "", "The password of the name in `store`.", repr=False
+        "", "Password of the user in the `store` URL.", repr=False
     )
-    store_password_file: File | None = setting(None, "A file that holds it.", "store.password")
+    store_password_file: File | None = setting(
+        None,
+        "File that contains the store password, as an alternative to `store_password`.",
+        "store.password",
+    )
     store_tls: StoreTls | None = setting(
         None,
-        "The store is spoken to by TLS.",
+        "Connect to the external store over TLS.",
         {"ca": "store-ca.pem", "cert": "a.pem", "key": "a.key"},
     )
     tls: GroupTls | None = setting(
         None,
-        "Members know each other by certificates. Read again when the files change.",
+        "Authenticate cluster members with mutual TLS (mTLS). Certificates are reloaded when their"
+        " files change.",
         {"cert": "a.pem", "key": "a.key", "ca": "cluster-ca.pem"},
     )
     secret: Annotated[tuple[str, ...], SharedSecrets()] = setting(
         (),
-        "Members know each other by this. Two lines while it is changed: the first is sent, both"
-        " are accepted.",
+        "Shared secret that authenticates cluster members. To rotate it, give two secrets on"
+        " separate lines: the first is sent, and both are accepted.",
         repr=False,
     )
     secret_file: File | None = setting(
-        None, "A file that holds the secret; read again at a reload.", "cluster.secret"
+        None,
+        "File that contains the shared secret, as an alternative to `secret`. It is read again on"
+        " reload.",
+        "cluster.secret",
     )
 
     @property
@@ -156,25 +184,28 @@ class Group(Section):
     def _others_are_known(self) -> Group:
         if self.store is None and not self.members and not self.join:
             raise wrong(
-                "a group has neither members nor join: there is nobody to agree with",
+                "[cluster] requires members, join or store to find the other members",
                 'add members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901" }',
             )
         if self.store is not None and self.join:
             raise wrong(
-                "who is in the group is written in the store", "leave this out", at=("join",)
+                "join cannot be used with store, because the store records the members",
+                "remove join",
+                at=("join",),
             )
         if self.voters % 2 == 0:
             raise wrong(
-                f"a group of {self.voters} voters survives no more than one of {self.voters - 1}",
-                f"say {self.voters - 1} or {self.voters + 1}",
+                f"voters must be odd: {self.voters} voters tolerate no more failures than"
+                f" {self.voters - 1}",
+                f"use {self.voters - 1} or {self.voters + 1}",
                 at=("voters",),
             )
         seen: dict[str, str] = {}
         for name, address in self.members.items():
             if address in seen:
                 raise wrong(
-                    f"{shown(address)} is {seen[address]}'s already",
-                    "each member has an address of its own",
+                    f"{shown(address)} is already the address of member {seen[address]}",
+                    "each member needs its own address",
                     at=("members", name),
                 )
             seen[address] = name

@@ -16,10 +16,10 @@ BALANCE: Final[Mapping[str, str]] = {
     "ip_hash": 'write "hash"; its hash_key is "client_ip" by default',
     "source": 'write "hash"; its hash_key is "client_ip" by default',
     "uri": 'write "hash", and hash_key = "path"',
-    "wrr": 'write "round_robin"; it honours weights',
-    "static-rr": 'write "round_robin"; it honours weights',
+    "wrr": 'write "round_robin", which takes weights into account',
+    "static-rr": 'write "round_robin", which takes weights into account',
     "p2c": 'write "two_choices"',
-    "first": 'write "round_robin", and backup = true at the backends that are to wait',
+    "first": 'write "round_robin", and set backup = true on the standby backends',
     "cookie": 'write plugins = ["sticky"] in the route',
     "maglev": 'write "hash"',
     "ring_hash": 'write "hash"',
@@ -64,8 +64,7 @@ _PLUGINS: Final[Mapping[str, str]] = {
     },
 }  # fmt: skip
 _USES: Final = {
-    word: f'that is a plugin: plugins = [{{ use = "{name}", ... }}]'
-    for word, name in _PLUGINS.items()
+    word: f'use a plugin: plugins = [{{ use = "{name}", ... }}]' for word, name in _PLUGINS.items()
 }
 
 # A table of which only one value was written, by what an error calls it.
@@ -75,7 +74,7 @@ TABLES: Final[Mapping[str, str]] = {
     "a route's cache": '{ default_ttl = "60s" }',
     "a listener's limits": "{ connections = 10000 }",
     "a listener's timeouts": '{ idle = "75s" }',
-    "an answer": "{ status = 404 }",
+    "a fixed response": "{ status = 404 }",
     "an upstream's keepalive": "{ idle_max = 32 }",
     "an upstream's limits": "{ requests_per_backend = 100 }",
     "an upstream's retries": "{ attempts = 3 }",
@@ -84,31 +83,31 @@ TABLES: Final[Mapping[str, str]] = {
 
 # By what an error calls the table; the hint is the whole of it.
 KEYS: Final[Mapping[str, Mapping[str, str]]] = {
-    "this file": {
+    "the config file": {
         "frontend": "write [listener.NAME]",
         "server": "write [listener.NAME], and [route.NAME] with host",
         "entryPoints": "write [listener.NAME]",
         "backend": "write [upstream.NAME]",
-        "http": "write [listener.NAME], [route.NAME] and [upstream.NAME] at the top",
+        "http": "write [listener.NAME], [route.NAME] and [upstream.NAME] at the top level",
         "location": "write [route.NAME] with path",
         "global": "write [node]",
-        "defaults": "what all upstreams share stands in [upstream_defaults]",
+        "defaults": "put settings shared by all upstreams in [upstream_defaults]",
         "clusters": "write [upstream.NAME]",
         "services": "write [upstream.NAME]",
         "routers": "write [route.NAME]",
         "middlewares": "write plugins in a route or a listener",
         "certificatesResolvers": "write [acme], and tls = { acme = [...] } in the listener",
-        "stream": "there is nothing here for TCP and UDP that is no HTTP",
-        "tcp": "there is nothing here for TCP and UDP that is no HTTP",
+        "stream": "Accord proxies only HTTP, not raw TCP or UDP",
+        "tcp": "Accord proxies only HTTP, not raw TCP or UDP",
     },
-    "[admin] tls": {"client_ca": "that stands beside tls: client_ca"},
+    "[admin] tls": {"client_ca": "set client_ca in [admin], not inside tls"},
     "a listener's limits": {"header_bytes": "write header_size"},
     "a listener": {
         "bind": 'write address = ":80"',
         "listen": 'write address = ":80"',
         "port": 'write address = ":80"',
-        "server_name": "host names belong to a route: [route.NAME] with host",
-        "host": "host names belong to a route: [route.NAME] with host",
+        "server_name": "set host names in a route: [route.NAME] with host",
+        "host": "set host names in a route: [route.NAME] with host",
         "certResolver": 'write tls = { acme = ["example.com"] }',
         "acme_certificate": 'write tls = { acme = ["example.com"] }',
         "ssl_certificate": 'write tls = { cert = "example.pem", key = "example.key" }',
@@ -120,19 +119,19 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
         "forwardedHeaders": 'write trusted_proxies = ["10.0.0.0/8"]',
         "trustedIPs": 'write trusted_proxies = ["10.0.0.0/8"]',
         "accept_proxy": "write proxy_protocol = true, and trusted_proxies",
-        "client_max_body_size": "that is a route's: body_max",
-        "body_max": "that is a route's",
+        "client_max_body_size": "set body_max in a route",
+        "body_max": "set it in a route",
         "proxy_intercept_errors": "write replace_errors = [502, 503], and error_pages",
         "redirect": 'write plugins = [{ use = "redirect", https = true }]',
         **_USES,
     },
-    "an answer": {
+    "a fixed response": {
         "code": "write status",
         "content_type": (
-            'that is a route\'s: plugins = [{ use = "headers",'
-            ' response = { set = { Content-Type = "application/json" } } }]'
+            'set it in the route: plugins = [{ use = "headers", response = { set = { Content-Type'
+            ' = "application/json" } } }]'
         ),
-        "headers": 'that is a route\'s: plugins = [{ use = "headers", ... }]',
+        "headers": 'set it in the route: plugins = [{ use = "headers", ... }]',
         "to": "write location",
         "url": "write location",
     },
@@ -150,22 +149,29 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
         "client_max_body_size": "write body_max",
         "middlewares": "write plugins",
         "entryPoints": "write listener",
-        "priority": "the most specific route wins, whatever the order",
-        "root": 'write files, and path = "/": what follows the path is looked for there',
+        "priority": "remove it: the most specific route wins, regardless of order",
+        "root": (
+            'write files and path = "/": the rest of the request path is looked up in that'
+            " directory"
+        ),
         "alias": "write files",
         "file_server": "write files",
-        "try_files": "write files, and fallback or upstream for what is not there",
-        "index": "leave it out: index.html is a folder's page",
+        "try_files": "write files, and fallback or upstream for files that do not exist",
+        "index": "remove it: index.html is always the index file of a directory",
         "expires": 'write cache_control = "max-age=3600", in seconds',
-        "gzip_static": "leave it out: what lies beside a file as .br or .gz is taken",
+        "gzip_static": "remove it: precompressed .br and .gz files are served automatically",
         "error_page": "write error_pages in the listener",
         "proxy_cache": "write cache = true",
         "proxy_cache_valid": 'write cache = { default_ttl = "1s" }',
         "proxy_cache_use_stale": 'write cache = { stale = "1m" }',
-        "proxy_cache_lock": "leave it out: one asks, and the others wait",
-        "proxy_cache_key": "there is none to choose: host, path and query, and what Vary names",
-        "proxy_read_timeout": 'that is an upstream\'s: timeouts = { response_header = "60s" }',
-        "websocket": "leave it out: WebSockets pass",
+        "proxy_cache_lock": (
+            "remove it: concurrent requests for one cache key always share one fetch"
+        ),
+        "proxy_cache_key": (
+            "the cache key is fixed: host, path, query and the headers listed in Vary"
+        ),
+        "proxy_read_timeout": 'set it in the upstream: timeouts = { response_header = "60s" }',
+        "websocket": "remove it: WebSockets are proxied by default",
         **_USES,
     },
     "a route's cache": {
@@ -173,15 +179,15 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
         "max_age": "write default_ttl",
         "valid": "write default_ttl",
         "use_stale": "write stale",
-        "max_size": "write body_max; of all together, memory in [cache]",
-        "memory": "that belongs to [cache]",
-        "key": "there is none to choose: host, path and query, and what Vary names",
+        "max_size": "write body_max for one response, or memory in [cache] for the total size",
+        "memory": "set it in [cache]",
+        "key": "the cache key is fixed: host, path, query and the headers listed in Vary",
     },
     "[cache]": {
         "max_size": "write memory",
         "size": "write memory",
-        "path": "leave it out: answers are kept in memory",
-        "keys_zone": "leave it out: answers are kept in memory",
+        "path": "remove it: responses are cached in memory",
+        "keys_zone": "remove it: responses are cached in memory",
     },
     "an upstream": {
         "server": "write backends",
@@ -210,9 +216,11 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
         "health_checks": 'write health = { path = "/healthz" }',
         "timeout": 'write timeouts = { response_header = "30s" }',
         "proxy_next_upstream": "write retries = { statuses = [502, 503] }",
-        "resolver": "that is for all of them: [node] resolver",
-        "header_up": 'write plugins = [{ use = "headers", ... }] in the route;'
-        " for Host, host_header",
+        "resolver": "set resolver in [node]; it applies to all upstreams",
+        "header_up": (
+            'write plugins = [{ use = "headers", ... }] in the route, or host_header to set the'
+            " Host header"
+        ),
         "passHostHeader": 'write host_header = "preserve", or "backend"',
         "send_proxy": 'write proxy_protocol = "v1", or "v2"',
         "sticky": 'write plugins = ["sticky"] in the route',
@@ -226,7 +234,7 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
     "an upstream's timeouts": {
         "server": 'write response_header = "50s", stall = "50s"',
         "read": 'write response_header = "60s", stall = "60s"',
-        "client": 'that is a listener\'s: timeouts = { stall = "30s" }',
+        "client": 'set it in the listener: timeouts = { stall = "30s" }',
         "queue": 'write limits = { queue_timeout = "1s" }',
         "check": 'write health = { timeout = "2s" }',
     },
@@ -245,10 +253,10 @@ KEYS: Final[Mapping[str, Mapping[str, str]]] = {
         "server": "write address",
         "url": "write address",
         "host": "write address",
-        "port": "it is part of the address",
-        "down": "that is no part of the file: lb backend disable",
-        "max_fails": "that is the upstream's: outlier = { errors = 5 }",
-        "maxconn": "that is the upstream's: limits = { requests_per_backend = 100 }",
-        "max_conns": "that is the upstream's: limits = { requests_per_backend = 100 }",
+        "port": "put the port in address",
+        "down": "this is runtime state, not a config key: run `lb backend disable`",
+        "max_fails": "set it in the upstream: outlier = { errors = 5 }",
+        "maxconn": "set it in the upstream: limits = { requests_per_backend = 100 }",
+        "max_conns": "set it in the upstream: limits = { requests_per_backend = 100 }",
     },
 }

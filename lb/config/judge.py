@@ -25,7 +25,7 @@ from lb.config.positions import Path
 from lb.config.problem import PROBLEMS_MAX, ConfigErrors, Problem
 from lb.config.schema import Config, Section
 from lb.config.secrets import Secret
-from lb.config.section import keys_of
+from lb.config.section import keys_of, section_in
 from lb.renames import new_config_key, renamed
 
 FINDINGS_MAX = 1000  # Of a file with more errors than these the rest is only counted.
@@ -150,7 +150,10 @@ def leaks(files: ConfigFiles, own: Set[str]) -> Iterator[Finding]:
             yield Finding(path, *NOT_SERVED)
         elif not own.isdisjoint(values):
             yield Finding(
-                path, "this variable holds a secret of the instance's own", "write another"
+                path,
+                "this environment variable contains one of the instance's own secrets, which a"
+                " rollout must not use",
+                "use a different variable",
             )
 
 
@@ -186,14 +189,6 @@ def _marks(sorts: Iterable[Any]) -> Iterator[object]:
         yield from _marks(get_args(each))
 
 
-def section_in(annotation: Any) -> type[Section] | None:
-    """Find the section in `dict[str, Listener]`, `Health | None`, `list[Backend] | None`."""
-    if isinstance(annotation, type) and issubclass(annotation, Section):
-        return annotation
-    inner = (section_in(each) for each in get_args(annotation))
-    return next((section for section in inner if section is not None), None)
-
-
 def _findings(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[Finding]:
     """Say what is wrong; where a default does not go with an upstream's own words, at these."""
     found = [(each["loc"], _finding(tree, each)) for each in errors]
@@ -204,7 +199,10 @@ def _findings(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[
         else:
             own, shared = _resolve(tree, location)[0], ".".join(map(str, finding.path))
             yield replace(
-                finding, path=own, hint=f"{finding.hint}; {shared} holds here as well", at_key=True
+                finding,
+                path=own,
+                hint=f"{finding.hint}; {shared} also applies to this upstream",
+                at_key=True,
             )
 
 
@@ -223,9 +221,9 @@ def _finding(tree: dict[str, Any], error: ErrorDetails) -> Finding:
             needed = location[-1]
             example = section.model_fields[str(needed)].examples or [""]
             hint = f"add {needed} = {shown(example[0])}"
-            return Finding(path, f"{section.noun} needs {needed}", hint, at_key=True)
+            return Finding(path, f"{section.noun} requires {needed}", hint, at_key=True)
         case "too_short":
-            return Finding(path, f"{section.noun} needs at least one {location[-1]}", "add one")
+            return Finding(path, f"{section.noun} requires at least one {location[-1]}", "add one")
         case "model_type" | "dict_type" | "model_attributes_type":
             return Finding(path, f"{shown(value)} is not a table", _table_hint(path, section))
         case _:
@@ -237,7 +235,7 @@ def _unknown_key(path: Path, section: type[Section], value: object) -> Finding:
     if new := new_config_key(path):
         return Finding(path, renamed(key, new), f"write {new}", at_key=True)
     if key in section.later:
-        return Finding(path, f'"{key}" is not yet supported', "leave it out", at_key=True)
+        return Finding(path, f'"{key}" is not yet supported', "remove it", at_key=True)
     hint = KEYS.get(section.noun, {}).get(key) or nearest(key, [*keys_of(section), *section.later])
     if not hint:
         # It may be right, one table too high: header_size outside of limits.
@@ -246,8 +244,8 @@ def _unknown_key(path: Path, section: type[Section], value: object) -> Finding:
             if inner and key in inner.model_fields and get_origin(field.annotation) is not dict:
                 hint = f'did you mean "{name}.{key}"?'
     if not hint and len(path) == 3 and _goes_on(value, section):
-        hint = f'a name with a dot goes in quotes: [{path[0]}."{path[1]}.{key}"]'
-    return Finding(path, f'"{key}" is not a key of {section.noun}', hint, at_key=True)
+        hint = f'put a name that contains a dot in quotes: [{path[0]}."{path[1]}.{key}"]'
+    return Finding(path, f'unknown key "{key}" in {section.noun}', hint, at_key=True)
 
 
 def _goes_on(value: object, section: type[Section]) -> bool:

@@ -144,7 +144,7 @@ def as_whole(value: object) -> object:
 class Kind:
     """What one sort of value may be. Put into an `Annotated` it does the whole of its checking."""
 
-    words: ClassVar[str] = "text"
+    words: ClassVar[str] = "string"
     served: ClassVar[bool] = False  # Whether clients get to see it.
 
     def describe(self) -> str:
@@ -166,7 +166,7 @@ class Kind:
     def text(self, value: object) -> str:
         if not isinstance(value, str):
             hint = f'write "{shown(value)}"' if is_number(value) else ""
-            raise wrong(f"{shown(value)} is not text", hint)
+            raise wrong(f"{shown(value)} is not a string", hint)
         return value
 
     def __get_pydantic_core_schema__(
@@ -229,9 +229,9 @@ class Text(Kind):
     def read(self, value: object) -> str:
         text = self.text(value)
         if not text and not self.empty:
-            raise wrong("this cannot be empty", "leave it out")
+            raise wrong("this value must not be empty", "remove the key, or give it a value")
         if not self.lines and not text.isprintable():
-            raise wrong("this text holds control characters")
+            raise wrong("this value must not contain control characters")
         return text
 
 
@@ -274,7 +274,7 @@ class Output(FileName):
         if text in _OUTPUT_WORDS and text not in self.options:
             raise wrong(
                 f"{shown(text)} is not one of {', '.join(self.options)}",
-                f'write "./{text}" for a file of that name',
+                f'write "./{text}" to use a file with that name',
             )
         return text
 
@@ -283,7 +283,7 @@ class Output(FileName):
 class LogFormat(Kind):
     """What a line of the access log looks like."""
 
-    words = '"json", "combined" or a template like "{client} {method} {path} {status}"'
+    words = '"json", "combined" or a template such as "{client} {method} {path} {status}"'
 
     def read(self, value: object) -> str:
         """Take a format that lines can be made of."""
@@ -321,7 +321,7 @@ class Whole(Kind):
     maximum: int
 
     def describe(self) -> str:
-        return f"whole number, {self.minimum} to {self.maximum}"
+        return f"integer, {self.minimum} to {self.maximum}"
 
     def read(self, value: object) -> int:
         """Take a whole number within the bounds."""
@@ -329,9 +329,11 @@ class Whole(Kind):
             value = int(value[:20])
         value = as_whole(value)
         if not isinstance(value, int) or isinstance(value, bool):
-            raise wrong(f"{shown(value)} is not a whole number")
+            raise wrong(f"{shown(value)} is not an integer")
         if not self.minimum <= value <= self.maximum:
-            raise wrong(f"{value} is out of range", f"{self.minimum} to {self.maximum}")
+            raise wrong(
+                f"{value} is out of range", f"it must be between {self.minimum} and {self.maximum}"
+            )
         return value
 
     def schema(self) -> dict[str, Any]:
@@ -343,7 +345,7 @@ class Workers(Kind):
     """How many worker processes: a number, or `auto` for one a core."""
 
     maximum: int
-    words = 'whole number or "auto"'
+    words = 'integer or "auto"'
 
     def read(self, value: object) -> int | str:
         """Take `auto` or a number of at least one."""
@@ -372,7 +374,8 @@ class Choice(Kind):
         if text not in self.options:
             hint = nearest(text, [*self.options, *dict(self.also)])
             raise wrong(
-                f"{shown(text)} is not one of {', '.join(self.options)}", hint or "choose one"
+                f"{shown(text)} is not one of {', '.join(self.options)}",
+                hint or "use one of these values",
             )
         return text
 
@@ -385,7 +388,7 @@ class Duration(Kind):
     """Seconds, written with a unit: `250ms`, `2s`, `1m30s`, `1h`."""
 
     zero: bool = True
-    words = 'duration, like "250ms", "2s", "5m", "1h"'
+    words = 'duration, such as "250ms", "2s", "5m" or "1h"'
 
     def read(self, value: object) -> float:
         """Take text with units; add up what it says."""
@@ -397,9 +400,9 @@ class Duration(Kind):
             raise wrong(f"{shown(text)} is not a duration", _duration_meant(text))
         seconds = float(sum(Decimal(number[:40]) * _SECONDS[unit] for number, unit in parts))
         if seconds > DURATION_MAX:
-            raise wrong(f"{shown(text)} is too long", "at most 366d")
+            raise wrong(f"{shown(text)} is too long", "the maximum is 366d")
         if seconds == 0 and not self.zero:
-            raise wrong("this cannot be zero", 'like "2s"')
+            raise wrong("this duration must be greater than zero", 'for example "2s"')
         return seconds
 
     def write(self, value: float) -> str:
@@ -420,9 +423,9 @@ def _duration_meant(text: str) -> str:
     parts = re.findall(r"([\d.]+)\s*([a-z]*)", text.lower())
     units = [_UNITS_MEANT.get(unit, "") for _, unit in parts]
     if not parts or not all(units) or re.sub(r"[\d.\sa-z]", "", text.lower()):
-        return 'like "2s"'
+        return 'for example "2s"'
     if len(parts) > 1 and not all(unit for _, unit in parts):  # "1h30" are no 30 seconds.
-        return 'like "1h30m"'
+        return 'for example "1h30m"'
     return write("".join(number + unit for (number, _), unit in zip(parts, units, strict=True)))
 
 
@@ -432,7 +435,7 @@ class Size(Kind):
 
     minimum: int = 0
     maximum: int = SIZE_MAX
-    words = 'size, like "512B", "64KiB", "10MiB"'
+    words = 'size, such as "512B", "64KiB" or "10MiB"'
 
     def read(self, value: object) -> int:
         if is_number(value):
@@ -448,7 +451,7 @@ class Size(Kind):
         if not self.minimum <= exact <= self.maximum:
             raise wrong(
                 f"{shown(text)} is out of range",
-                f"{self.write(self.minimum)} to {self.write(self.maximum)}",
+                f"it must be between {self.write(self.minimum)} and {self.write(self.maximum)}",
             )
         return int(exact)
 
@@ -465,7 +468,7 @@ class Size(Kind):
     def _guess(self, text: str) -> str:
         found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([kmgt]?)i?b?", text, re.IGNORECASE)
         if found is None:
-            return 'like "64KiB"'
+            return 'for example "64KiB"'
         return f'write "{found[1]}{found[2].upper()}{"iB" if found[2] else "B"}"'
 
 
@@ -473,7 +476,7 @@ class Size(Kind):
 class ByteRate(Kind):
     """Bytes a second, written with both units: `10KiB/s`; `0` for any."""
 
-    words = 'bytes a second, like "1KiB/s"'
+    words = 'data rate, such as "1KiB/s"'
 
     def read(self, value: object) -> int:
         """Take text with a size and `/s`."""
@@ -483,7 +486,7 @@ class ByteRate(Kind):
         text = self.text(value)
         size, slash, unit = text.partition("/")
         if text != "0" and (not slash or unit != "s"):
-            raise wrong(f"{shown(text)} is not bytes a second", 'like "1KiB/s"')
+            raise wrong(f"{shown(text)} is not a data rate", 'for example "1KiB/s"')
         return Size().read(size)
 
     def write(self, value: int) -> str:
@@ -498,7 +501,7 @@ class ByteRate(Kind):
 class Share(Kind):
     """A share of one, written in percent: `20%`."""
 
-    words = 'share, like "20%"'
+    words = 'percentage, such as "20%"'
 
     def read(self, value: object) -> float:
         """Take text that ends in a percent sign."""
@@ -508,10 +511,10 @@ class Share(Kind):
         text = self.text(value)
         found = _PERCENT.fullmatch(text)
         if found is None:
-            raise wrong(f"{shown(text)} is not a share", 'like "20%"')
+            raise wrong(f"{shown(text)} is not a percentage", 'for example "20%"')
         share = Decimal(found[1]) / 100
         if share > 1:
-            raise wrong(f"{shown(text)} is out of range", '"0%" to "100%"')
+            raise wrong(f"{shown(text)} is out of range", 'it must be between "0%" and "100%"')
         return float(share)
 
     def write(self, value: float) -> str:
@@ -532,11 +535,11 @@ class Name(Kind):
         """Take letters, digits, `_`, `-` and `.`; not what a path would resolve."""
         text = self.text(value)
         if not NAME.fullmatch(text) or text in {".", ".."}:
-            hint = f"letters, digits, _, - and . make names of at most {NAME_MAX}"
+            hint = f'a name must have 1 to {NAME_MAX} letters, digits, "_", "-" or "."'
             if ":" in text:
                 address = text.removeprefix("http://")
-                hint = f'an address stands in [upstream.NAME]: backends = ["{address}"]'
-            raise wrong(f"{shown(text)} is not a name", hint)
+                hint = f'addresses belong in [upstream.NAME]: backends = ["{address}"]'
+            raise wrong(f"{shown(text)} is not a valid name", hint)
         return text
 
     def schema(self) -> dict[str, Any]:
@@ -547,7 +550,7 @@ class Name(Kind):
 class ListenAddress(Kind):
     """Where we accept."""
 
-    words = 'address, like "0.0.0.0:8080", ":8080", "[::1]:80", "unix:/run/app.sock"'
+    words = 'address, such as "0.0.0.0:8080", ":8080", "[::1]:80" or "unix:/run/app.sock"'
 
     def read(self, value: object) -> str:
         """Take an address; the text returned is the same for the same address."""
@@ -565,7 +568,7 @@ class ListenAddress(Kind):
 class BackendAddress(Kind):
     """Where a backend is."""
 
-    words = 'address, like "10.0.0.4:80", "app.example:80", "unix:/run/app.sock"'
+    words = 'address, such as "10.0.0.4:80", "app.example:80" or "unix:/run/app.sock"'
 
     def read(self, value: object) -> str:
         """Take an address; the text returned is the same for the same address."""
@@ -579,7 +582,7 @@ class BackendAddress(Kind):
 class DnsServer(Kind):
     """A server that is asked for names; not by a name, which somebody would have to know."""
 
-    words = 'address, like "10.0.0.2" or "127.0.0.1:5353"'
+    words = 'address, such as "10.0.0.2" or "127.0.0.1:5353"'
 
     def read(self, value: object) -> str:
         """Take an IP address, with a port or without."""
@@ -593,7 +596,7 @@ class DnsServer(Kind):
         except BadAddressError as error:
             raise wrong(str(error), error.hint) from None
         if not address.host:
-            raise wrong(f"{shown(text)} names no server", 'write "127.0.0.1:53"')
+            raise wrong(f"{shown(text)} has no IP address", 'write "127.0.0.1:53"')
         return str(address)
 
 

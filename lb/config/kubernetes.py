@@ -17,33 +17,39 @@ SECRETS: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # Of the pod t
 class ApiServer(Kind):
     """The URL of an API server."""
 
-    words = 'URL, like "https://10.0.0.1:6443"'
+    words = 'URL, such as "https://10.0.0.1:6443"'
 
     def read(self, value: object) -> str:
         """Take one; without TLS only `kubectl proxy` is spoken to."""
         text = Text(empty=True).read(value)
         if text and not text.startswith(("https://", "http://")):
-            raise wrong(f"{shown(text)} is no URL", "kubectl cluster-info names it")
+            raise wrong(
+                f"{shown(text)} is not an http:// or https:// URL",
+                "`kubectl cluster-info` prints the URL of the API server",
+            )
         return text.rstrip("/")
 
 
 class Kubernetes(Section):
-    """One cluster."""
+    """Access to the Kubernetes API, for discovering kubernetes:// backends."""
 
     noun = "[kubernetes]"
 
     server: Annotated[str, ApiServer()] | None = setting(
         None,
-        "Its API server. Left out: the one of the cluster that this is a pod of.",
+        "URL of the Kubernetes API server. When Accord runs in a pod, it defaults to the API"
+        " server of that cluster.",
         "https://10.0.0.1:6443",
     )
     ca: File = setting(
-        f"{SECRETS}/ca.crt", "A PEM file with whom its certificate is from.", "cluster-ca.crt"
+        f"{SECRETS}/ca.crt",
+        "CA certificates (PEM file) for verifying the API server.",
+        "cluster-ca.crt",
     )
     token_file: File = setting(
         f"{SECRETS}/token",
-        "A file with the token of a service account that may list and watch endpointslices; read"
-        " anew each minute.",
+        "File that contains the token of a service account with permission to list and watch"
+        " EndpointSlices. It is read again every minute.",
         "cluster.token",
     )
 

@@ -28,17 +28,24 @@ def live_differences(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> 
             in_file = said.get(key)
             if in_file is None:
                 if backend["ttl"] is None:
-                    lines.append(f"{where} {key}: live, and not in the file{_by(backend)}")
+                    lines.append(
+                        f"{where} {key}: in the running instance, but not in the config"
+                        f" file{_by(backend)}"
+                    )
                 continue
             # A file says nothing of the state: whoever is in it is meant to be active.
             wanted = {name: getattr(in_file, name, "active") for name in FIELDS}
             lines += [
-                f"{where} {key}: {name} is {_word(backend[name])} live,"
-                f" {_word(wanted[name])} in the file{_by(backend)}"
+                f"{where} {key}: {name} is {_word(backend[name])} in the running instance, but"
+                f" {_word(wanted[name])} in the config file{_by(backend)}"
                 for name in FIELDS
                 if backend[name] != wanted[name]
             ]
-        lines += [f"{where} {key}: in the file, and not live" for key in said if key not in live]
+        lines += [
+            f"{where} {key}: in the config file, but not in the running instance"
+            for key in said
+            if key not in live
+        ]
     return lines
 
 
@@ -51,6 +58,8 @@ def _by(backend: Mapping[str, Any]) -> str:
     if backend["changed"] is None:
         return ""
     by = backend["changed"]["by"]
-    who = by["token"] or by["member"] or "somebody"
+    who = by["token"] or by["member"] or "an unknown user"
     note = f": {by['note']}" if by["note"] else ""
-    return f" (by {who}, by {by['source']}, at revision {backend['changed']['revision']}{note})"
+    return (
+        f" (changed by {who} via {by['source']} at revision {backend['changed']['revision']}{note})"
+    )

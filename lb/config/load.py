@@ -116,7 +116,7 @@ def _nowhere(config: Config) -> Iterator[str]:
     for key, output in (("log", config.log.output), ("access_log", config.access_log.output)):
         folder = os.path.dirname(output)
         if folder and not os.path.isdir(folder):
-            yield f"{key}.output: there is no folder {folder}, so nothing would be logged there"
+            yield f"{key}.output: directory {folder} does not exist, so the log cannot be written"
 
 
 def says_instead(path: str, environ: Mapping[str, str]) -> str:

@@ -40,8 +40,8 @@ def _by_host(routes: Mapping[str, Route]) -> Iterator[str]:
         for other, taker in whole.items():
             if not route.listener or not taker.listener or {*route.listener} & {*taker.listener}:
                 yield (
-                    f"route.{name} has no host: for {taker.host[0]}, route.{other} goes before it"
-                    " whatever the path; name the hosts here too"
+                    f"route.{name} has no host, so route.{other} takes precedence for every path"
+                    f" on {taker.host[0]}; to change that, list the hosts in route.{name} too"
                 )
                 break
 
@@ -59,8 +59,9 @@ def _by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
                 likely = prefixes.get(("".join(route.host[:1]), above), ())
                 if taker := next((who for who, each in likely if _takes(each, route)), ""):
                     yield (
-                        f'route.{name}: nothing comes to "{path}", as "{above}" of route.{taker}'
-                        " goes before all patterns; write that one as"
+                        f'route.{name}: "{path}" never matches, because the prefix "{above}" of'
+                        f" route.{taker} takes precedence over regular expressions;"
+                        " write that prefix as"
                         f' ["={above}", "~^{above.replace(".", "[.]")}/"]'
                     )
                     break

@@ -32,7 +32,10 @@ def _opened(named: list[Path], real: list[Path], barred: list[Path]) -> str:
     if first == Path("/root") or first.parent == Path("/home"):
         words = ["install", "-D", "-m", "640", "-g", _group_for(user), "-t", "/etc/lb/certs"]
         copied = shlex.join([*words, *map(str, named)])
-        return f"{first} is somebody's home: `{copied}`, and name what is there then"
+        return (
+            f"{first} is a home directory: copy the files with `{copied}`, then use the copies in"
+            " the config"
+        )
     found = os.stat(first)
     if found.st_uid == user:
         return f"`chmod u+rX {shlex.quote(str(first))}`"
@@ -45,9 +48,12 @@ def _opened(named: list[Path], real: list[Path], barred: list[Path]) -> str:
     made = f"groupadd -rf {KEYS} && " if group == KEYS else ""
     text = f"`{made}chgrp {more}{group} {places} && chmod {more}g+rX {places}`"
     if user in DYNAMIC:
-        return f"{text}, SupplementaryGroups={group} in `systemctl edit lb`, and restart it"
+        return (
+            f"{text}, then add SupplementaryGroups={group} with `systemctl edit lb` and restart"
+            " the service"
+        )
     if shared:
-        return f"{text}, `usermod -aG {group} {_name_of_user(user)}`, and restart lb"
+        return f"{text}, then run `usermod -aG {group} {_name_of_user(user)}` and restart lb"
     return text
 
 

@@ -66,9 +66,9 @@ def section_for(cls: type[Plugin[Any]]) -> type[Section]:
     for each in dataclasses.fields(cls.Config):
         if each.name in OURS:
             raise PluginError(
-                f"{cls.Config.__qualname__}.{each.name} cannot be written: "
-                f"{each.name} is a key of every use",
-                "call it otherwise",
+                f"{cls.Config.__qualname__}.{each.name} cannot be a setting: {each.name} is a"
+                " reserved key of every plugin entry",
+                "rename the field",
             )
     return _section(cls.Config, f"plugin {cls.name}")
 
@@ -146,8 +146,8 @@ def _section(config: type, noun: str) -> type[Section]:
     for each in dataclasses.fields(config):
         if each.name.startswith(NO_KEYS):
             raise PluginError(
-                f"{config.__qualname__}.{each.name} is not for a file to set",
-                f"names of settings do not begin with {' or '.join(NO_KEYS)}",
+                f"{config.__qualname__}.{each.name} is not a valid setting name",
+                f"setting names must not start with {' or '.join(NO_KEYS)}",
             )
         sort = _kind_of(hints[each.name], f"{config.__qualname__}.{each.name}", noun)
         about = str(each.metadata.get("about", ""))
@@ -181,9 +181,9 @@ def _kind_of(sort: Any, where: str, noun: str) -> Any:
     found = PLAIN.get(sort) or _kind_of_several(sort, where, noun)
     if found is None:
         raise PluginError(
-            f"{where} is of a type that no file can hold",
-            "str, int, float, bool, Literal of text, lists, dict[str, ...], dataclasses,"
-            " and what lb.plugin has",
+            f"{where} has a type that cannot be set in a config file",
+            "use str, int, float, bool, a Literal of strings, a list, dict[str, ...], a dataclass,"
+            " or a type from lb.plugin",
         )
     return found
 

@@ -196,7 +196,7 @@ def _judge_use(
     """Return a use with its settings complete, or what is wrong with it; add what it warns of."""
     odd = [key for key in _written_at(tree, place) if str(key).startswith(OWN)]
     if odd:
-        return [Finding((*place, odd[0]), f"{shown(odd[0])} is no key", at_key=True)]
+        return [Finding((*place, odd[0]), f"{shown(odd[0])} is not a valid key", at_key=True)]
     try:
         cls = class_of(entry, use.use)
         values = check(cls, use.settings)
@@ -270,11 +270,13 @@ def _finding(place: Place, cls: type[Plugin[Any]], use: Use, error: ErrorDetails
         case "extra_forbidden":
             key = str(location[-1])
             hint = nearest(key, [*section_for(cls).model_fields, "use", "on_error"])
-            return Finding(path, f'"{key}" is not a key of plugin {cls.name}', hint, at_key=True)
+            return Finding(path, f'unknown key "{key}" in plugin {cls.name}', hint, at_key=True)
         case "missing":
-            return Finding(place, f"plugin {cls.name} needs {location[-1]}", "add it", at_key=True)
+            return Finding(
+                place, f"plugin {cls.name} requires {location[-1]}", "add it", at_key=True
+            )
         case "model_type" | "dict_type" | "model_attributes_type":
-            return Finding(path, "this is not a table", f"write {location[-1]} = {{ ... }}")
+            return Finding(path, "this value must be a table", f"write {location[-1]} = {{ ... }}")
         case _:
             return Finding(path, f"{error['msg'][:1].lower()}{error['msg'][1:]}")
 
@@ -291,8 +293,8 @@ def _unknown(place: Place, name: str, names: list[str], what: str) -> Finding:
     if what == "balancer":
         names = [*POLICIES, *names]
     known = BALANCE.get(name, "") if what == "balancer" else ""
-    hint = known or nearest(name, names) or f"there are {', '.join(names)}"
-    return Finding(place, f"there is no {what} {shown(name)}", hint)
+    hint = known or nearest(name, names) or f"available: {', '.join(names)}"
+    return Finding(place, f"unknown {what} {shown(name)}", hint)
 
 
 def _others_in(config: Config) -> list[tuple[Place, str, str]]:
@@ -371,13 +373,13 @@ def _look_through(folder: Path, known: Catalogue, *, own: bool) -> None:
             known.problems.append(problem_of(error))
             continue
         if not found.names:
-            known.warnings.append(f"{file} has no plugin in it")
+            known.warnings.append(f"{file} does not define a plugin")
         for each in found.names:
             if each in known.files:
                 first = known.files[each]
                 sort, called = each
-                message = f"{sort.replace('_', ' ')} {called} is there twice"
-                again = PluginError(message, f"first in {first.file}", file, found.line)
+                message = f"{sort.replace('_', ' ')} {called} is defined twice"
+                again = PluginError(message, f"first defined in {first.file}", file, found.line)
                 known.problems.append(problem_of(again))
             else:
                 known.files[each] = found
@@ -396,20 +398,20 @@ def read(file: str, *, own: bool = False) -> PluginFile:
     except OSError as error:
         raise PluginError(f"cannot be read: {error.strerror}", file=file) from None
     except UnicodeDecodeError:
-        raise PluginError("not UTF-8", "save it as UTF-8", file) from None
+        raise PluginError("invalid UTF-8", "save it as UTF-8", file) from None
     except (SyntaxError, ValueError) as error:
         line = getattr(error, "lineno", None) or 0
         said = getattr(error, "msg", None) or str(error)
-        raise PluginError(f"not Python: {said}", file=file, line=line) from None
+        raise PluginError(f"invalid Python: {said}", file=file, line=line) from None
     except (RecursionError, MemoryError):
-        raise PluginError("nested too deeply", "write it with less nesting", file) from None
+        raise PluginError("the code is nested too deeply", "reduce the nesting", file) from None
     names = list(_names_in(tree))
     plugins = [each for each in names if each[0] == "plugin"]
     _refuse_names(tree, names, file)
     if len(plugins) > 1:
         raise PluginError(
-            f"two plugins, {plugins[0][1]} and {plugins[1][1]}",
-            "one file, one plugin",
+            f"the file defines two plugins, {plugins[0][1]} and {plugins[1][1]}",
+            "put each plugin in its own file",
             file,
             plugins[1][2],
         )
@@ -454,8 +456,8 @@ def _refuse_names(tree: ast.Module, names: list[tuple[str, str, int]], file: str
     for sort, name, line in names:
         if not NAME.fullmatch(name):
             raise PluginError(
-                f"{shown(name)} is no name of a {sort.replace('_', ' ')}",
-                f"letters, digits, _, - and . make names of at most {NAME_MAX}",
+                f"{shown(name)} is not a valid {sort.replace('_', ' ')} name",
+                f'a name must have 1 to {NAME_MAX} letters, digits, "_", "-" or "."',
                 file,
                 line,
             )
@@ -463,7 +465,10 @@ def _refuse_names(tree: ast.Module, names: list[tuple[str, str, int]], file: str
         # A class that others derive from may go without; alone in its file it is the plugin.
         if isinstance(node, ast.ClassDef) and "Plugin" in map(_base_name, node.bases):
             raise PluginError(
-                f"plugin {node.name} has no name", 'write name = "..." in it', file, node.lineno
+                f"plugin {node.name} has no name",
+                'add name = "..." to the class',
+                file,
+                node.lineno,
             )
 
 
@@ -494,22 +499,22 @@ def _refuse_folder(name: str) -> None:
     except OSError as error:
         raise PluginError(f"{name} cannot be read: {error.strerror}", file=name) from None
     if not stat.S_ISDIR(status.st_mode):
-        raise PluginError(f"{name} is no folder", file=name)
-    _refuse_if_open(name, "folder", status)
+        raise PluginError(f"{name} is not a directory", file=name)
+    _refuse_if_open(name, "directory", status)
 
 
 def _refuse_if_open(name: str, what: str, status: os.stat_result) -> None:
     """Refuse code that somebody else could have written: it runs with our rights."""
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise PluginError(
-            f"others may write into this {what}, and what is in it runs as we do",
+            f"this {what} is writable by other users, who could run code with the privileges of lb",
             f"chmod go-w {name}",
             name,
         )
     if status.st_uid not in (0, os.geteuid()):
         raise PluginError(
-            f"this {what} belongs to another user, and what is in it runs as we do",
-            f"chown it to root, or to who runs lb: {name}",
+            f"this {what} is owned by another user, who could run code with the privileges of lb",
+            f"change the owner of {name} to root or to the user that runs lb",
             name,
         )
 
@@ -519,11 +524,15 @@ def _enable(names: list[str], known: Catalogue) -> None:
     for index, name in enumerate(names):
         at: Place = ("plugins", "enable", index)
         if name not in there:
-            hint = nearest(name, list(there)) or "install the package that has it"
-            known.findings.append(Finding(at, f"no package has a plugin {shown(name)}", hint))
+            hint = nearest(name, list(there)) or "install the package that provides it"
+            known.findings.append(
+                Finding(at, f"no installed package provides plugin {shown(name)}", hint)
+            )
         elif ("plugin", name) in known.files:
             where = known.files["plugin", name].file
-            known.findings.append(Finding(at, f"plugin {name} is there twice", f"also in {where}"))
+            known.findings.append(
+                Finding(at, f"plugin {name} is defined twice", f"also defined in {where}")
+            )
         else:
             known.entries[name] = there[name]
 

@@ -150,14 +150,14 @@ class _Scanner:
         while True:
             start = self._skip(_SPACE)
             if len(parts) == PATH_PARTS_MAX:
-                raise TooDeepError(f"a key has at most {PATH_PARTS_MAX} parts", start)
+                raise TooDeepError(f"a key must not have more than {PATH_PARTS_MAX} parts", start)
             name = self._take(_STRING)
             if name:
                 name = _unquote(name, start)
             else:
                 name = self._take(_BARE_KEY)
                 if not name:
-                    raise ScanError("there is no key here", start)
+                    raise ScanError("expected a key", start)
             parts.append((name, self._place(start)))
             self._skip(_SPACE)
             if not self._text.startswith(".", self._at):
@@ -167,7 +167,7 @@ class _Scanner:
     def _value(self, path: Path) -> None:
         start = self._at
         if len(path) > PATH_PARTS_MAX:
-            raise TooDeepError(f"values are nested more than {PATH_PARTS_MAX} deep", start)
+            raise TooDeepError(f"values are nested more than {PATH_PARTS_MAX} levels deep", start)
         if self._text.startswith("[", start):
             self._list(path)
         elif self._text.startswith("{", start):
@@ -175,7 +175,7 @@ class _Scanner:
         elif not self._take(_STRING):
             scalar = self._take(_SCALAR)
             if not scalar:
-                raise ScanError("there is no value here", start)
+                raise ScanError("expected a value", start)
             self._at = start + len(scalar.rstrip())
         self.found.values[path] = self._place(start)
 
@@ -222,5 +222,5 @@ def _unquote(name: str, offset: int) -> str:
     try:
         value: str = tomllib.loads(f"name = {name}")["name"]
     except tomllib.TOMLDecodeError:
-        raise ScanError("there is no key here", offset) from None
+        raise ScanError("expected a key", offset) from None
     return value

@@ -1,21 +1,30 @@
-"""Every key of the file on one page, made from the schema: `make docs` writes docs/reference/config.md."""
+"""Generates docs/reference/config.md from the config schema; `make docs` runs it."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 
-from lb.config.doc import describe, keys
+from lb.config.doc import HOST_NAME, REQUIRED, describe, keys
 
 HEAD = """\
-# Every key of the config file
+# Configuration reference
 
-Made from the schema by `make docs`; `lb config doc KEY` says the same of one key.
-`lb init` writes a file with all of them, and `lb config schema` is for editors.
-The settings of plugins are on [a page of their own](plugins-included.md).
+This page lists every key of the config file, `lb.toml`, with its type and default.
+It is generated from the config schema by `make docs`.
+
+- `lb config doc KEY` describes one key, with examples.
+- `lb init` writes a commented config file, and `lb check` validates a config file.
+- `lb config schema` prints a JSON Schema for editors.
+
+A dotted key is in a nested table: `limits.headers` can be written `limits = { headers = 50 }`.
+A key that takes a list also accepts a single value.
+Relative file names are relative to the directory of the config file.
+String values can contain [environment variables](environment-variables.md).
+For the settings of each bundled plugin, see the [plugin reference](plugins.md).
 """
-HOST = "this machine's name"
 _TABLE = re.compile(r"  keys:$", re.MULTILINE)
+_LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\$\w+|X-Forwarded-\*')
 
 
 def page() -> str:
@@ -33,20 +42,30 @@ def _lines() -> Iterator[str]:
         first, _, rest = key.partition(".")
         if first != top:
             top = first
-            yield from ("", f"## {text.splitlines()[0]}", "", about, "")
-            yield from ("| key | what it means | type | default |", "|---|---|---|---|")
+            yield from ("", f"## `{text.splitlines()[0]}`", "", _markdown(about))
+            if first == "upstream_defaults":
+                continue  # Its keys are listed under [upstream.NAME].
+            yield ""
+            yield from ("| Key | Description | Type | Default |", "|---|---|---|---|")
         is_table = _TABLE.search(text) is not None
         if is_table and not rest:
             continue
-        kind = "a table" if is_table else _said(text, "type")
-        cells = (f"`{rest or first}`", about, kind, "" if is_table else _said(text, "default"))
+        kind = "table" if is_table else _markdown(_said(text, "type"))
+        default = "" if is_table else _said(text, "default")
+        cells = (f"`{rest or first}`", _markdown(about), kind, default)
         yield f"| {' | '.join(each.replace('|', chr(92) + '|') for each in cells)} |"
+
+
+def _markdown(text: str) -> str:
+    """Format quoted values and section names as code, so that Markdown leaves them alone."""
+    return _LITERAL.sub(lambda found: f"`{found[0].strip('`')}`", text)
 
 
 def _said(text: str, what: str) -> str:
     found = re.search(rf"^  {what}: (.*)$", text, re.MULTILINE)
     value = found[1] if found else ""
-    return f"`{value}`" if what == "default" and value not in ("", "none", HOST) else value
+    is_code = what == "default" and value not in ("", "none", HOST_NAME, REQUIRED)
+    return f"`{value}`" if is_code else value
 
 
 if __name__ == "__main__":

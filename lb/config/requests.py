@@ -51,7 +51,7 @@ class OrPlugin(Kind):
     also: tuple[tuple[str, str], ...] = ()
 
     def describe(self) -> str:
-        return f"{Choice(self.options, self.also).describe()}, or a plugin's"
+        return f"{Choice(self.options, self.also).describe()}, or a name defined by a plugin"
 
     def read(self, value: object) -> str:
         """Take a word of ours, or a name: whether a plugin has that is seen later."""
@@ -69,7 +69,7 @@ class UrlPath(Kind):
     """What a request asks for: a path, with a query where `query` allows one."""
 
     query: bool = False
-    words = 'path, like "/healthz"'
+    words = 'URL path, such as "/healthz"'
 
     def read(self, value: object) -> str:
         """Take a path as it stands in a request line."""
@@ -77,10 +77,10 @@ class UrlPath(Kind):
         if not _PATH.fullmatch(text) or "#" in text:
             path = _BEFORE_PATH.sub("", text.strip(), 1).partition("#")[0]
             path = quote("/" + path, safe=_IN_PATHS)
-            raise wrong(f"{shown(text)} is not a path", write(path) if text else 'like "/x"')
+            raise wrong(f"{shown(text)} is not a path", write(path) if text else 'for example "/x"')
         path, mark, _ = text.partition("?")
         if mark and not self.query:
-            raise wrong("this path cannot have a query", write(path))
+            raise wrong("this path must not have a query string", write(path))
         return text
 
 
@@ -88,14 +88,16 @@ class UrlPath(Kind):
 class PathPattern(Kind):
     """Which paths a route is for: a prefix, `=` and a path, or `~` and a regular expression."""
 
-    words = 'path, like "/v1/", "=/x", "~^/x$"'
+    words = 'path pattern, such as "/v1/", "=/x" or "~^/x$"'
 
     def read(self, value: object) -> str:
         """Take a pattern that could match something."""
         text = self.text(value)
         if text.startswith("~*"):
             pattern = text.removeprefix("~*").strip()
-            raise wrong('"~*" is not how to ignore case here', write(f"~(?i){pattern}"))
+            raise wrong(
+                '"~*" is not supported for case-insensitive matching', write(f"~(?i){pattern}")
+            )
         marked = _NGINX_PATH.fullmatch(text)
         if marked is not None:
             mark = "" if "^" in marked[1] else marked[1][0]
@@ -110,17 +112,17 @@ class PathPattern(Kind):
             raise wrong(f"{shown(text)} is not a path", hint)
         if not text.startswith("~"):
             if "*" in text and not text.startswith("="):
-                raise wrong(f'"*" means nothing in {shown(text)}', _pattern_meant(text))
+                raise wrong(f'"*" is not a wildcard in {shown(text)}', _pattern_meant(text))
             UrlPath().read(text.removeprefix("="))
             try:
                 normal_pattern(text)
             except ClientError as error:
-                raise wrong(f"no request can have this path: {error.message}") from None
+                raise wrong(f"no request can match this path: {error.message}") from None
             return text
         try:
             re.compile(text[1:])
         except (re.error, RecursionError, OverflowError) as error:
-            raise wrong(f"not a regular expression: {error}") from None
+            raise wrong(f"invalid regular expression: {error}") from None
         return text
 
 
@@ -128,14 +130,14 @@ def _pattern_meant(text: str) -> str:
     """Hint at how to write a path with stars: as a prefix, or as a regular expression."""
     prefix = "/" + text.rstrip("*").removeprefix("/")
     if "*" not in prefix:
-        return f"{write(prefix)}: it is a prefix by itself"
+        return f'{write(prefix)}: a path matches as a prefix without "*"'
     start = "^" if text.startswith("/") else ""
     pattern = re.sub(r"(?:\\\*){2,}", ".*", re.escape(text.lstrip("*")))
     pattern = re.sub(r"\\\*", "[^/]*", pattern)
     pattern = re.sub(  # `{jpg,png}`
         r"\\\{([^{},]*,[^{}]*)\\\}", lambda one: f"({one[1].replace(',', '|')})", pattern
     )
-    return f"{write(f'~{start}{pattern}$')}: it is a regular expression"
+    return f"{write(f'~{start}{pattern}$')}, which is a regular expression"
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,12 +150,13 @@ class Location(Kind):
         """Take a URL or a path as it goes out; others fill in what the client asked for."""
         text = self.text(value)
         if not text or not text.isascii() or not text.isprintable():
-            raise wrong(f"{shown(text)} is not a location")
+            raise wrong(f"{shown(text)} is not a valid redirect location")
         filled = _FILLED.search(text)
         if filled is not None:
             raise wrong(
-                f"nothing is filled in for {filled[0]} here",
-                'a plugin does: { use = "redirect", to = "https://{host}{path}?{query}" }',
+                f"placeholders such as {filled[0]} are not supported in location",
+                'use the redirect plugin: { use = "redirect", to = "https://{host}{path}?{query}"'
+                " }",
             )
         return text
 
@@ -162,7 +165,7 @@ class Location(Kind):
 class Method(Kind):
     """A method that we pass on; methods differ by case."""
 
-    words = 'method, like "GET"'
+    words = 'HTTP method, such as "GET"'
 
     def read(self, value: object) -> str:
         """Take any token but one that is surely misspelt: methods are an open set."""
@@ -175,7 +178,7 @@ class Method(Kind):
             hint = write(meant[0]) if meant and not text.startswith("!") else ""
             if len(several := re.findall(r"[A-Z]+", text.upper())) > 1 and "-" not in text:
                 hint = _as_list(several)
-            raise wrong(f"{shown(text)} is not a method", hint)
+            raise wrong(f"{shown(text)} is not a supported HTTP method", hint)
         return text
 
 
@@ -183,7 +186,7 @@ class Method(Kind):
 class Network(Kind):
     """Addresses of clients: a network, one address, or those of a socket file."""
 
-    words = 'network, like "10.0.0.0/8"'
+    words = 'network, such as "10.0.0.0/8"'
 
     def read(self, value: object) -> str:
         """Take a network in its canonical form, or the word "unix"."""
@@ -196,7 +199,7 @@ class Network(Kind):
             hint = ""
             if "host bits" in str(error):
                 meant = unmapped_network(ip_network(text, strict=False))
-                hint = f"{write(str(meant))}, or one address without /"
+                hint = f"{write(str(meant))}, or a single address without a prefix length"
             raise wrong(f"{shown(text)} is not a network", hint) from None
 
 
@@ -204,15 +207,18 @@ class Network(Kind):
 class UpgradeToken(Kind):
     """A protocol that a request may ask to become, in lower case."""
 
-    words = 'protocol, like "websocket"'
+    words = 'protocol, such as "websocket"'
 
     def read(self, value: object) -> str:
         """Take a token; h2c would go past routes, limits and logs, so it never goes on."""
         text = self.text(value).lower()
         if text == "h2c":
-            raise wrong('"h2c" is never passed on', "requests inside it could not be routed")
+            raise wrong(
+                'upgrades to "h2c" are not supported',
+                "requests on the upgraded connection would bypass routing",
+            )
         if TOKEN.fullmatch(text.partition("/")[0]) is None:
-            raise wrong(f"{shown(text)} is not a protocol's name")
+            raise wrong(f"{shown(text)} is not a valid protocol name")
         return text
 
 
@@ -226,7 +232,7 @@ class HeaderName(Kind):
         """Take a token."""
         text = self.text(value)
         if not TOKEN.fullmatch(text):
-            raise wrong(f"{shown(text)} is not the name of a header")
+            raise wrong(f"{shown(text)} is not a valid header name")
         return text.lower()
 
 
@@ -234,7 +240,7 @@ class HeaderName(Kind):
 class Rate(Kind):
     """How often: a number, and of what time."""
 
-    words = 'rate, like "100/s", "30/m"'
+    words = 'rate, such as "100/s" or "30/m"'
 
     def read(self, value: object) -> float:
         """Take a rate; return times a second."""
@@ -243,7 +249,7 @@ class Rate(Kind):
         text = self.text(value)
         found = _RATE.fullmatch(text.replace(" ", ""))
         if found is None or not float(found[1]):
-            hint = 'like "100/s", "30/m", "5000/h"'
+            hint = 'for example "100/s", "30/m" or "5000/h"'
             if meant := _RATE_MEANT.fullmatch(text.lower()):
                 hint = write(f"{meant[1]}/{meant[2]}")
             raise wrong(f"{shown(text)} is not a rate", hint)
@@ -278,7 +284,7 @@ class Number(Kind):
 class Statuses(Kind):
     """Statuses and ranges of them, parted by commas."""
 
-    words = 'statuses, like "200-399" or "200,204"'
+    words = 'status codes, such as "200-399" or "200,204"'
 
     def read(self, value: object) -> str:
         """Take them, one status as a bare number too."""
@@ -288,8 +294,8 @@ class Statuses(Kind):
             found = _STATUSES.fullmatch(part.strip())
             if found is None or not 100 <= int(found[1]) <= int(found[2] or found[1]) <= 599:
                 meant = re.sub(r"\b([1-5])xx\b", r"\g<1>00-\g<1>99", text.lower())
-                hint = write(meant) if meant != text else 'like "200-399"'
-                raise wrong(f"{shown(part.strip())} is not a status", hint)
+                hint = write(meant) if meant != text else 'for example "200-399"'
+                raise wrong(f"{shown(part.strip())} is not a status code or range", hint)
         return text.replace(" ", "")
 
 
@@ -297,13 +303,15 @@ class Statuses(Kind):
 class ErrorStatus(Kind):
     """The status of an error, as the key of a table."""
 
-    words = 'status, like "502"'
+    words = 'status code, such as "502"'
 
     def read(self, value: object) -> str:
         """Take one of 400 to 599."""
         text = self.text(value)
         if re.fullmatch(r"[45]\d\d", text) is None:
-            raise wrong(f"{shown(text)} is not the status of an error", "400 to 599")
+            raise wrong(
+                f"{shown(text)} is not an error status code", "it must be between 400 and 599"
+            )
         return text
 
 
@@ -327,15 +335,15 @@ class BackendHost(Kind):
 class HostPattern(Kind):
     """A host that a route is for: a name, an IP address, or `*.` and a name."""
 
-    words = 'host, like "api.example.com", "*.example.com"'
+    words = 'host, such as "api.example.com" or "*.example.com"'
 
     def read(self, value: object) -> str:
         """Take a host without port, in lower case."""
         text = self.text(value).lower()
         if text in {"*", "_", ""}:
-            raise wrong(f"{shown(text)} is no host", "leave host out to match all")
+            raise wrong(f"{shown(text)} is not a host", "omit host to match all hosts")
         if not text.isascii():
-            raise wrong(f"{shown(text)} is not ASCII", "write its xn-- form")
+            raise wrong(f"{shown(text)} is not ASCII", "use its Punycode (xn--) form")
         if text.startswith("[") and text.endswith("]"):
             with suppress(ValueError):  # What is none fits nothing: `checks` warns of it.
                 return f"[{IPv6Address(text[1:-1])}]"
@@ -343,7 +351,10 @@ class HostPattern(Kind):
         if not is_host_name(text.removeprefix("*.")) and not re.fullmatch(r"[0-9.]+", text):
             hint = _hosts_meant(text)
             if text.endswith(".*") or text.startswith("~"):
-                hint = 'only what stands first may be open, as in "*.example.com"; a list is fine'
+                hint = (
+                    'a wildcard is allowed only at the start, as in "*.example.com"; you can also'
+                    " list several hosts"
+                )
             raise wrong(f"{shown(text)} is not a host", hint)
         return text.removesuffix(".")
 
@@ -363,9 +374,9 @@ def _hosts_meant(text: str) -> str:
         return _as_list(hosts) if hosts else ""
     rest = text.partition("://")[2] or text
     return write(hosts[0]) + (
-        "; what follows it is for path"
+        "; put the rest of the URL in path"
         if "/" in rest.rstrip("/")
-        else "; ports do not count"
+        else "; the port is ignored when matching hosts"
         if ":" in rest and not hosts[0].startswith("[")
         else ""
     )
@@ -380,7 +391,7 @@ class RequestKey(Kind):
     """What of a request decides: the client's address, a header, a cookie, the path."""
 
     plain: tuple[str, ...]
-    words = 'key, like "client_ip", "header:NAME", "cookie:NAME"'
+    words = 'request attribute, such as "client_ip", "header:NAME" or "cookie:NAME"'
 
     def read(self, value: object) -> str:
         """Take one of the plain words, or a source and a name."""
@@ -395,5 +406,7 @@ class RequestKey(Kind):
                 nearest(text, [*self.plain, "header:NAME", "cookie:NAME"]),
             )
         if not TOKEN.fullmatch(name):
-            raise wrong(f"{shown(name)} is not the name of a {source}", f'like "{source}:session"')
+            raise wrong(
+                f"{shown(name)} is not a valid {source} name", f'for example "{source}:session"'
+            )
         return f"header:{name.lower()}" if source == "header" else text

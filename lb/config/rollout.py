@@ -52,12 +52,12 @@ class Rolled:
         """Read it back; ValueError if somebody else wrote it."""
         head, _, text = content.decode().partition("\n")
         if not head.startswith(HEAD):
-            raise ValueError("its first line is not ours")
+            raise ValueError("its first line is not a rollout header")
         what = json.loads(head.removeprefix(HEAD))
         try:
             return cls(int(what["rollout"]), str(what["name"]), text, str(what["instead_of"]))
         except (KeyError, TypeError) as error:
-            raise ValueError(f"its first line lacks {error}") from None
+            raise ValueError(f"its rollout header has no {error} field") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,9 +122,7 @@ def joined(path: str, within: tuple[str, ...] = ()) -> str:
         for name in names:
             more = joined(os.path.join(folder, name), (*within, real))
             if not _BEGINS_WITH_TABLE.match(more):
-                raise ValueError(
-                    f"{name} has keys before its first [table]: write them into {path}"
-                )
+                raise ValueError(f"{name} has keys before its first [table]: move them to {path}")
             rest += f"\n# From {name}\n{more}"
     return rest
 

@@ -15,4 +15,4 @@ def sample() -> str:
     for place in _PLACES:
         if place.is_file():
             return place.read_text(encoding="utf-8")
-    raise OperatorError(f"{_PLACES[0]} is missing", "reinstall Accord from its release file")
+    raise OperatorError(f"{_PLACES[0]} is missing", "reinstall Accord")

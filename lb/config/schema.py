@@ -131,38 +131,48 @@ def host_name() -> str:
 
 
 class Node(Carrier):
-    """This instance; never shared with others."""
+    """Settings of this instance, which are never shared with other cluster members."""
 
     noun = "[node]"
 
     name: Named = restart(
         host_name,
-        "What this instance is called. Unique in its group; default: the host's name.",
+        "Name of this instance. It must be unique within the cluster. Defaults to the host name.",
         "a",
     )
     data_dir: String = restart(
         "lb-data",
-        "Where the registry is kept. Default: $STATE_DIRECTORY, else lb-data beside the file; a"
-        " relative path is beside the file too.",
+        "Directory for persistent state, such as the registry (the replicated record of backends)."
+        " Defaults to $STATE_DIRECTORY if that is set. A relative path is relative to the config"
+        " file.",
         "/var/lib/lb",
     )
     resolver: Several[Annotated[str, DnsServer()]] = setting(
-        [], "DNS servers, ip or ip:port; none: the system's.", ["127.0.0.1:5353"]
+        [],
+        'DNS servers to query, as "IP" or "IP:PORT". If empty, the system\'s DNS servers are used.',
+        ["127.0.0.1:5353"],
     )
     workers: Annotated[int | Literal["auto"], Workers(WORKERS_MAX)] = restart(
         "auto",
-        'How many worker processes; "auto" is one a core, or fewer where a container or a unit is'
-        " given less time.",
+        'Number of worker processes. "auto" starts one per CPU core, or fewer if a container or'
+        " systemd unit has a CPU limit.",
         4,
     )
     shutdown_delay: Seconds = setting(
-        5.0, "At a stop: how long to stay open, yet not ready, so that others notice."
+        5.0,
+        "On shutdown, how long to keep accepting connections while readiness checks fail, so that"
+        " load balancers in front can stop sending traffic. The delay is skipped if nothing polls"
+        " readiness.",
     )
-    drain_timeout: Seconds = setting(30.0, "At a stop: how long what runs may take to finish.")
+    drain_timeout: Seconds = setting(
+        30.0, "On shutdown, how long to wait for in-flight requests to finish."
+    )
     needs_backends: Switch = setting(
-        False, "Not ready while no backend is usable, though no other member reaches any."
+        False,
+        "Fail readiness checks whenever this instance has no usable backend. If false, they fail"
+        " in that case only if another cluster member still has a usable backend.",
     )
-    watch: Switch = setting(False, "Reload by ourselves when a file of the configuration changes.")
+    watch: Switch = setting(False, "Reload automatically when a config file changes.")
     private: list[str] = internal([], "*private")  # See `with_private`.
     public_files: bool = internal(False, "*public_files")
     served_directories: dict[str, str] = internal({}, "*served_directories")  # To real paths.
@@ -175,143 +185,172 @@ class Node(Carrier):
 
 
 class Log(Section):
-    """The daemon's own log: what happens to it, not what it serves."""
+    """The daemon log, which records events and errors. Requests go to the access log."""
 
     noun = "[log]"
 
     level: Annotated[str, Choice(("debug", "info", "warning", "error"))] = restart(
-        "info", "The least severe line to write."
+        "info", "Minimum severity of the messages to log."
     )
     output: Annotated[str, Output(options=("stderr", "stdout"))] = restart(
-        "stderr", 'A path (beside the file, if relative), "stderr" or "stdout".'
+        "stderr",
+        'Destination of the log: "stderr", "stdout" or a file. A relative path is relative to the'
+        " config file.",
     )
     format: Annotated[str, Choice(("text", "json"))] = restart(
-        "text", "For people, or one JSON object a line."
+        "text",
+        'Log format: "text" for human-readable lines, or "json" for one JSON object per line.',
     )
 
 
 class AccessLog(Section):
-    """One line for every exchange."""
+    """The access log, which has one line per request."""
 
     noun = "[access_log]"
 
     output: Annotated[str, Output(options=("stdout", "off"))] = setting(
         "stdout",
-        'A path (beside the file, if relative), "stdout" or "off".',
+        'Destination of the access log: "stdout", a file, or "off" to disable it. A relative path'
+        " is relative to the config file.",
         "/var/log/lb/access.log",
     )
     format: Annotated[str, LogFormat()] = setting(
         "json",
-        '"json", "combined" (as web servers have it), or a template.',
+        'Access log format: "json", "combined" (the combined log format of nginx and Apache), or a'
+        " custom template.",
         "combined",
         '{client} "{method} {path}" {status} {duration_ms} {header:user-agent}',
     )
     redact: Several[String] = setting(
-        [], 'What to leave out: "query", and names of headers.', ["query", "referer"]
+        [],
+        'Data to omit from the access log: "query" for query strings, or the names of headers.',
+        ["query", "referer"],
     )
 
 
 class ListenerLimits(Section):
-    """What a client may ask for at most."""
+    """Limits on client connections and request sizes."""
 
     noun = "a listener's limits"
 
     connections: Annotated[int, Whole(1, CONNECTIONS_MAX)] = setting(
-        10_000, "Open connections of this instance; each worker has its share."
+        10_000,
+        "Maximum number of open client connections on this instance. The limit is divided among"
+        " the workers.",
     )
     header_size: Annotated[int, Size(1024, 1 << 20)] = setting(
-        32 * 1024, "All header lines of a request together; above: 431."
+        32 * 1024, "Maximum total size of a request's headers. Larger requests get a 431 response."
     )
     headers: Annotated[int, Whole(1, 10_000)] = setting(
-        100, "Header lines of a request; above: 431."
+        100, "Maximum number of headers in a request. Requests with more get a 431 response."
     )
     request_line: Annotated[int, Size(64, 1 << 20)] = setting(
-        8 * 1024, "The request line; above: 414."
+        8 * 1024, "Maximum length of the request line. Longer requests get a 414 response."
     )
     connections_per_client: Annotated[int, Whole(0, CONNECTIONS_MAX)] = setting(
         0,
-        "Open connections from one address (of IPv6: from one /64), dealt out to workers as well;"
-        " above: 429. 0: no limit.",
+        "Maximum number of open connections from one client IP address (for IPv6, from one /64"
+        " network). The limit is divided among the workers. Further connections get a 429"
+        " response. 0 means no limit.",
     )
     body_rate: Annotated[int, ByteRate()] = setting(
-        0, "How fast a body must come, given 5 s; slower: 408. 0: any."
+        0,
+        "Minimum upload rate for a request body, with a grace period of 5 seconds. Slower requests"
+        ' get a 408 response. "0" means no minimum.',
     )
 
 
 class ListenerTimeouts(Section):
-    """How long a client may take."""
+    """Timeouts for client connections."""
 
     noun = "a listener's timeouts"
 
     header: SomeSeconds = setting(
-        10.0, "From the first byte of a request to the end of its head; then 408."
+        10.0,
+        "Time allowed for receiving a request's headers, counted from its first byte. Slower"
+        " requests get a 408 response.",
     )
-    stall: SomeSeconds = setting(30.0, "How long a body may make no progress, either way.")
-    idle: SomeSeconds = setting(75.0, "How long a connection is kept open between requests.")
+    stall: SomeSeconds = setting(
+        30.0,
+        "Maximum time without progress while reading a request body from the client or writing a"
+        " response body to it.",
+    )
+    idle: SomeSeconds = setting(
+        75.0, "How long an idle keep-alive connection stays open between requests."
+    )
 
 
 class Listener(Carrier):
-    """An address that we accept clients on."""
+    """A listener, which accepts client connections on one or more addresses."""
 
     noun = "a listener"
 
     address: Annotated[list[Annotated[str, ListenAddress()]], OrOne(), Field(min_length=1)] = (
-        setting(..., "Where to accept; one address or several.", "0.0.0.0:8080")
+        setting(..., "Address to listen on, or a list of addresses.", "0.0.0.0:8080")
     )
-    upstream: Named | None = setting(None, "Where a request goes that no route matches.", "app")
+    upstream: Named | None = setting(
+        None, "Default upstream, which receives the requests that match no route.", "app"
+    )
     tls: Several[Certificate] = setting(
         [],
-        "Speak TLS, by these certificates; the name that a client asks for decides, and who asks"
-        " for none of them gets the first. Read again when the files change.",
+        "Enable TLS with these certificates. The certificate is selected by server name (SNI), and"
+        " the first one is the default. Certificates are reloaded when their files change.",
         {"cert": "example.pem", "key": "example.key"},
         {"acme": ["example.com"]},
     )
-    tls_min: Annotated[str, Choice(("1.2", "1.3"))] = setting(
-        "1.2", "The oldest version of TLS to speak."
-    )
+    tls_min: Annotated[str, Choice(("1.2", "1.3"))] = setting("1.2", "Minimum TLS version.")
     client_auth: Annotated[str, Choice(("none", "request", "require"))] = setting(
         "none",
-        "Whether clients have to show a certificate; its subject goes to backends in"
-        " X-Client-Cert-Subject.",
+        'Client certificate authentication (mTLS): "none" disables it, "request" makes a'
+        ' certificate optional, and "require" makes it mandatory. The certificate\'s subject is'
+        " sent to backends in the X-Client-Cert-Subject header.",
     )
     client_ca: File | None = setting(
         None,
-        "A PEM file with the authorities that clients' certificates must come from.",
+        "CA certificates (PEM file) for verifying client certificates.",
         "clients-ca.pem",
     )
     ready_path: Annotated[str, UrlPath()] | None = setting(
-        None, "A path that the worker itself answers, with 503 once we stop.", "/-/ready"
+        None,
+        "URL path of a readiness check that Accord answers itself on this listener. It returns 503"
+        " once shutdown begins.",
+        "/-/ready",
     )
     trusted_proxies: Several[Annotated[str, Network()]] = setting(
         [],
-        'Whose X-Forwarded-* are believed: networks, addresses, or "unix".',
+        "Proxies whose X-Forwarded-* and PROXY protocol headers are trusted: networks, IP"
+        ' addresses, or "unix" for clients on a Unix socket.',
         ["10.0.0.0/8", "::1"],
     )
     proxy_protocol: Switch = setting(
         False,
-        "Connections begin with a PROXY header (version 1 or 2), before TLS too; only"
-        " trusted_proxies get in.",
+        "Require a PROXY protocol header (version 1 or 2) at the start of each connection, before"
+        " any TLS handshake. Only trusted_proxies can then connect.",
     )
     http2: Switch = setting(
         True,
-        "Speak HTTP/2 with clients that offer it: in the TLS handshake, or from the first octet"
-        " on.",
+        "Enable HTTP/2 for clients, negotiated by ALPN with TLS, or with prior knowledge (h2c)"
+        " without TLS.",
     )
-    limits: ListenerLimits = setting(ListenerLimits(), "What a client may ask for at most.")
-    timeouts: ListenerTimeouts = setting(ListenerTimeouts(), "How long a client may take.")
+    limits: ListenerLimits = setting(
+        ListenerLimits(), "Limits on client connections and request sizes."
+    )
+    timeouts: ListenerTimeouts = setting(ListenerTimeouts(), "Timeouts for client connections.")
 
     plugins: Several[Use] = setting(
-        [], "What every request that comes here passes, in this order.", ["request_id"]
+        [], "Plugins that run, in this order, for every request on this listener.", ["request_id"]
     )
     error_pages: dict[Annotated[str, ErrorStatus()], File] = setting(
         {},
-        "HTML files for errors that no backend answered, by status. In them {status}, {reason},"
-        " {id} (the access log's), {upstream} and {detail} are filled in.",
+        "Custom HTML pages, by status code, for the errors that Accord generates itself. A page"
+        " can use the placeholders {status}, {reason}, {id} (the request ID in the access log),"
+        " {upstream} and {detail}.",
         {"502": "down.html", "503": "down.html", "504": "down.html"},
     )
     replace_errors: Several[Annotated[int, Whole(400, 599)]] = setting(
         [],
-        "Statuses at which a backend's own answer gives way to the page of error_pages.",
+        "Status codes for which a backend's response is also replaced with the page from"
+        " error_pages.",
         [502, 503],
     )
     pages: dict[str, dict[str, str]] = internal({}, "*pages")
@@ -322,7 +361,7 @@ class Listener(Carrier):
             if str(status) not in self.error_pages:
                 raise wrong(
                     f"error_pages has no page for {status}",
-                    f'add {status} = "{status}.html" there',
+                    f'add {status} = "{status}.html" to error_pages',
                     at=("replace_errors",),
                 )
         return self
@@ -331,7 +370,7 @@ class Listener(Carrier):
     def _somebody_is_believed(self) -> Listener:
         if self.proxy_protocol and not self.trusted_proxies:
             raise wrong(
-                "nobody's PROXY header would be believed, so nobody would get in",
+                "proxy_protocol requires trusted_proxies; otherwise every connection is rejected",
                 'add trusted_proxies = ["10.0.0.0/8"]',
                 at=("proxy_protocol",),
             )
@@ -344,16 +383,16 @@ class Listener(Carrier):
                 if key in self.model_fields_set and getattr(self, key) != (
                     type(self).model_fields[key].default
                 ):
-                    raise wrong(f"{key} means nothing without tls", "add tls", at=(key,))
+                    raise wrong(f"{key} has no effect without tls", "add tls", at=(key,))
         elif self.client_auth != "none" and self.client_ca is None:
             raise wrong(
-                "nobody's certificate could be checked",
+                "client_auth requires client_ca to verify client certificates",
                 'add client_ca = "clients-ca.pem"',
                 at=("client_auth",),
             )
         elif self.client_auth == "none" and self.client_ca is not None:
             raise wrong(
-                'client_ca means nothing while client_auth is "none"',
+                'client_ca has no effect while client_auth is "none"',
                 'add client_auth = "require"',
                 at=("client_ca",),
             )
@@ -361,35 +400,38 @@ class Listener(Carrier):
 
 
 class Cache(Section):
-    """Where answers are kept that backends allow to be kept: see a route's cache."""
+    """The HTTP response cache. Enable caching with the `cache` key of a route."""
 
     noun = "[cache]"
 
     memory: Bytes = setting(
         64 * 1024 * 1024,
-        "How much this instance keeps; each worker has its share. What is asked for least leaves"
-        " first.",
+        "Maximum memory for cached responses on this instance, divided among the workers. When the"
+        " cache is full, the least used responses are evicted first.",
     )
 
 
 class RouteCache(Section):
-    """What a route keeps of its backends' answers, for all who ask the same."""
+    """HTTP caching of a route's responses."""
 
     noun = "a route's cache"
 
     default_ttl: Seconds = setting(
         0.0,
-        "Of a 200 or 301 that says nothing of caching, to a request without a cookie or a login;"
-        ' "0s": not kept.',
+        "How long to cache a 200 or 301 response that has no caching headers, if the request has"
+        ' no cookie or credentials. With "0s", such responses are not cached.',
         "1s",
     )
     stale: Seconds = setting(
         0.0,
-        "How long past its end an answer may stand in: while a new one is fetched, and while"
-        " backends fail.",
+        "How long an expired response may still be served while it is being refreshed or while the"
+        " backends are failing.",
         "1m",
     )
-    body_max: Bytes = setting(1024 * 1024, "Larger bodies pass, and are not kept.")
+    body_max: Bytes = setting(
+        1024 * 1024,
+        "Maximum size of a response body to cache. Larger responses are forwarded but not cached.",
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -398,22 +440,28 @@ class RouteCache(Section):
 
 
 class Respond(Section):
-    """An answer of our own, given instead of asking an upstream."""
+    """A fixed response that Accord returns without contacting an upstream."""
 
-    noun = "an answer"
+    noun = "a fixed response"
 
-    status: Annotated[int, Whole(200, 599)] = setting(..., "The status.", 308)
+    status: Annotated[int, Whole(200, 599)] = setting(..., "HTTP status code of the response.", 308)
     location: Annotated[str, Location()] | None = setting(
-        None, "Where a redirect leads.", "https://example.com/"
+        None, "Redirect target, sent in the Location header.", "https://example.com/"
     )
-    body: Annotated[str, Served(lines=True, empty=True)] = setting("", "The body, as plain text.")
+    body: Annotated[str, Served(lines=True, empty=True)] = setting(
+        "", "Response body, sent as plain text."
+    )
 
     @model_validator(mode="after")
     def _status_fits(self) -> Respond:
         if self.status in REDIRECTS and self.location is None:
-            raise wrong(f"a {self.status} needs a location", 'add location = "https://..."')
+            raise wrong(
+                f"a {self.status} response requires a location", 'add location = "https://..."'
+            )
         if self.status in BODILESS and self.body:
-            raise wrong(f"a {self.status} has no body", "leave body out", at=("body",))
+            raise wrong(
+                f"a {self.status} response must not have a body", "remove body", at=("body",)
+            )
         return self
 
 
@@ -429,41 +477,55 @@ Target = Annotated[
 
 
 class Route(Section):
-    """Which requests go to which upstream. Without conditions: all."""
+    """A route, which decides how matching requests are handled. By default, it matches all."""
 
     noun = "a route"
 
-    listener: Several[Named] = setting([], "Only on these listeners; default: all.", ["secure"])
+    listener: Several[Named] = setting(
+        [],
+        "Match only requests on these listeners. By default, the route applies to all listeners.",
+        ["secure"],
+    )
     host: Several[Annotated[str, HostPattern()]] = setting(
-        [], "Only for these hosts.", ["api.example.com", "*.api.example.com"]
+        [],
+        'Match only requests for these host names. A name can start with the wildcard "*.".',
+        ["api.example.com", "*.api.example.com"],
     )
     path: Several[Annotated[str, PathPattern()]] = setting(
         [],
-        'Only for these paths: "/v1" is a prefix of whole segments, "=/x" exact, "~^/x$" a'
-        " regular expression. Compared with the normalised path.",
+        'Match only requests for these paths: "/v1" is a prefix of whole path segments, "=/x" is'
+        ' an exact match, and "~^/x$" is a regular expression. The request path is normalised'
+        " before matching.",
         "/v1/",
         ["/v1/", "/v2/"],
     )
     method: Several[Annotated[str, Method()]] = setting(
-        [], "Only these methods; others get 405.", ["GET", "POST"]
+        [],
+        "Match only these HTTP methods. Requests with other methods get a 405 response unless"
+        " another route matches them.",
+        ["GET", "POST"],
     )
     header: dict[Annotated[str, HeaderName()], Annotated[str, Expected()]] = setting(
-        {}, "Only where these headers have exactly these values.", {"x-canary": "1"}
+        {},
+        "Match only requests in which these headers have exactly these values.",
+        {"x-canary": "1"},
     )
     upstream: Target | None = setting(
         None,
-        "Where it goes: an upstream, or a table of upstreams and shares.",
+        "Upstream that receives the requests. For a traffic split (canary), use a table of"
+        " upstreams and percentages that add up to 100%.",
         "api",
         {"api": "99%", "canary": "1%"},
     )
     split_by: Annotated[str, RequestKey(("client_ip",))] = setting(
         "client_ip",
-        'What keeps a client on one side of a split: "client_ip", "cookie:NAME" or "header:NAME";'
-        " who has no such one goes by address.",
+        "Request attribute that keeps a client on the same upstream of a traffic split:"
+        ' "client_ip", "cookie:NAME" or "header:NAME". If the cookie or header is missing, the'
+        " client IP address is used.",
     )
     respond: Respond | None = setting(
         None,
-        "An answer of our own, instead of an upstream.",
+        "Return a fixed response or redirect instead of forwarding the request to an upstream.",
         {"status": 308, "location": "https://example.com/"},
     )
     files: File | None = served.FILES
@@ -474,25 +536,33 @@ class Route(Section):
     )
     external_symlinks: Switch = served.LINKS
     body_max: Bytes | None = setting(
-        None, "The largest request body; above: 413. Default: none.", "10MiB"
+        None,
+        "Maximum size of a request body. Larger requests get a 413 response. By default, there is"
+        " no limit.",
+        "10MiB",
     )
-    timeout: Seconds = setting(0.0, 'For the whole exchange, retries included; "0s": none.')
+    timeout: Seconds = setting(
+        0.0,
+        'Timeout for the entire request and response, including retries. "0s" means no timeout.',
+    )
     upgrade: Several[Annotated[str, UpgradeToken()]] = setting(
         ["websocket"],
-        "What a request may ask to become; any other Upgrade is taken off it.",
+        "Protocols that a request may upgrade to. An Upgrade header for any other protocol is"
+        " removed.",
         ["websocket"],
     )
     cache: RouteCache | None = setting(
         None,
-        "Keep answers that backends mark as for all, and give them to who asks next; true, or a"
-        " table.",
+        "Cache the responses that backends mark as cacheable. Set it to true, or to a table of"
+        " cache settings.",
         True,
         {"default_ttl": "1s", "stale": "1m"},
     )
 
     plugins: Several[Use] = setting(
         [],
-        "What its requests pass, in this order, after the listener's.",
+        "Plugins that run, in this order, for requests on this route. They run after the"
+        " listener's plugins.",
         [{"use": "rate_limit", "rate": "100/s"}],
     )
 
@@ -507,7 +577,11 @@ class Route(Section):
         seen: set[str] = set()
         for name in value if isinstance(value, dict) else ():
             if str(name).lower() in seen:
-                raise wrong(f"{shown(name)} is here twice", "case makes no difference", at=(name,))
+                raise wrong(
+                    f"{shown(name)} is listed twice",
+                    "header names are case-insensitive",
+                    at=(name,),
+                )
             seen.add(str(name).lower())
         return value
 
@@ -515,24 +589,24 @@ class Route(Section):
     def _fits(self) -> Route:
         if self.upstream is not None and self.respond is not None:
             raise wrong(
-                "a route has an upstream or an answer, not both",
-                "leave one out",
+                "a route must not have both upstream and respond",
+                "remove one of them",
                 at=("respond",),
             )
         served.judge_files(self)
         if self.upstream is None and self.respond is None and self.files is None:
-            hint = "give it an upstream, files or respond"
+            hint = "add upstream, files or respond"
             if self.plugins:
-                hint += ", such as { status = 404 } for what no plugin answers"
-            raise wrong("this route leads nowhere", hint)
+                hint += ", such as { status = 404 } for requests that no plugin answers"
+            raise wrong("this route has no destination", hint)
         if self.upstream is None and self.cache is not None:
-            raise wrong("cache means nothing without an upstream", "leave it out", at=("cache",))
+            raise wrong("cache has no effect without an upstream", "remove it", at=("cache",))
         if isinstance(self.upstream, dict):
             total = sum(self.upstream.values())
             if abs(total - 1) > 1e-6:
                 raise wrong(
-                    f"these shares make {Share().write(round(total, 6))}",
-                    "they must make 100%",
+                    f"the percentages add up to {Share().write(round(total, 6))}",
+                    "they must add up to 100%",
                     at=("upstream",),
                 )
         return self
@@ -563,30 +637,54 @@ class Route(Section):
 
 
 class Config(Section):
-    """All of it."""
+    """The Accord config file."""
 
-    noun = "this file"
+    noun = "the config file"
 
     serial: Annotated[int, Whole(0, 2**53)] | None = setting(
-        None, "Raise it so that a new machine's file may change the registry."
+        None,
+        "Version number of this config file. Increase it to let the config file of a new cluster"
+        " member change the backends that are already in the registry (the replicated record of"
+        " backends).",
     )
-    node: Node = setting(Node(), "This instance.")
-    admin: Admin = setting(Admin(), "Where operators talk to it.")
-    log: Log = setting(Log(), "The daemon's own log.")
-    access_log: AccessLog = setting(AccessLog(), "One line for every exchange.")
+    node: Node = setting(
+        Node(), "Settings of this instance, which are never shared with other cluster members."
+    )
+    admin: Admin = setting(
+        Admin(), "The admin API, which serves the CLI, the dashboard and the metrics."
+    )
+    log: Log = setting(Log(), "The daemon log, which records events and errors.")
+    access_log: AccessLog = setting(AccessLog(), "The access log, which has one line per request.")
     cluster: Group | None = restart(
-        None, "The instances that agree on backends. Left out: a group of one."
+        None,
+        "Clustering: replicate the backends and their state between instances. Without this"
+        " section, the instance runs standalone.",
     )
-    acme: Acme = setting(Acme(), "Who is asked for certificates by ACME.")
-    kubernetes: Kubernetes = setting(Kubernetes(), "Whose services kubernetes:// addresses are.")
-    plugins: Plugins = setting(Plugins(), "Where plugins come from.")
-    cache: Cache = setting(Cache(), "Where answers are kept.")
-    listener: dict[Named, Listener] = setting({}, "Addresses that we accept clients on.")
-    route: dict[Named, Route] = setting({}, "Which requests go to which upstream.")
-    upstream: dict[Named, Upstream] = setting({}, "Named sets of backends.")
+    acme: Acme = setting(
+        Acme(), "The ACME CA for automatic HTTPS certificates. The default is Let's Encrypt."
+    )
+    kubernetes: Kubernetes = setting(
+        Kubernetes(), "Access to the Kubernetes API, for discovering kubernetes:// backends."
+    )
+    plugins: Plugins = setting(
+        Plugins(), "Plugin sources, and the plugins that run for all requests."
+    )
+    cache: Cache = setting(
+        Cache(), "The HTTP response cache. Enable caching with the `cache` key of a route."
+    )
+    listener: dict[Named, Listener] = setting({}, "Listeners, which accept client connections.")
+    route: dict[Named, Route] = setting(
+        {},
+        "Routes, which match requests and decide how to handle them. The most specific route wins,"
+        " regardless of the order in the file.",
+    )
+    upstream: dict[Named, Upstream] = setting(
+        {}, "Upstreams, which are named pools of backend servers."
+    )
     upstream_defaults: Upstream | None = setting(
         None,
-        "What every [upstream.NAME] has that does not say otherwise, key by key.",
+        "Default settings for all upstreams. It accepts every key of [upstream.NAME] except"
+        " backends, and an upstream can override each key.",
         {"balance": "least_requests", "health": {"path": "/healthz"}},
     )
 
@@ -612,7 +710,11 @@ class Config(Section):
     @classmethod
     def _backends_are_not_shared(cls, value: Upstream | None) -> Upstream | None:
         if value is not None and value.backends is not None:
-            raise wrong("backends belong to one upstream", "write [upstream.NAME]", ("backends",))
+            raise wrong(
+                "backends cannot be set in [upstream_defaults]",
+                "move them to an [upstream.NAME] table",
+                ("backends",),
+            )
         return value
 
 

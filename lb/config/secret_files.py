@@ -94,7 +94,7 @@ class _Reading:
         if token.token_file is None:
             if not token.token:
                 hint = f'add token_file = "{token.name}.token"'
-                self._found(path, f'there is no token for "{token.name}"', hint)
+                self._found(path, f'token "{token.name}" has neither token nor token_file', hint)
             return token
         what = f"admin.tokens {token.name}"
         return self._filled(token, (*path, "token_file"), TokenText(), "token", what)
@@ -106,7 +106,11 @@ class _Reading:
         if name is None:
             return section
         if getattr(section, filled):
-            self._found(path, f"a {noun} stands here or in a file, not both", "leave one out")
+            self._found(
+                path,
+                f"the {noun} must be set either inline or in a file, not both",
+                "remove one of them",
+            )
             return section
         text = self._read(path, name, what or ".".join(map(str, path)))
         try:
@@ -124,26 +128,24 @@ class _Reading:
             base = os.path.basename(name)
             if len(base) >= SHORT and "." not in base:  # Files are not called so, and secrets are.
                 key = str(path[-1])
-                message = "there is no such file, and it may be the secret itself"
-                hint = f"that goes into {key.removesuffix('_file')}, without _file"
+                message = "no such file; the value looks like a secret rather than a file name"
+                hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
                 self.findings.append(Finding(path, message, hint, secret=True))
                 return ""
             reason = excuse(error)
         except OSError as error:
             reason, hint = excuse(error), cure(error, name)
         except UnicodeDecodeError:
-            reason = "not UTF-8"
+            reason = "invalid UTF-8"
         except ValueError as error:
             reason = str(error)
         else:
             with suppress(OSError):  # It may be gone again, as while somebody replaces it.
                 if os.stat(name).st_mode & 0o007:
-                    self.odd.append(
-                        f"{name} may be read by everybody on this machine: `chmod o=` ends that"
-                    )
+                    self.odd.append(f"{name} is world-readable: restrict it with `chmod o=`")
             if text.strip():
                 return text
-            reason = "it is empty"
+            reason = "the file is empty"
         self._found(path, f"{name}: {reason}", hint)
         return ""
 

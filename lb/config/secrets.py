@@ -107,7 +107,9 @@ class Secret(Kind):
     def text(self, value: object) -> str:
         """Take text, and repeat nothing that is none: a number may be the secret."""
         if not isinstance(value, str):
-            raise wrong("a secret is text", "write it in quotes" if is_number(value) else "")
+            raise wrong(
+                "a secret must be a string", "write it in quotes" if is_number(value) else ""
+            )
         return value
 
     def write(self, value: Any) -> Any:
@@ -118,11 +120,14 @@ class Secret(Kind):
         """Take one secret."""
         text = revealed(self.text(value)).strip()
         if text == HIDDEN:
-            raise wrong(f"{HIDDEN} stands for a secret that was left out", "write the secret")
+            raise wrong(
+                f"{HIDDEN} is the placeholder for a redacted secret",
+                "replace it with the real secret",
+            )
         if not text.isprintable():
-            raise wrong("a secret has no control characters")
+            raise wrong("a secret must not contain control characters")
         if len(text) > self.length_max:
-            raise wrong(f"a secret has at most {self.length_max} characters")
+            raise wrong(f"a secret must not be longer than {self.length_max} characters")
         return SecretText(text)
 
 
@@ -130,16 +135,16 @@ class Secret(Kind):
 class SharedSecrets(Secret):
     """What members of a group share: a line each, the first is the one that is sent."""
 
-    words = "text; several lines while rotating: the first is sent, all are accepted"
+    words = "secret string; two lines during rotation"
 
     def read(self, value: object) -> tuple[str, ...]:
         """Take lines of text, or a list of them."""
         lines = value if isinstance(value, list | tuple) else self.text(value).splitlines()
         found = tuple(text for each in lines if (text := self.one(each)))
         if not found and value not in ([], (), ""):
-            raise wrong("there is no secret in it")
+            raise wrong("the secret is empty")
         if len(found) > SECRETS_MAX:
-            raise wrong(f"these are {len(found)} secrets", f"at most {SECRETS_MAX}")
+            raise wrong(f"too many secrets: {len(found)}", f"the maximum is {SECRETS_MAX}")
         return found
 
     def unknown(self) -> tuple[str, ...]:
@@ -158,7 +163,7 @@ class SharedSecrets(Secret):
 class PlainSecret(Secret):
     """One secret, kept as it is: who holds it needs it so."""
 
-    words = "text that is never shown"
+    words = "secret string"
 
     def read(self, value: object) -> str:
         """Take it; none is one that is empty."""
@@ -169,13 +174,16 @@ class PlainSecret(Secret):
 class Expected(Secret):
     """What a request has to show: a word for some, and for others what proves who sends it."""
 
-    words = "text"
+    words = "string"
 
     def read(self, value: object) -> str:
         """Take it as it is, spaces included."""
         text = Text(empty=True).read(value)
         if text == HIDDEN:
-            raise wrong(f"{HIDDEN} stands for a value that was left out", "write the value")
+            raise wrong(
+                f"{HIDDEN} is the placeholder for a redacted value",
+                "replace it with the real value",
+            )
         return text
 
     def hidden(self, value: str) -> str:
@@ -187,7 +195,7 @@ class Expected(Secret):
 class TokenText(Secret):
     """A bearer token; its digest is all that is kept of it."""
 
-    words = 'text without spaces, or "sha256:" and its digest in hexadecimal'
+    words = 'secret string without spaces, or "sha256:" followed by a hexadecimal digest'
 
     def read(self, value: object) -> str:
         """Take a token, or the digest of one."""
@@ -197,12 +205,14 @@ class TokenText(Secret):
         if text.startswith("sha256:"):
             if DIGEST.fullmatch(text) is None:
                 raise wrong(
-                    "this is no SHA-256", 'write "sha256:" and 64 hexadecimal digits, in lower case'
+                    "this is not a valid SHA-256 digest",
+                    'write "sha256:" followed by 64 lowercase hexadecimal digits',
                 )
             return text
         if not text.isascii() or " " in text:
             raise wrong(
-                "a token is of ASCII, without spaces", "like what openssl rand -hex 32 says"
+                "a token must contain only ASCII characters and no spaces",
+                "generate one with `openssl rand -hex 32`",
             )
         return SecretText(digest_of(text))
 
@@ -254,12 +264,12 @@ def weak(tree: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
             written[f"admin.tokens {each.get('name', '')}"] = each["token"]
     for what, text in written.items():
         if any(0 < len(line.strip()) < SHORT for line in text.splitlines()):
-            yield f"{what} has less than {SHORT} characters: it could be guessed"
+            yield f"{what} is shorter than {SHORT} characters and could be guessed"
 
 
 def read_file(name: str) -> str:
     """Read a file that holds a secret. OSError, UnicodeDecodeError or ValueError if it cannot."""
     content = read_named(name, FILE_BYTES_MAX)
     if len(content) > FILE_BYTES_MAX:
-        raise ValueError("it is too large for a secret")
+        raise ValueError("the file is too large for a secret")
     return content.decode()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
@@ -35,7 +35,7 @@ def require_pair(cert: str, key: str) -> None:
     """Refuse a certificate without its key, and a key alone."""
     if bool(cert) != bool(key):
         there, missing = ("cert", "key") if cert else ("key", "cert")
-        raise wrong(f"{there} needs its {missing}", f"add {missing}", at=(there,))
+        raise wrong(f"{there} requires {missing}", f"add {missing}", at=(there,))
 
 
 def setting(default: Any, text: str, *examples: Any, **more: Any) -> Any:
@@ -57,6 +57,14 @@ def internal(default: Any, alias: str) -> Any:
 def keys_of(section: type[Section]) -> dict[str, FieldInfo]:
     """Return the keys that a file may write into a section."""
     return {name: field for name, field in section.model_fields.items() if not _is_internal(field)}
+
+
+def section_in(annotation: Any) -> type[Section] | None:
+    """Find the section in `dict[str, Listener]`, `Health | None`, `list[Backend] | None`."""
+    if isinstance(annotation, type) and issubclass(annotation, Section):
+        return annotation
+    inner = (section_in(each) for each in get_args(annotation))
+    return next((section for section in inner if section is not None), None)
 
 
 def _is_internal(field: FieldInfo) -> bool:

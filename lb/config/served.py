@@ -21,23 +21,24 @@ LOOKED_MAX: Final = 1_000  # names of a folder, for one that can't be read
 
 FILES: Final = setting(
     None,
-    "A folder whose files answer: what follows the route's path is looked for there. What is not"
-    " there goes to `upstream`, if there is one.",
+    "Directory to serve static files from. The part of the request path after the route's path is"
+    " looked up in it. If the file does not exist and the route has an `upstream`, the request is"
+    " forwarded there.",
     "/srv/shop/static",
 )
 MISSING: Final = setting(
     None,
-    "The page of `files` that answers, uncached, whoever asks for a page that is not there;"
-    " `404.html` does it with this status.",
+    "Page in `files` to serve, uncached, when a requested page does not exist, as single-page"
+    " applications need. A page named `404.html` is sent with status 404.",
     "/index.html",
 )
 CACHE_CONTROL: Final = setting(
-    None, "What `files` say to caches.", "public, max-age=31536000, immutable"
+    None, "Cache-Control header to send with static files.", "public, max-age=31536000, immutable"
 )
 TYPES: Final = setting(
-    {}, "More types of `files`, by what their names end in.", {"usdz": "model/vnd.usdz+zip"}
+    {}, "Additional MIME types for static files, by file extension.", {"usdz": "model/vnd.usdz+zip"}
 )
-LINKS: Final = setting(False, "Whether links among `files` may lead out of their folder.", True)
+LINKS: Final = setting(False, "Follow symlinks that point outside the `files` directory.", True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class FieldValue(Served):
         """Take what every client can read."""
         text = Served().read(value)
         if not text.isascii():
-            raise wrong(f"{shown(text)} is not ASCII, which headers are")
+            raise wrong(f"{shown(text)} is not ASCII, which header values must be")
         return text
 
 
@@ -56,13 +57,13 @@ class FieldValue(Served):
 class Ending(Kind):
     """What a file's name ends in."""
 
-    words = 'ending, like "pdf"'
+    words = 'file extension, such as "pdf"'
 
     def read(self, value: object) -> str:
         """Take it with or without its dot."""
         text = self.text(value).removeprefix(".").lower()
         if not text or "." in text or "/" in text:
-            raise wrong(f"{shown(value)} is not what follows a name's last dot")
+            raise wrong(f"{shown(value)} is not a valid file extension")
         return text
 
 
@@ -70,14 +71,14 @@ class Ending(Kind):
 class ContentType(FieldValue):
     """What a file is."""
 
-    words = 'type, like "application/pdf"'
+    words = 'MIME type, such as "application/pdf"'
 
     def read(self, value: object) -> str:
         """Take a type, with its parameters."""
         text = FieldValue.read(self, value)
         kind, slash, rest = text.partition("/")
         if not slash or not kind or not rest or " " in text.partition(";")[0].strip():
-            raise wrong(f"{shown(text)} is not a type", write("application/octet-stream"))
+            raise wrong(f"{shown(text)} is not a MIME type", write("application/octet-stream"))
         return text
 
 
@@ -86,16 +87,22 @@ def judge_files(route: Route) -> None:
     if route.files is None:
         for key in ("fallback", "cache_control", "types", "external_symlinks"):
             if getattr(route, key):
-                raise wrong(f"{key} means nothing without files", "add files", at=(key,))
+                raise wrong(f"{key} has no effect without files", "add files", at=(key,))
     elif route.respond is not None:
-        raise wrong("a route has files or an answer, not both", "leave one out", at=("respond",))
+        raise wrong(
+            "a route must not have both files and respond", "remove one of them", at=("respond",)
+        )
     elif route.fallback and route.upstream is not None:
-        hint = "leave one out"
-        raise wrong("what is not there is the upstream's, or a page's", hint, at=("fallback",))
+        hint = "remove one of them"
+        raise wrong(
+            "a route must not have both fallback and upstream, because each handles missing files",
+            hint,
+            at=("fallback",),
+        )
     elif route.fallback:
         name = name_below(route.fallback.encode(), "") or ""
         if "." not in name.rpartition("/")[2]:  # Of a folder it would be no page.
-            said = f"{shown(route.fallback)} is no page's name"
+            said = f"{shown(route.fallback)} is not the path of a file with an extension"
             raise wrong(said, write("/index.html"), at=("fallback",))
 
 

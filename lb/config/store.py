@@ -20,7 +20,7 @@ STORE_KEYS: Final = ("store", "store_password", "store_password_file", "store_tl
 PREFIX: Final = "accord"  # Where a URL says no other.
 
 _URL = re.compile(
-    r"(?P<kind>\w+)://(?:(?P<user>[^@/:]*)(?P<password>:[^@/]*)?@)?(?P<servers>[^/?#]+)/?(?P<path>[\w./-]*)"
+    "(?P<kind>\\w+)://(?:(?P<user>[^@/:]*)(?P<password>:[^@/]*)?@)?(?P<servers>[^/?#]+)/?(?P<path>[\\w./-]*)"
 )
 
 
@@ -38,7 +38,7 @@ class StorePlace:
 class StoreUrl(Kind):
     """Where a store is."""
 
-    words = 'URL, like "etcd://10.0.0.9:2379,10.0.0.10:2379"'
+    words = 'URL, such as "etcd://10.0.0.9:2379,10.0.0.10:2379"'
 
     def read(self, value: object) -> str:
         """Take a URL with one server or more; it is kept as it was written."""
@@ -49,14 +49,17 @@ class StoreUrl(Kind):
 
 def store_place(text: str) -> StorePlace:
     """Take a URL apart, or say what is wrong with it."""
-    example = 'like "etcd://10.0.0.9:2379,10.0.0.10:2379"'
+    example = 'for example "etcd://10.0.0.9:2379,10.0.0.10:2379"'
     found = _URL.fullmatch(text)
     if found is None:
-        raise wrong(f"{shown(text)} is no store", example)
+        raise wrong(f"{shown(text)} is not a valid store URL", example)
     if found["password"]:
-        raise wrong("a URL is shown to others", "say cluster.store_password_file")
+        raise wrong(
+            "the store URL must not contain a password, because it is displayed to others",
+            "use cluster.store_password_file",
+        )
     if found["kind"] not in PORTS:
-        raise wrong(f"no store is of the kind {shown(found['kind'])}", f"say {', '.join(PORTS)}")
+        raise wrong(f"unknown store type {shown(found['kind'])}", f"use one of {', '.join(PORTS)}")
     kind = cast(StoreKind, found["kind"])
     servers = []
     for server in found["servers"].split(","):
@@ -64,30 +67,36 @@ def store_place(text: str) -> StorePlace:
         try:
             address = backend_address(server if has_port else f"{server}:{PORTS[kind]}")
         except BadAddressError as error:
-            raise wrong(f"{shown(server)} is no server: {error}", example) from None
+            raise wrong(
+                f"{shown(server)} is not a valid server address: {error}", example
+            ) from None
         if address.path or address.secure:
-            raise wrong(f"{shown(server)} is no server", example)
+            raise wrong(f"{shown(server)} is not a valid server address", example)
         servers.append(str(address))
     if len(servers) > (1 if kind == "redis" else SERVERS_MAX):
         raise wrong(
             f"{len(servers)} servers are too many for {kind}",
-            "Redis keeps every write only as one server, without replicas that take over"
+            "use a single Redis server: failover to a replica can lose writes"
             if kind == "redis"
-            else f"{SERVERS_MAX} are enough to reach it",
+            else f"the maximum is {SERVERS_MAX}",
         )
     return StorePlace(kind, tuple(servers), found["user"] or "", found["path"].strip("/") or PREFIX)
 
 
 class StoreTls(Section):
-    """How the store and this instance know each other."""
+    """TLS settings for connections to the external store."""
 
-    noun = "a store's tls"
+    noun = "[cluster] store_tls"
 
     ca: File = setting(
-        "", "A PEM file with who may vouch for the store; without it the system's.", "store-ca.pem"
+        "",
+        "CA certificates (PEM file) for verifying the store. Defaults to the system's CAs.",
+        "store-ca.pem",
     )
-    cert: File = setting("", "A PEM file: what we show to the store, if it asks.", "a.pem")
-    key: File = setting("", "A PEM file with its private key.", "a.key")
+    cert: File = setting(
+        "", "Client certificate (PEM file) to present if the store requests one.", "a.pem"
+    )
+    key: File = setting("", "Private key of the client certificate (PEM file).", "a.key")
 
     @model_validator(mode="after")
     def _fits(self) -> StoreTls:

@@ -61,9 +61,10 @@ def unguarded(config: Config) -> Iterator[str]:
                 where, cure = past
                 plugins = ", ".join(use.use for use in route.plugins if use.use in GUARDS)
                 yield (
-                    f'route.{name}: {plugins} guards "{path}" and what lies below, not'
-                    f' "{path}{_BEGINS_SO}" as in nginx: {where} takes that to the same upstream;'
-                    f' {cure}, or write "{path}/" if there is none'
+                    f'route.{name}: {plugins} protects "{path}" and the paths below it but, unlike'
+                    f' in nginx, not "{path}{_BEGINS_SO}": {where} forwards that path to the same'
+                    f' upstream unprotected; {cure}, or write "{path}/" if the backend has no such'
+                    " path"
                 )
 
 
@@ -101,7 +102,7 @@ def _ways_past(
                 if above in (None, "/"):  # A pattern goes before these only.
                     yield where, f'add "~^{path.replace(".", "[.]")}" to its path'
                 else:
-                    yield where, f"guard {where} too"
+                    yield where, f"protect {where} too"
 
 
 def _is_shorter(match: Match, path: str) -> bool:

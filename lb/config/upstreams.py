@@ -39,17 +39,30 @@ CHECKS = ("http", "tcp", "grpc")
 
 
 class Backend(Section):
-    """One server of an upstream, as the file knows it."""
+    """A backend server of an upstream."""
 
     noun = "a backend"
     later = frozenset({"ttl", "labels"})
 
-    address: Annotated[str, BackendAddress()] = setting(..., "Where it is.", "10.0.0.5:80")
-    name: Named | None = setting(None, "A name that stays when the address changes.", "app-1")
-    weight: Annotated[int, Whole(0, WEIGHT_MAX)] = setting(
-        1, "Its part of the traffic, against the others' weights; 0: nothing new."
+    address: Annotated[str, BackendAddress()] = setting(
+        ...,
+        "Address of the backend. Prefix it with https:// to connect over TLS. For service"
+        " discovery, use a srv:// or kubernetes:// address.",
+        "10.0.0.5:80",
     )
-    backup: Switch = setting(False, "Used only where no other backend is left.")
+    name: Named | None = setting(
+        None,
+        "Stable name for the backend, which identifies it even if its address changes.",
+        "app-1",
+    )
+    weight: Annotated[int, Whole(0, WEIGHT_MAX)] = setting(
+        1,
+        "Share of the traffic, relative to the weights of the other backends. A backend with"
+        " weight 0 receives no new requests.",
+    )
+    backup: Switch = setting(
+        False, "Use this backend only if no primary (non-backup) backend is available."
+    )
 
     @property
     def key(self) -> str:
@@ -63,36 +76,55 @@ class Backend(Section):
 
 
 class Health(Section):
-    """An active check: made only with a path, or with another type than "http"."""
+    """An active health check. It runs only if `path` is set or `type` is not "http"."""
 
     noun = "a health check"
 
     type: Annotated[str, OrPlugin(CHECKS)] = setting(
         "http",
-        '"http" asks for path; "tcp" only connects; "grpc" asks its health service; others are'
-        " what plugins bring.",
+        'Type of health check: "http" requests `path`, "tcp" only opens a connection, and "grpc"'
+        " calls the gRPC health service. Plugins can add other types.",
     )
     path: Annotated[str, UrlPath(query=True)] | None = setting(
-        None, "What to ask for; without it there is no check.", "/healthz"
+        None, 'URL path to request. An "http" health check runs only if this is set.', "/healthz"
     )
-    interval: SomeSeconds = setting(5.0, "From check to check, give or take a fifth.")
-    timeout: SomeSeconds = setting(2.0, "How long one check may take, connecting included.")
-    rise: Annotated[int, Whole(1, 100)] = setting(2, "Good checks in a row that make it healthy.")
-    fall: Annotated[int, Whole(1, 100)] = setting(3, "Bad checks in a row that make it unhealthy.")
-    expect: Annotated[str, Statuses()] = setting("200-399", "The statuses that are good.")
+    interval: SomeSeconds = setting(
+        5.0, "Time between health checks, with up to 20% of random jitter."
+    )
+    timeout: SomeSeconds = setting(
+        2.0, "Timeout for one health check, including the time to connect."
+    )
+    rise: Annotated[int, Whole(1, 100)] = setting(
+        2, "Number of consecutive successful checks that mark a backend healthy."
+    )
+    fall: Annotated[int, Whole(1, 100)] = setting(
+        3, "Number of consecutive failed checks that mark a backend unhealthy."
+    )
+    expect: Annotated[str, Statuses()] = setting(
+        "200-399", "Status codes that count as a successful check."
+    )
     port: Annotated[int, Whole(1, 65535)] | None = setting(
-        None, "Check this port, not the backend's own.", 8081
+        None, "Port to send health checks to. Defaults to the backend's port.", 8081
     )
-    tls: Switch = setting(True, "false: https:// backends too are checked in plain HTTP.")
+    tls: Switch = setting(
+        True,
+        "Use TLS for health checks of https:// backends. If false, they are checked over plain"
+        " HTTP.",
+    )
     host: String | None = setting(
-        None, "The Host to send; default: the upstream's, or the backend's own."
+        None,
+        "Host header for health checks. Defaults to the name in the upstream's host_header, or"
+        " else to the backend's address.",
     )
     body: Annotated[str, Text(lines=True)] | None = setting(
-        None, "Text that the answer's body must hold.", "ok"
+        None, "Text that the response body must contain for the check to succeed.", "ok"
     )
 
     service: String | None = setting(
-        None, 'For "grpc": the service to ask for; default: the whole server.', "helloworld.Greeter"
+        None,
+        'Service name to query in a "grpc" health check. By default, the health of the whole'
+        " server is queried.",
+        "helloworld.Greeter",
     )
 
     @property
@@ -113,123 +145,162 @@ class Health(Section):
 
 
 class Outlier(Section):
-    """Ejection: what real traffic shows takes a backend out for a while."""
+    """Outlier detection (passive health checks), which ejects backends whose requests fail."""
 
     noun = "outlier ejection"
 
     errors: Annotated[int, Whole(0, FAILURES_MAX)] = setting(
-        5, "Failures in a row, of one worker, that take it out; 0: never."
+        5,
+        "Number of consecutive failed requests, counted per worker, that eject a backend. 0"
+        " disables outlier detection.",
     )
-    within: SomeSeconds = setting(10.0, "All of them in this time, or they do not count.")
+    within: SomeSeconds = setting(10.0, "Time window in which the consecutive failures must occur.")
     eject: SomeSeconds = setting(
-        10.0, "For how long; each time soon after another once more as long."
+        10.0, "Base ejection time, multiplied by the number of consecutive ejections."
     )
     ejected_max: Fraction = setting(
-        0.5, 'Of the backends, at most; one always may, the last never. "0%": none.'
+        0.5,
+        "Maximum percentage of backends that can be ejected at the same time. One backend can be"
+        ' ejected even if that exceeds the percentage, but the last usable backend never is. "0%"'
+        " disables ejection.",
     )
 
 
 class Retries(Section):
-    """When another backend is asked."""
+    """Retries of failed requests on another backend."""
 
     noun = "an upstream's retries"
 
     attempts: Annotated[int, Whole(1, 10)] = setting(
-        2, "All tries of one request, the first included."
+        2, "Maximum number of attempts per request, including the first. 1 disables retries."
     )
     budget: Fraction = setting(
         0.2,
-        "Retries under way, at most, as a share of running requests; but all that run when a"
-        " backend dies.",
+        "Retry budget: the maximum number of concurrent retries, as a percentage of in-flight"
+        " requests. Requests that are in flight when a backend dies can be retried beyond the"
+        " budget.",
     )
     statuses: Several[Annotated[int, Whole(400, 599)]] = setting(
         [],
-        "Answers after which an idempotent request is taken elsewhere; 404 for mirrors of which"
-        " some lag behind.",
+        "Response status codes that cause an idempotent request to be retried on another backend."
+        " For example, 404 is useful for mirrors that may lag behind.",
         [502, 503, 504],
     )
     non_idempotent: Switch = setting(
-        False, "Repeat POST and the like too: only where backends can take one twice."
+        False,
+        "Also retry non-idempotent requests, such as POST. Enable this only if the backends can"
+        " safely receive a request twice.",
     )
 
 
 class UpstreamTimeouts(Section):
-    """How long a backend may take."""
+    """Timeouts for connections and requests to backends."""
 
     noun = "an upstream's timeouts"
 
-    connect: SomeSeconds = setting(3.0, "To connect; then the next backend is tried.")
-    response_header: SomeSeconds = setting(
-        60.0, "From the request to the end of the answer's head; then 504."
+    connect: SomeSeconds = setting(
+        3.0, "Timeout for connecting to a backend. If it expires, the next backend is tried."
     )
-    stall: SomeSeconds = setting(60.0, "How long an answer may pause between two reads.")
+    response_header: SomeSeconds = setting(
+        60.0,
+        "Maximum time between sending a request and receiving all response headers. If it expires,"
+        " the client gets a 504 response.",
+    )
+    stall: SomeSeconds = setting(60.0, "Maximum time between two reads of a response body.")
     tunnel: SomeSeconds = setting(
-        3600.0, "How long both sides of a WebSocket may be silent, or a stream of events."
+        3600.0, "Idle timeout for WebSocket connections and server-sent event streams."
     )
 
 
 class Keepalive(Section):
-    """Connections to backends that are kept for the next request."""
+    """The pool of idle keep-alive connections to backends."""
 
     noun = "an upstream's keepalive"
 
     idle_max: Annotated[int, Whole(0, 10_000)] = setting(
-        128, "Unused connections kept for each backend, in each worker."
+        128, "Maximum number of idle connections per backend in each worker."
     )
     idle: Seconds = setting(
-        4.0, "How long an unused one is kept; shorter than the backends' own time."
+        4.0,
+        "How long an idle connection stays open. Set it lower than the backends' own keep-alive"
+        " timeout.",
     )
 
 
 class Drain(Section):
-    """How a backend leaves that still has requests."""
+    """Time limits for the in-flight requests of a backend that is drained or removed."""
 
     noun = "an upstream's drain"
 
-    soft: Seconds = setting(30.0, "How long what runs goes on undisturbed.")
-    force: Seconds = setting(300.0, "When the rest of it is cut.")
+    soft: Seconds = setting(
+        30.0,
+        "Time from the start of draining during which in-flight requests are not affected. After"
+        " it, each client connection is closed when its current response ends.",
+    )
+    force: Seconds = setting(
+        300.0,
+        "Time from the start of draining after which the remaining requests and WebSocket"
+        " connections are aborted.",
+    )
 
     @model_validator(mode="after")
     def _in_order(self) -> Drain:
         if self.force < self.soft:
-            raise wrong("force comes before soft", "make it the longer one", at=("force",))
+            raise wrong(
+                "force must not be shorter than soft",
+                "increase force or decrease soft",
+                at=("force",),
+            )
         return self
 
 
 class UpstreamLimits(Section):
-    """How much backends get at a time."""
+    """Limits on concurrent requests to backends."""
 
     noun = "an upstream's limits"
 
     requests_per_backend: Annotated[int, Whole(0, 1_000_000)] = setting(
-        0, "Requests that one backend works on at a time; 0: no limit."
+        0,
+        "Maximum number of concurrent requests from this instance to each backend. 0 means no"
+        " limit.",
     )
     queue: Annotated[int, Whole(0, 100_000)] = setting(
-        100, "Requests that wait when every backend is at its limit."
+        100, "Maximum number of requests that can wait while all backends are at their limit."
     )
-    queue_timeout: SomeSeconds = setting(1.0, "How long each waits; then 503.")
+    queue_timeout: SomeSeconds = setting(
+        1.0, "Maximum time that a request waits in the queue before it gets a 503 response."
+    )
 
 
 class Buffer(Section):
-    """What is held for slow clients, so that they keep no backend busy."""
+    """Request and response buffering, which stops slow clients from tying up backends."""
 
     noun = "an upstream's buffer"
 
     request: Bytes = setting(
-        0, "Of each request's body, in memory; a backend gets it once it is whole.", "64KiB"
+        0,
+        "Memory buffer for each request body. A body that fits in the buffer is forwarded only"
+        ' once it is complete. "0" disables request buffering.',
+        "64KiB",
     )
     response: Bytes = setting(
-        0, "Of each response, in memory, while its client reads slower than it comes.", "256KiB"
+        0,
+        "Memory buffer for each response, used while the client reads more slowly than the backend"
+        ' sends. "0" disables response buffering.',
+        "256KiB",
     )
     disk: Bytes = setting(
-        0, "Of either, beyond that, in a file below $TMPDIR, else /var/tmp.", "100MiB"
+        0,
+        "Additional disk buffer for each request or response that exceeds its memory buffer. The"
+        " files are created in $TMPDIR, or in /var/tmp if that is not set.",
+        "100MiB",
     )
 
     @model_validator(mode="after")
     def _fits(self) -> Buffer:
         if self.disk and not (self.request or self.response):
             raise wrong(
-                "disk means nothing without request or response",
+                "disk has no effect without request or response",
                 'add response = "256KiB"',
                 at=("disk",),
             )
@@ -237,24 +308,29 @@ class Buffer(Section):
 
 
 class UpstreamTls(Section):
-    """TLS with backends whose address begins with https://."""
+    """TLS settings for backends whose address starts with https://."""
 
     noun = "an upstream's tls"
 
-    verify: Switch = setting(True, "Speak only with whom their certificate says we mean.")
+    verify: Switch = setting(True, "Verify the backend's certificate and host name.")
     ca: Annotated[str, FileName(empty=True)] = setting(
-        "", "A PEM file with the authorities to accept; default: the system's.", "backends-ca.pem"
+        "",
+        "CA certificates (PEM file) for verifying backends. Defaults to the system's CAs.",
+        "backends-ca.pem",
     )
     server_name: Annotated[str, Text(empty=True)] = setting(
         "",
-        'The name to ask for and to expect; default: the address\'s own. "host": the one in each'
-        " request's Host, as servers of many sites want it.",
+        "Server name to send (SNI) and to verify in the certificate. Defaults to the host in the"
+        ' backend\'s address. The value "host" uses the Host header of each request, for backends'
+        " with virtual hosts.",
         "api.internal",
     )
     cert: Annotated[str, FileName(empty=True)] = setting(
-        "", "A certificate to show, in PEM.", "lb.pem"
+        "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.pem"
     )
-    key: Annotated[str, FileName(empty=True)] = setting("", "Its private key, in PEM.", "lb.key")
+    key: Annotated[str, FileName(empty=True)] = setting(
+        "", "Private key of the client certificate (PEM file).", "lb.key"
+    )
 
     @model_validator(mode="after")
     def _fits(self) -> UpstreamTls:
@@ -268,65 +344,97 @@ class UpstreamTls(Section):
                 ) from None
             assert host, "an address has one"
         if self.ca and not self.verify:
-            raise wrong("ca means nothing without verify", "leave one out", at=("ca",))
+            raise wrong("ca has no effect when verify is false", "remove one of them", at=("ca",))
         return self
 
 
 class Upstream(Section):
-    """A named set of backends, with one way of choosing among them."""
+    """An upstream, which is a named pool of backends with a load balancing algorithm."""
 
     noun = "an upstream"
 
     balance: Annotated[str, OrPlugin(tuple(POLICIES), also=(("weighted", "round_robin"),))] = (
-        setting("round_robin", "How to choose; every way honours weights.")
+        setting(
+            "round_robin",
+            "Load balancing algorithm. All algorithms take backend weights into account.",
+        )
     )
     hash_key: Annotated[str, RequestKey(("client_ip", "path"))] = setting(
-        "client_ip", 'For "hash": "client_ip", "header:NAME", "cookie:NAME" or "path".'
+        "client_ip",
+        'Request attribute to hash when balance is "hash": "client_ip", "header:NAME",'
+        ' "cookie:NAME" or "path".',
     )
     backends: Several[Backend] | None = setting(
         None,
-        "The backends. Left out: the file says nothing about them. []: none.",
+        "Backend servers, as addresses or tables. If omitted, the config file does not manage this"
+        " upstream's backends; add them with the CLI or the admin API. An empty list means no"
+        " backends.",
         ["10.0.0.4:80", {"address": "10.0.0.5:80", "weight": 3}],
     )
-    health: Health | None = setting(None, "The active check.", {"path": "/healthz"})
-    outlier: Outlier = setting(Outlier(), "What real traffic shows.")
+    health: Health | None = setting(
+        None, "Active health checks, which probe each backend periodically.", {"path": "/healthz"}
+    )
+    outlier: Outlier = setting(
+        Outlier(),
+        "Outlier detection (passive health checks), which temporarily ejects backends whose"
+        " requests fail.",
+    )
     slow_start: Seconds = setting(
-        0.0, "From little to all of its share, after a recovery or when it joins."
+        0.0,
+        'Time over which a new or recovered backend ramps up to its full weight. "0s" disables'
+        " slow start.",
     )
     panic_threshold: Fraction = setting(
-        0.3, 'Less than this usable: health is ignored, visibly; "0%": never.'
+        0.3,
+        "If less than this percentage of the total backend weight is usable, the upstream enters"
+        ' panic mode, in which health checks and ejections are ignored. "0%" disables panic mode.',
     )
     active_min: Fraction = setting(
-        0.0, "A change that would leave fewer active backends is refused."
+        0.0,
+        "Minimum percentage of backends that must remain active. A drain, removal or other change"
+        " that would leave fewer is rejected unless it is forced.",
     )
-    retries: Retries = setting(Retries(), "When another is asked.")
-    timeouts: UpstreamTimeouts = setting(UpstreamTimeouts(), "How long a backend may take.")
-    limits: UpstreamLimits = setting(UpstreamLimits(), "How much backends get at a time.")
+    retries: Retries = setting(Retries(), "Retries of failed requests on another backend.")
+    timeouts: UpstreamTimeouts = setting(
+        UpstreamTimeouts(), "Timeouts for connections and requests to backends."
+    )
+    limits: UpstreamLimits = setting(UpstreamLimits(), "Limits on concurrent requests to backends.")
     buffer: Buffer = setting(
-        Buffer(), "What is held for slow clients, so that they keep no backend busy."
+        Buffer(), "Request and response buffering, which stops slow clients from tying up backends."
     )
-    keepalive: Keepalive = setting(Keepalive(), "Connections kept for the next request.")
-    drain: Drain = setting(Drain(), "How a backend leaves that still has requests.")
-    tls: UpstreamTls = setting(UpstreamTls(), "TLS with backends that are https://.")
+    keepalive: Keepalive = setting(
+        Keepalive(), "The pool of idle keep-alive connections to backends."
+    )
+    drain: Drain = setting(
+        Drain(), "Time limits for the in-flight requests of a backend that is drained or removed."
+    )
+    tls: UpstreamTls = setting(
+        UpstreamTls(), "TLS settings for backends whose address starts with https://."
+    )
     host_header: Annotated[str, BackendHost()] = setting(
-        "preserve", 'The Host that backends see: "preserve", "backend" (its address), or a name.'
+        "preserve",
+        'Host header to send to backends: "preserve" passes on the client\'s Host header,'
+        ' "backend" uses the backend\'s address, and any other value is sent as it is.',
     )
     protocol: Annotated[str, Choice(("http/1.1", "h2"))] = setting(
         "http/1.1",
-        'What its backends are spoken to in; "h2", as gRPC needs it: agreed on with TLS, from the'
-        " first octet on without.",
+        'HTTP version to use with backends. gRPC requires "h2" (HTTP/2), which is negotiated by'
+        " ALPN with TLS and uses prior knowledge (h2c) without TLS.",
     )
     proxy_protocol: Annotated[str, Choice(("off", "v1", "v2"))] = setting(
         "off",
-        "Begin each connection with a PROXY header that says whose it is; clients then share none.",
+        "Send a PROXY protocol header with the client's address on each backend connection."
+        " Backend connections are then not shared between clients.",
     )
     via: Switch = setting(
-        True, "Name ourselves in Via; nginx and IIS do not compress for requests that have one."
+        True,
+        "Add a Via header to forwarded requests. By default, nginx and IIS do not compress"
+        " responses to requests that have this header.",
     )
     underscores_in_headers: Switch = setting(
         False,
-        "Pass on header fields with `_` in their names, as api_key, but for those that WSGI and"
-        " CGI would take for another.",
+        "Forward request headers with an underscore in their name, such as api_key. Headers that a"
+        " WSGI or CGI application would confuse with another header are still dropped.",
     )
 
     @model_validator(mode="after")
@@ -335,8 +443,8 @@ class Upstream(Section):
         for index, backend in enumerate(self.backends or ()):
             if backend.key in seen:
                 raise wrong(
-                    f"{shown(backend.key)} is here twice",
-                    "give them different names, or one of them more weight",
+                    f"{shown(backend.key)} is listed twice",
+                    "give them different names, or list the backend once with a higher weight",
                     at=("backends", str(index)),
                 )
             seen[backend.key] = index
@@ -346,14 +454,16 @@ class Upstream(Section):
     def _connections_are_shared(self) -> Upstream:
         if self.protocol == "h2" and self.proxy_protocol != "off":
             raise wrong(
-                "a PROXY header says whose a connection is, and in HTTP/2 many clients share one",
-                "leave one out",
+                'proxy_protocol cannot be used with protocol = "h2", because clients share HTTP/2'
+                " connections",
+                "remove one of them",
                 at=("proxy_protocol",),
             )
         if self.protocol == "h2" and self.tls.server_name == BY_HOST:
             raise wrong(
-                "in HTTP/2 requests for many names share a connection",
-                "write the name itself, or leave out protocol",
+                'server_name = "host" cannot be used with protocol = "h2", because requests for'
+                " different hosts share a connection",
+                "set a fixed server name, or remove protocol",
                 at=("tls", "server_name"),
             )
         return self

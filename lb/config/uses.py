@@ -46,18 +46,21 @@ class Carrier(Section):
 
 
 class Use(Carrier):
-    """One use of a plugin; what else stands here is the plugin's own."""
+    """A plugin to run. All keys other than `use` and `on_error` are the plugin's settings."""
 
-    noun = "the use of a plugin"
+    noun = "a plugin entry"
     model_config = ConfigDict(extra="allow")
 
     use: Named = setting(
         ...,
-        "Which plugin: one of those that come with Accord, of a folder, or enabled.",
+        "Name of the plugin: a bundled plugin, one from plugins.dirs, or one listed in"
+        " plugins.enable.",
         "rate_limit",
     )
     on_error: Annotated[str, Choice(("closed", "open"))] = setting(
-        "closed", 'When the plugin fails: "closed" answers 500, "open" goes on without it.'
+        "closed",
+        'Behaviour if the plugin fails: "closed" returns a 500 response, and "open" continues the'
+        " request without the plugin.",
     )
     values: dict[str, Any] | None = internal(None, "*values")
     secrets: list[str] = internal([], "*secrets")
@@ -79,22 +82,23 @@ class Use(Carrier):
 
 
 class Plugins(Carrier):
-    """Where plugins come from, and those that every request passes."""
+    """Plugin sources, and the plugins that run for all requests."""
 
     noun = "[plugins]"
 
     dirs: Several[File] = setting(
         [],
-        "More folders of plugins, a file each, besides those that come with Accord; beside the"
-        " file, if relative. Nobody else may be able to write into them.",
+        "Directories to load additional plugins from, with one Python file per plugin. A relative"
+        " path is relative to the config file. The directories must not be writable by other"
+        " users.",
         ["plugins"],
     )
     enable: Several[Named] = setting(
-        [], "Plugins of installed packages, by the names of their entry points.", ["acme_auth"]
+        [], "Plugins to enable from installed Python packages, by entry point name.", ["acme_auth"]
     )
     use: Several[Use] = setting(
         [],
-        "What every request passes, before its listener's and its route's.",
+        "Plugins that run for every request, before the plugins of the listener and the route.",
         [{"use": "request_id"}],
     )
     code: dict[str, dict[str, str]] = internal({}, "*code")

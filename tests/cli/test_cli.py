@@ -92,9 +92,9 @@ def test_every_command_explains_itself(words: tuple[str, ...]) -> None:
         (["status", "--admin", "ftp://x"], "not a valid admin address"),
         (["status", "--admin", "x:y"], "not a valid admin address"),
         (["status", "-c", "missing.toml"], "missing.toml"),
-        (["check"], "no configuration"),
+        (["check"], "no config file found"),
         (["check", "missing.toml", "--as", "lb.toml"], "--as requires an existing FILE"),
-        (["run"], "no configuration"),
+        (["run"], "no config file found"),
         (["--nonsense"], "No such option"),
     ],
     ids=lambda each: " ".join(each) if isinstance(each, list) else "",
@@ -281,7 +281,7 @@ def test_a_reload_says_that_it_left_nobody_to_serve(office: Office) -> None:
 
 def test_a_reload_that_changes_the_token_is_done_all_the_same() -> None:
     with fake_admin() as fake:
-        fake.says("POST /v1/config/reload", {"changed": ["admin.tokens ops: another token"]})
+        fake.says("POST /v1/config/reload", {"changed": ["admin.tokens ops: token changed"]})
         fake.refuses("GET /v1/upstreams", 401, "unauthorized", "the token is none of ours")
         result = run("reload", LB_ADMIN=fake.address)
     assert result.exit_code == 0
@@ -486,7 +486,7 @@ def test_a_file_is_judged_as_if_it_lay_elsewhere(tmp_path: Path) -> None:
     whole.write_text(main.read_text())
     assert run("check", "-c", str(whole), str(part), "--as", str(app)).exit_code == 0
     stray = run("check", "-c", str(whole), str(part), "--as", str(there / "app.toml"))
-    assert f'no "include" of {whole} leads to it' in stray.stderr
+    assert f'no "include" in {whole} matches this file' in stray.stderr
     app.write_text(part.read_text())
     assert run("check", str(main), "--as", str(whole)).exit_code == 0
 
@@ -597,7 +597,10 @@ def test_what_is_live_and_not_as_the_file_has_it_is_shown_with_who_did_it(office
     assert result.exit_code == 1
     first, second = result.stdout.splitlines()
     assert "127.0.0.1:9001: state is draining live, active in the file (by a, by api, " in first
-    assert "10.9.9.9:80: live, and not in the file (by a, by api, " in second
+    assert (
+        "10.9.9.9:80: in the running instance, but not in the config file (changed by a via api "
+        in second
+    )
 
 
 def test_sync_is_asked_for(office: Office) -> None:

@@ -81,7 +81,7 @@ def test_the_cure_for_a_key_that_the_service_may_not_read_cures(
     (folder / barred).chmod(0o700)
 
     said = check(folder)
-    assert "the user that runs lb may not read it" in said
+    assert "permission denied for the user that runs lb" in said
     assert "lb.toml:5:" in said
     command = re.search("`(chgrp [^`]+)`", said)
     assert command, said
@@ -101,7 +101,9 @@ def test_files_that_the_service_may_not_read_are_warned_of(folder: Path, barred:
     result = run("check", "-c", str(folder / "lb.toml"))
     said = " ".join(result.output.split())
     assert result.exit_code == 0, said
-    assert f"route.site.files: {folder / barred}: the user that runs lb may not read it" in said
+    assert (
+        f"route.site.files: {folder / barred}: permission denied for the user that runs lb" in said
+    )
     command = re.search("`(chgrp [^`]+)`", said)
     assert command, said
     subprocess.run(command[1], shell=True, check=True)
@@ -125,7 +127,7 @@ def test_a_group_that_has_a_folder_keeps_it(folder: Path) -> None:
 
 def test_a_user_that_systemd_makes_has_a_group_for_keys_or_is_lent_them(folder: Path) -> None:
     unit(folder, "DynamicUser=yes")
-    assert "SupplementaryGroups=ssl-cert in `systemctl edit lb`" in check(folder)
+    assert "SupplementaryGroups=ssl-cert with `systemctl edit lb`" in check(folder)
     unit(folder, f"DynamicUser=yes\nLoadCredential=a.key:{folder}/keys/a.key")
     assert check(folder) == ""
 

@@ -37,10 +37,10 @@ def test_a_file_that_orders_nothing_says_nothing_of_it_to_the_program_before(
     ("tls", "message"),
     [
         ('{ acme = "*.a.example" }', '"*.a.example" has to be proved by DNS'),
-        ('{ acme = "192.0.2.1" }', '"192.0.2.1" is an address'),
+        ('{ acme = "192.0.2.1" }', '"192.0.2.1" is an IP address'),
         ('{ acme = "a.example", key = "a.key" }', "a certificate is ordered or lies in files"),
-        ('{ cert = "a.pem" }', "a certificate needs key"),
-        ("{}", "a certificate needs cert"),
+        ('{ cert = "a.pem" }', "a certificate requires key"),
+        ("{}", "a certificate requires cert"),
     ],
 )
 def test_what_cannot_be_ordered_is_said(folder: Folder, tls: str, message: str) -> None:
@@ -52,7 +52,7 @@ def test_what_cannot_be_ordered_is_said(folder: Folder, tls: str, message: str) 
 
 def test_members_need_a_secret_in_common(folder: Folder) -> None:
     [found] = folder.errors(ordering(more=PLAIN + GROUP))
-    assert "could not answer for each other" in found.message
+    assert "answer each other's ACME challenges" in found.message
     for secret in (
         'secret = "a-secret-of-the-tests"',
         '[acme]\nsecret = "a-secret-of-the-tests"',
@@ -62,4 +62,4 @@ def test_members_need_a_secret_in_common(folder: Folder) -> None:
 
 def test_port_80_is_missed(folder: Folder) -> None:
     [warning] = folder.load(ordering(more="")).warnings
-    assert "nothing here answers at port 80" in warning
+    assert "no plain HTTP listener is on port 80" in warning

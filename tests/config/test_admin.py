@@ -78,34 +78,36 @@ def test_a_token_of_a_file_and_of_the_environment(folder: Folder) -> None:
     assert ops.token == DIGEST
     assert agent.upstreams == ["app"]
     assert loaded.warnings == (
-        f"{folder.path}/conf.d/ops.token may be read by everybody on this machine:"
-        " `chmod o=` ends that",
+        f"{folder.path}/conf.d/ops.token is world-readable: restrict it with `chmod o=`",
     )
 
 
 @pytest.mark.parametrize(
     ("tokens", "messages"),
     [
-        ('{ token = "x", role = "read" }', ["2:1 a token needs name"]),
-        ('{ name = "o", token = "x" }', ["2:1 a token needs role"]),
-        ('{ name = "o", role = "read" }', ['2:10 there is no token for "o"']),
-        ('{ name = "o", token = "", role = "read" }', ['2:10 there is no token for "o"']),
+        ('{ token = "x", role = "read" }', ["2:1 a token requires name"]),
+        ('{ name = "o", token = "x" }', ["2:1 a token requires role"]),
+        ('{ name = "o", role = "read" }', ['2:10 token "o" has neither token nor token_file']),
+        (
+            '{ name = "o", token = "", role = "read" }',
+            ['2:10 token "o" has neither token nor token_file'],
+        ),
         (
             '{ name = "o", token = "x", role = "root" }',
             ['2:44 "root" is not one of read, register, write, admin'],
         ),
         (
             '{ name = "o", token = "x", role = "register" }',
-            ["2:44 a register token that names no upstreams may do nothing"],
+            ["2:44 a register token requires at least one upstream"],
         ),
         (
             '{ name = "o", token = "x", role = "read", upstreams = ["app"] }',
-            ["2:64 a read token is for all upstreams"],
+            ["2:64 a token with role read cannot be restricted to upstreams"],
         ),
         (
             '[{ name = "o", token = "x", role = "read" },'
             ' { name = "o", token = "y", role = "read" }]',
-            ['2:64 "o" is here twice'],
+            ['2:64 "o" is listed twice'],
         ),
         (
             '[{ name = "o", token = "x", role = "read" },'
@@ -114,16 +116,19 @@ def test_a_token_of_a_file_and_of_the_environment(folder: Folder) -> None:
         ),
         (
             '{ name = "o", token = "a b", role = "read" }',
-            ["2:32 a token is of ASCII, without spaces"],
+            ["2:32 a token must contain only ASCII characters and no spaces"],
         ),
-        ('{ name = "o", token = "sha256:12", role = "read" }', ["2:32 this is no SHA-256"]),
+        (
+            '{ name = "o", token = "sha256:12", role = "read" }',
+            ["2:32 this is not a valid SHA-256 digest"],
+        ),
         (
             '{ name = "o", token = "***", role = "read" }',
-            ["2:32 *** stands for a secret that was left out"],
+            ["2:32 *** is the placeholder for a redacted secret"],
         ),
         (
             '{ name = "o", token = "x", token_file = "y", role = "read" }',
-            ["2:50 a token stands here or in a file, not both"],
+            ["2:50 the token must be set either inline or in a file, not both"],
         ),
         (
             '{ name = "o", token_file = "none", role = "read" }',
@@ -144,8 +149,8 @@ def test_what_is_odd_of_tokens(folder: Folder) -> None:
     tokens = [{{ name = "o", token = "short", role = "register", upstreams = ["elsewhere"] }}]
     """
     assert folder.load(text).warnings == (
-        "admin.tokens: o may register in elsewhere, which is not here",
-        "admin.tokens o has less than 16 characters: it could be guessed",
+        "admin.tokens: o may register backends in upstream elsewhere, which is not defined",
+        "admin.tokens o is shorter than 16 characters and could be guessed",
     )
 
 
@@ -157,7 +162,10 @@ def test_an_address_that_others_reach_needs_tls_and_tokens(folder: Folder, addre
     head = f'[admin]\naddress = "{address}"\n'
     for missing, rest in (("tls", OPS), ("tokens", TLS), ("tls", "")):
         (problem,) = folder.errors(f"{head}{rest}{SMALLEST}")
-        assert problem.message == "others could reach this: it needs TLS and tokens"
+        assert (
+            problem.message
+            == "an admin address that other machines can reach requires TLS and tokens"
+        )
         assert (problem.line, missing in problem.hint) == (2, True)
     assert folder.load(f"{head}{OPS}{TLS}{SMALLEST}").config.admin.tls is not None
 
@@ -167,14 +175,14 @@ def test_a_wrong_token_is_not_a_missing_one(folder: Folder) -> None:
     certificate(folder.path)
     text = f'[admin]\naddress = ":9900"\ntokens = [{{ name = "o" }}]\n{TLS}{SMALLEST}'
 
-    assert folder.messages(text) == ["3:11 a token needs role"]
+    assert folder.messages(text) == ["3:11 a token requires role"]
 
 
 def test_a_unix_socket_speaks_no_tls(folder: Folder) -> None:
     certificate(folder.path)
     found = folder.messages(f'[admin]\naddress = "unix:/run/a.sock"\n{TLS}{SMALLEST}')
 
-    assert found == ["3:7 a unix socket speaks no TLS"]
+    assert found == ["3:7 TLS is not supported when the admin address is a Unix socket"]
 
 
 def test_certificates_are_looked_at(folder: Folder) -> None:
@@ -185,8 +193,8 @@ def test_certificates_are_looked_at(folder: Folder) -> None:
     messages = folder.messages(f"[admin]\n{TLS}{SMALLEST}")
 
     assert messages == [
-        f"2:31 {folder.path}/a.key holds no private key in PEM",
-        f"3:13 {folder.path}/ca.pem holds no certificates in PEM",
+        f"2:31 {folder.path}/a.key contains no PEM private key",
+        f"3:13 {folder.path}/ca.pem contains no PEM certificates",
     ]
 
 
@@ -219,7 +227,7 @@ def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: Folder) -> None:
     changes = diff(old, new)
     kept = keep_restart_keys(old, new)
 
-    assert changes.changed == ["admin.tokens ops: another token"]
+    assert changes.changed == ["admin.tokens ops: token changed"]
     restarts = [each.partition(" ")[0] for each in changes.needs_restart]
     assert restarts == ["admin.tls", "admin.client_ca"]
     assert (kept.admin.tls, kept.admin.tokens) == (None, new.admin.tokens)

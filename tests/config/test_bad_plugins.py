@@ -40,10 +40,8 @@ def method(text: str) -> str:
 BAD = {
     "syntax": (
         method("def on_request(self, req)\n    pass"),
-        "p/a.py:9:5: error: not Python: expected ':'\n"
-        "    9 |     def on_request(self, req)\n"
-        "      |     ^^^^^^^^^^^^^^^^^^^^^^^^^\n"
-        "1 error; nothing was changed",
+        "p/a.py:9:5: error: invalid Python: expected ':'\n    9 |     def on_request(self, req)\n "
+        "     |     ^^^^^^^^^^^^^^^^^^^^^^^^^\n1 error; nothing was changed",
     ),
     "an import": (
         f"import no_such_thing\n{GOOD}",
@@ -55,22 +53,27 @@ BAD = {
     ),
     "it raises": (f"{GOOD}\n1 / 0\n", "p/a.py:9:1: error: cannot be imported: ZeroDivisionError"),
     "it exits": (f"{GOOD}\nexit()\n", "p/a.py:9:1: error: cannot be imported: SystemExit"),
-    "not text": (GOOD + "\0", "p/a.py: error: not Python: source code string cannot contain null"),
-    "not UTF-8": (b"# \xe4\n" + GOOD.encode(), "p/a.py: error: not UTF-8; save it as UTF-8\n"),
+    "not text": (
+        GOOD + "\0",
+        "p/a.py: error: invalid Python: source code string cannot contain null",
+    ),
+    "invalid UTF-8": (
+        b"# \xe4\n" + GOOD.encode(),
+        "p/a.py: error: invalid UTF-8; save it as UTF-8\n",
+    ),
     "too large": (GOOD + "#" * (512 * 1024), "p/a.py: error: larger than 512 KiB\n"),
     "too large, and cut in a text": (
         GOOD + 'x = """' + "#" * (512 * 1024) + '"""',
         "p/a.py: error: larger than 512 KiB\n",
     ),
-    "nested too deeply": (
+    "the code is nested too deeply": (
         GOOD + "x = " + "not " * 20_000 + "1",
-        "p/a.py: error: nested too deeply; write it with less nesting\n",
+        "p/a.py: error: the code is nested too deeply; reduce the nesting\n",
     ),
     "no name": (
         GOOD.replace('name = "a"', "pass"),
-        "p/a.py:6:1: error: plugin A has no name\n"
-        "    6 | class A(Plugin):\n"
-        '      | ^^^^^^^^^^^^^^^^ write name = "..." in it\n',
+        "p/a.py:6:1: error: plugin A has no name\n    6 | class A(Plugin):\n      |"
+        ' ^^^^^^^^^^^^^^^^ add name = "..." to the class\n',
     ),
     "a name that is computed": (
         GOOD.replace('"a"', '"a".lower()').replace("(Plugin)", "(Plugin[None])"),
@@ -78,18 +81,17 @@ BAD = {
     ),
     "a name that nobody could write": (
         GOOD.replace('"a"', '"a plugin"'),
-        'p/a.py:7:5: error: "a plugin" is no name of a plugin\n',
+        'p/a.py:7:5: error: "a plugin" is not a valid plugin name\n',
     ),
     "two in one file": (
         GOOD + '\nclass B(Plugin):\n    name = "b"\n',
-        "p/a.py:10:5: error: two plugins, a and b\n"
-        '   10 |     name = "b"\n'
-        "      |     ^^^^^^^^^^ one file, one plugin\n"
-        "1 error; nothing was changed",
+        'p/a.py:10:5: error: the file defines two plugins, a and b\n   10 |     name = "b"\n     '
+        " |     ^^^^^^^^^^ put each plugin in its own file\n1 error; nothing was changed",
     ),
     "another API": (
         method("api = 99"),
-        "p/a.py: error: A requires plugin API 99, but Accord provides API 1; see docs/how-to/writing-plugins.md",
+        "p/a.py: error: A requires plugin API 99, but Accord provides API 1;"
+        " see docs/how-to/writing-plugins.md",
     ),
     "an async end": (
         method("async def on_finish(self, req, end):\n    pass"),
@@ -147,15 +149,14 @@ def test_two_files_with_the_same_name(folder: Folder) -> None:
     folder.write(GOOD, "p/a.py")
     folder.write(GOOD, "p/b.py")
     assert (
-        "p/b.py:7:5: error: plugin a is there twice\n"
-        '    7 |     name = "a"\n'
-        "      |     ^^^^^^^^^^ first in p/a.py\n"
+        'p/b.py:7:5: error: plugin a is defined twice\n    7 |     name = "a"\n      |    '
+        " ^^^^^^^^^^ first defined in p/a.py\n"
     ) in said(folder)
 
 
 def test_the_name_of_one_of_ours(folder: Folder) -> None:
     folder.write(GOOD.replace('"a"', '"headers"'), "p/a.py")
-    assert "p/a.py:7:5: error: plugin headers is there twice" in said(folder)
+    assert "p/a.py:7:5: error: plugin headers is defined twice" in said(folder)
 
 
 def test_a_base_class_may_have_no_name(folder: Folder) -> None:
@@ -172,12 +173,12 @@ def test_a_class_with_a_name_beside_a_plugin(folder: Folder) -> None:
 def test_a_file_without_any_plugin_is_a_warning(folder: Folder) -> None:
     folder.write("LIMIT = 3\n", "p/shared.py")
     folder.write(GOOD, "p/a.py")
-    assert folder.load(USE).warnings == (f"{folder.path}/p/shared.py has no plugin in it",)
+    assert folder.load(USE).warnings == (f"{folder.path}/p/shared.py does not define a plugin",)
 
 
 def test_a_name_that_is_not_there(folder: Folder) -> None:
     folder.write(GOOD.replace('"a"', '"greeter"'), "p/greeter.py")
-    assert 'there is no plugin "greter"' in (text := said(folder, USE.replace('"a"', '"greter"')))
+    assert 'unknown plugin "greter"' in (text := said(folder, USE.replace('"a"', '"greter"')))
     assert 'did you mean "greeter"?' in text
 
 
@@ -187,7 +188,7 @@ def test_a_folder_that_is_not_there(folder: Folder) -> None:
 
 def test_a_folder_that_is_none(folder: Folder) -> None:
     folder.write("", "p")
-    assert "lb.toml:2:8: error: p is no folder" in said(folder)
+    assert "lb.toml:2:8: error: p is not a directory" in said(folder)
 
 
 @pytest.mark.parametrize("mode", [0o775, 0o757])
@@ -195,21 +196,21 @@ def test_a_folder_that_others_may_write_into(folder: Folder, mode: int) -> None:
     folder.write(GOOD, "p/a.py")
     os.chmod("p", mode)
     text = said(folder)
-    assert "lb.toml:2:8: error: others may write into this folder" in text
+    assert "lb.toml:2:8: error: this directory is writable by other users" in text
     assert "chmod go-w p" in text
 
 
 def test_a_file_that_others_may_write_into(folder: Folder) -> None:
     folder.write(GOOD, "p/a.py")
     os.chmod("p/a.py", 0o666)
-    assert "p/a.py: error: others may write into this file" in said(folder)
+    assert "p/a.py: error: this file is writable by other users" in said(folder)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
 def test_a_file_of_somebody_else(folder: Folder) -> None:
     folder.write(GOOD, "p/a.py")
     os.chown("p/a.py", 12345, 12345)
-    assert "p/a.py: error: this file belongs to another user" in said(folder)
+    assert "p/a.py: error: this file is owned by another user" in said(folder)
 
 
 @pytest.mark.parametrize("kind", ["folder", "pipe", "nowhere"])
@@ -242,18 +243,15 @@ SETTINGS = {
     "a key that is none": (
         "limit: int = 3",
         "limits = 4",
-        'lb.toml:3:20: error: "limits" is not a key of plugin a\n'
-        '    3 | use = { use = "*", limits = 4 }\n'
-        '      |                    ^^^^^^ did you mean "limit"?\n'
-        "1 error; nothing was changed",
+        'lb.toml:3:20: error: unknown key "limits" in plugin a\n    3 | use = { use = "*", limits'
+        ' = 4 }\n      |                    ^^^^^^ did you mean "limit"?\n1 error; nothing was'
+        " changed",
     ),
     "a value of another type": (
         "limit: int = 3",
         'limit = "x"',
-        'lb.toml:3:28: error: "x" is not a whole number\n'
-        '    3 | use = { use = "*", limit = "x" }\n'
-        "      |                            ^^^\n"
-        "1 error; nothing was changed",
+        'lb.toml:3:28: error: "x" is not an integer\n    3 | use = { use = "*", limit = "x" }\n   '
+        "   |                            ^^^\n1 error; nothing was changed",
     ),
     "a type that is not there": (
         "limit: 'Nothing' = 3",
@@ -274,10 +272,8 @@ SETTINGS = {
     "a value that is missing": (
         "limit: int",
         "",
-        "lb.toml:3:1: error: plugin a needs limit\n"
-        '    3 | use = { use = "*" }\n'
-        "      | ^^^ add it\n"
-        "1 error; nothing was changed",
+        'lb.toml:3:1: error: plugin a requires limit\n    3 | use = { use = "*" }\n      | ^^^ add'
+        " it\n1 error; nothing was changed",
     ),
 }
 
@@ -294,10 +290,13 @@ def test_settings_with_something_wrong(
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ("on_error: int = 1", "p/a.py: error: A.Config.on_error cannot be written"),
-        ("model_x: int = 1", "p/a.py: error: A.Config.model_x is not for a file to set"),
-        ("_hidden: int = 1", "p/a.py: error: A.Config._hidden is not for a file to set"),
-        ("raw: bytes = b''", "p/a.py: error: A.Config.raw is of a type that no file can hold"),
+        ("on_error: int = 1", "p/a.py: error: A.Config.on_error cannot be a setting"),
+        ("model_x: int = 1", "p/a.py: error: A.Config.model_x is not a valid setting name"),
+        ("_hidden: int = 1", "p/a.py: error: A.Config._hidden is not a valid setting name"),
+        (
+            "raw: bytes = b''",
+            "p/a.py: error: A.Config.raw has a type that cannot be set in a config file",
+        ),
     ],
 )
 def test_settings_that_nobody_could_write(folder: Folder, fields: str, words: str) -> None:
@@ -320,5 +319,5 @@ def test_code_is_judged_as_it_was_opened(tmp_path: Path, monkeypatch: pytest.Mon
     theirs.chmod(0o666)
     monkeypatch.setattr("lb.named_file._open_now", lambda _, flags: os.open(theirs, flags))
 
-    with pytest.raises(PluginError, match="others may write into this file"):
+    with pytest.raises(PluginError, match="this file is writable by other users"):
         plugins.read(str(ours))

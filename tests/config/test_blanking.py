@@ -1,4 +1,4 @@
-"""What an excerpt of a file shows: where the mistake is, and none of the values beside it."""
+"""What an excerpt of a file shows: the mistake and harmless values, but no secrets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from config.kit import Folder
-from lb.config.blanking import blanked
+from lb.config.blanking import blanked, unmasked
 from lb.config.diff import diff
 from lb.config.doc import show
 from lb.config.load import load
@@ -85,6 +85,40 @@ def test_what_is_wrong_and_no_secret_is_shown(folder: Folder) -> None:
     assert problem.source_line == 'address = "8080"'
 
 
+@pytest.mark.parametrize(
+    ("table", "line"),
+    [
+        ("route.a", 'plugins = ["request_id", { use = "rate_limit", rate = "100/s", zzz = 1 }]'),
+        ("route.a", 'respond = { status = 308, location = "https://a.example/", zzz = 1 }'),
+        ("upstream.b", 'backends = ["a:1", { address = "b:1", name = "b", zzz = 1 }]'),
+        ("upstream.b", 'health = { path = "/up", interval = "2s", zzz = 1 }'),
+        ("admin", 'tokens = { name = "ops", token = "<secret>", role = "read", zzz = 1 }'),
+        ("admin", 'tokens = [{ name = "ops", tokn = "<secret>", role = "read" }]'),
+        ("admin", 'tokens = { name = "a", token_file = "<secret>", role = "read", zzz = 1 }'),
+        ("admin", 'tokens = { name = { a = "<secret>" }, role = "read" }'),
+        ("admn", 'address = "<secret>${UNSET}"'),
+        ("route.a", 'header = { x-key = "<secret>", "a b" = "<secret>" }'),
+        ("route.a", 'plugins = { use = "stiky", secret = "<secret>" }  # <secret>'),
+        ("upstream.b", 'health = { path = "/up?token=<secret>", zzz = 1 }'),
+        ("route.a", 'respond = { status = 308, location = "https://a:<secret>@b/", zzz = 1 }'),
+        ("upstream.b", 'health = { host = "<secret>", port = 1 } <secret>'),
+    ],
+)
+def test_only_possible_secrets_are_masked(folder: Folder, table: str, line: str) -> None:
+    target = 'upstream = "app"' if table == "route.a" and "respond" not in line else ""
+    text = f"[{table}]\n{line.replace('<secret>', MARK)}\n{target}\n[upstream.app]\n"
+    quoted = {each.source_line for each in folder.errors(text) if each.line == 2}
+
+    assert quoted == {line.replace("<secret>", "*" * len(MARK))}
+
+
+@pytest.mark.parametrize(
+    "url", ["https://{}@b/", "a:{}@b:1", "https://a:{} x@b/", r"https://a:{}\u0040b/"]
+)
+def test_unusual_credentials_stay_masked(url: str) -> None:
+    assert unmasked(("acme", "directory"), f'"{url.format(MARK)}"') is None
+
+
 def test_a_config_is_shown_without_headers_that_are_added_and_passwords(tmp_path: Path) -> None:
     def written(mark: str) -> str:
         return (
@@ -144,6 +178,6 @@ def test_a_secret_in_the_place_of_its_file_is_not_repeated(folder: Folder) -> No
         f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n'
     )
 
-    assert "it may be the secret itself" in problem.message
-    assert "goes into token" in problem.hint
+    assert "looks like a secret" in problem.message
+    assert "use token instead" in problem.hint
     assert MARK not in str(problem)

@@ -55,7 +55,7 @@ def test_a_certificate_without_its_chain_is_warned_of(folder: Folder) -> None:
     as_certbot_leaves_them(folder.path)
 
     (warning,) = folder.load(SITE.format(cert="cert")).warnings
-    assert 'cert.pem lacks the certificate of "CN=R1"' in warning
+    assert 'cert.pem lacks the intermediate certificate of "CN=R1"' in warning
     assert not folder.load(SITE.format(cert="fullchain")).warnings
 
 

@@ -12,31 +12,31 @@ TWO = "[upstream.a]\n[upstream.b]\n"
 @pytest.mark.parametrize(
     ("text", "messages"),
     [
-        ("", ["0:0 there is nothing in it to serve"]),
-        ("# emptied", ["0:0 there is nothing in it to serve"]),
+        ("", ["0:0 the config defines no listener, route or upstream"]),
+        ("# emptied", ["0:0 the config defines no listener, route or upstream"]),
         (
             '[listener.web]\naddress = ":80"\n' + TWO,
-            ['1:11 listener "web" has several upstreams to choose from, and no route'],
+            ['1:11 listener "web" has no upstream or route, and several upstreams are defined'],
         ),
         ('[listener.web]\naddress = ":80"\nupstream = "a"\n' + TWO, []),
         ('[listener.web]\naddress = ":80"\n[route.x]\nupstream = "a"\n' + TWO, []),
         # Addresses taken twice.
         (
             '[listener.a]\naddress = ":80"\n[listener.b]\naddress = [":81", "0.0.0.0:80"]',
-            ["4:19 0.0.0.0:80 is taken by [listener.a]"],
+            ["4:19 0.0.0.0:80 is already used by [listener.a]"],
         ),
         ('[listener.a]\naddress = ["0.0.0.0:80", "[::]:80", "127.0.0.1:80"]', []),
         (
             '[listener.a]\naddress = ["[::1]:80", "[0::1]:80"]',
-            ["2:24 [::1]:80 is taken by [listener.a]"],
+            ["2:24 [::1]:80 is already used by [listener.a]"],
         ),
         (
             '[listener.a]\naddress = "127.0.0.1:9900"',
-            ["2:11 127.0.0.1:9900 is taken by [admin]"],
+            ["2:11 127.0.0.1:9900 is already used by [admin]"],
         ),
         (
             '[admin]\nprobe_address = ":81"\n[listener.a]\naddress = "[::]:81"',
-            ["4:11 [::]:81 is taken by [admin] probe_address"],
+            ["4:11 [::]:81 is already used by [admin] probe_address"],
         ),
         # Where operators come in.
         ('[admin]\naddress = "unix:/run/a.sock"\n' + TWO, []),
@@ -44,7 +44,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ('[admin]\nprobe_address = "0.0.0.0:99"\n' + TWO, []),
         (
             '[admin]\naddress = ":99"\n' + TWO,
-            ["2:11 others could reach this: it needs TLS and tokens"],
+            ["2:11 an admin address that other machines can reach requires TLS and tokens"],
         ),
         # Routes that nothing but their names could tell apart.
         (
@@ -59,38 +59,44 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ),
         (
             TWO + "[route.x]\nupstream = 'a'\n[route.y]\npath = '/v1/*'\nupstream = 'b'",
-            ['6:8 "*" means nothing in "/v1/*"'],  # And nothing that only follows from it.
+            ['6:8 "*" is not a wildcard in "/v1/*"'],  # And nothing that only follows from it.
         ),
         # Inside one upstream.
-        ('[upstream.a]\nbackends = ["a:1", "A:1"]', ['2:20 "a:1" is here twice']),
+        ('[upstream.a]\nbackends = ["a:1", "A:1"]', ['2:20 "a:1" is listed twice']),
         (
             '[upstream.a]\nbackends = ["a:1", { address = "b:1", name = "a:1" }]',
-            ['2:46 "a:1" is not a name'],
+            ['2:46 "a:1" is not a valid name'],
         ),
         (
             '[upstream.a]\nbackends = [{ address = "a:1", name = "x" },'
             ' { address = "b:1", name = "x" }]',
-            ['2:46 "x" is here twice'],
+            ['2:46 "x" is listed twice'],
         ),
-        ('[upstream.a]\ndrain = { soft = "10m" }', ["2:9 force comes before soft"]),
+        ('[upstream.a]\ndrain = { soft = "10m" }', ["2:9 force must not be shorter than soft"]),
         (
             '[upstream.a]\nprotocol = "h2"\ntls = { server_name = "host" }',
-            ["3:23 in HTTP/2 requests for many names share a connection"],
+            [
+                '3:23 server_name = "host" cannot be used with protocol = "h2", because requests'
+                " for different hosts share a connection"
+            ],
         ),
-        ("[upstream.a]\ndrain.force = '1s'", ["2:15 force comes before soft"]),
+        ("[upstream.a]\ndrain.force = '1s'", ["2:15 force must not be shorter than soft"]),
         (
             '[route.a]\nheader = { X-A = "1", x-a = "2" }\nupstream = "a"\n' + TWO,
-            ['2:29 "x-a" is here twice'],
+            ['2:29 "x-a" is listed twice'],
         ),
         # Answers of our own.
-        ('[route.a]\nrespond = { status = 204, body = "x" }', ["2:34 a 204 has no body"]),
+        (
+            '[route.a]\nrespond = { status = 204, body = "x" }',
+            ["2:34 a 204 response must not have a body"],
+        ),
         ("[route.a]\nrespond = { status = 199 }", ["2:22 199 is out of range"]),
-        ("[route.a]\nrespond = {}", ["2:1 an answer needs status"]),
+        ("[route.a]\nrespond = {}", ["2:1 a fixed response requires status"]),
         (
             '[route.a]\nrespond = { status = 200 }\nupstream = "a"\n' + TWO,
-            ["2:11 a route has an upstream or an answer, not both"],
+            ["2:11 a route must not have both upstream and respond"],
         ),
-        ("[route.a]\nupstream = {}", ["2:12 these shares make 0%"]),
+        ("[route.a]\nupstream = {}", ["2:12 the percentages add up to 0%"]),
         ('[route.a]\nupstream = { a = "100%" }\n' + TWO, []),
     ],
 )
@@ -104,11 +110,11 @@ def test_across_tables(folder: Folder, text: str, messages: list[str]) -> None:
 @pytest.mark.parametrize(
     ("text", "warning"),
     [
-        (TWO, "there is no listener: no client is served"),
+        (TWO, "no listener is defined, so no clients can connect"),
         (SMALLEST + TWO + "[route.x]\nupstream = 'a'", "upstream.b is used by no listener"),
         (
             SMALLEST + "".join(f"[upstream.u{number}]\n" for number in range(2_000)),
-            "the same goes for 1990 more, the last of them upstream.u1999",
+            "the same applies to 1990 more, ending with upstream.u1999",
         ),
         ('[listener.web]\naddress = ":80"', "listener.web has no upstream to go to"),
         (
@@ -122,7 +128,10 @@ def test_across_tables(folder: Folder, text: str, messages: list[str]) -> None:
             'route.up: nothing comes to "~^/api/v\\d+/up$", as "/api" of route.api goes before all'
             ' patterns; write that one as ["=/api", "~^/api/"]',
         ),
-        (SMALLEST + "[access_log]\noutput = 'no/a.log'", "access_log.output: there is no folder"),
+        (
+            SMALLEST + "[access_log]\noutput = 'no/a.log'",
+            "access_log.output: there is not a directory",
+        ),
         (SMALLEST + "health = {}", "upstream.app.health has neither path nor type"),
         (
             SMALLEST + "[route.x]\nupstream = 'app'\nhost = '[a.example, b.example]'",

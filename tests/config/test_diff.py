@@ -46,9 +46,9 @@ ROUTE = '[route.a]\nupstream = "app"\n'
         (
             "[upstream.b]\nbackends = ['a:1']",
             "[upstream.b]",
-            ["upstream.b.backends no longer set: the file says nothing of them"],
+            ["upstream.b.backends no longer set: the config file no longer manages these backends"],
         ),
-        ("[upstream.b]", "[upstream.b]\nbackends = []", ["upstream.b.backends set: 0 of them"]),
+        ("[upstream.b]", "[upstream.b]\nbackends = []", ["upstream.b.backends set: 0 listed"]),
         ("", "[node]\nshutdown_delay = '1s'", ['node.shutdown_delay "5s" -> "1s"']),
     ],
 )

@@ -56,15 +56,13 @@ def test_every_key_is_described(key: str) -> None:
 
 def test_a_description() -> None:
     assert describe("listener.timeouts.idle") == (
-        "listener.timeouts.idle\n"
-        "  How long a connection is kept open between requests.\n"
-        '  type: duration, like "250ms", "2s", "5m", "1h"\n'
-        '  default: "75s"'
+        "listener.timeouts.idle\n  How long an idle keep-alive connection stays open between"
+        ' requests.\n  type: duration, such as "250ms", "2s", "5m" or "1h"\n  default: "75s"'
     )
     assert describe("listener.web.timeouts.idle") == describe("listener.timeouts.idle")
     assert describe("listener.web.timeouts") == describe("listener.timeouts")
     assert "Not yet supported" in describe("upstream.api.backends.ttl")
-    assert "A change acts after a restart." in describe("node.workers")
+    assert "Changing this key requires a restart." in describe("node.workers")
     assert "listener" in describe("")
 
 
@@ -76,7 +74,7 @@ def test_a_description() -> None:
         ("pth", "did you mean route.path or upstream.health.path?"),
         ("listener.timeouts.idle.x", "lb config doc"),
         ("zzz", "lb config doc"),
-        ("basic_auth", 'in a route, that is a plugin: plugins = [{ use = "basic_auth"'),
+        ("basic_auth", 'in a route, use a plugin: plugins = [{ use = "basic_auth"'),
         ("upstream.app.servers", "in an upstream, write backends"),
     ],
 )
@@ -131,7 +129,7 @@ def test_the_sample_tells_the_truth(folder: Folder) -> None:
         update={"backends": None}
     )
     assert config.log == plain.log
-    ours = {"name": "", "private": []}
+    ours = {"name": "", "private": [], "served_directories": {}}
     assert config.node.model_copy(update=ours) == plain.node.model_copy(update=ours)
 
 

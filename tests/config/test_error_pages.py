@@ -31,7 +31,7 @@ def test_what_is_no_page(folder: Folder) -> None:
     folder.write("x" * (PAGE_BYTES_MAX + 1), "down.html")
     assert folder.messages(LISTENER) == [f"4:23 {folder.path}/down.html: larger than 64 KiB"]
     assert folder.messages(LISTENER.replace("502", "200")) == [
-        '4:17 "200" is not the status of an error'
+        '4:17 "200" is not an error status code'
     ]
 
 

@@ -50,54 +50,54 @@ def test_no_group_is_a_group_of_one(folder: Folder) -> None:
 @pytest.mark.parametrize(
     ("text", "messages"),
     [
-        ("[cluster]", ["1:2 [cluster] needs listen"]),
+        ("[cluster]", ["1:2 [cluster] requires listen"]),
         (
             '[cluster]\nlisten = "127.0.0.1:1"',
-            ["1:2 a group has neither members nor join: there is nobody to agree with"],
+            ["1:2 [cluster] requires members, join or store to find the other members"],
         ),
         (
             '[cluster]\nlisten = "unix:/run/g.sock"\njoin = "127.0.0.1:2"',
-            ["2:10 members talk over TCP"],
+            ["2:10 the cluster address must be a TCP address, not a Unix socket"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = ["unix:/x", "https://b:1", "b", 7]',
             [
-                '3:9 "unix:/x" is no member\'s address',
-                '3:20 "https://b:1" is no member\'s address',
+                '3:9 "unix:/x" is not a valid member address',
+                '3:20 "https://b:1" is not a valid member address',
                 '3:35 "b" has no port',
-                "3:40 7 is no address",
+                "3:40 7 is not an address",
             ],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\nmembers = { a = "[::1]:1", c = "[::1]:1" }',
-            ['3:32 "[::1]:1" is a\'s already'],
+            ['3:32 "[::1]:1" is already the address of member a'],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "maybe"\nvoters = 99',
-            ['4:9 "maybe" is none of true, false and "auto"', "5:10 99 is out of range"],
+            ['4:9 "maybe" is not true, false or "auto"', "5:10 99 is out of range"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "***"',
-            ["4:10 *** stands for a secret that was left out"],
+            ["4:10 *** is the placeholder for a redacted secret"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = """a\nb\nc"""',
-            ["4:10 these are 3 secrets"],
+            ["4:10 too many secrets: 3"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret = "x"\n'
             'secret_file = "x"',
-            ["5:15 a secret stands here or in a file, not both"],
+            ["5:15 the secret must be set either inline or in a file, not both"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\nstore_password = "x"\n'
             'store_password_file = "x"',
-            ["5:23 a password stands here or in a file, not both"],
+            ["5:23 the password must be set either inline or in a file, not both"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\nstore = "etcd://127.0.0.1"\n'
             'store_tls = { cert = "a.pem" }',
-            ["4:22 cert needs its key"],
+            ["4:22 cert requires key"],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret_file = "x"',
@@ -106,23 +106,32 @@ def test_no_group_is_a_group_of_one(folder: Folder) -> None:
         # What others could reach.
         (
             f'[cluster]\nlisten = "10.0.0.1:1"\n{MEMBERS}',
-            ["2:10 others could reach this: members must know each other by tls or a secret"],
+            [
+                "2:10 a cluster that other machines can reach requires tls or a secret to"
+                " authenticate members"
+            ],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "10.0.0.2:1"',
-            ["2:10 others could reach this: members must know each other by tls or a secret"],
+            [
+                "2:10 a cluster that other machines can reach requires tls or a secret to"
+                " authenticate members"
+            ],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "lb-b.example:1"',
-            ["2:10 others could reach this: members must know each other by tls or a secret"],
+            [
+                "2:10 a cluster that other machines can reach requires tls or a secret to"
+                " authenticate members"
+            ],
         ),
         (
             f'[cluster]\nlisten = ":1"\njoin = "10.0.0.2:1"\nsecret = "{LONG}"',
-            ['2:10 others could not know where "me" can be reached'],
+            ['2:10 other members cannot determine the address of "me"'],
         ),
         (
             '[cluster]\nlisten = "127.0.0.1:9900"\njoin = "127.0.0.1:2"',
-            ["2:10 127.0.0.1:9900 is taken by [admin]"],
+            ["2:10 127.0.0.1:9900 is already used by [admin]"],
         ),
         (
             f'[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\n{TLS}',
@@ -162,10 +171,11 @@ def test_on_one_machine_nothing_needs_proof(folder: Folder, text: str) -> None:
     ("text", "warning"),
     [
         ('secret = "short"', "cluster.secret has less than 16 characters"),
-        (f'{TLS}secret = "{LONG}"', "cluster.secret is not used, as there is cluster.tls"),
+        (f'{TLS}secret = "{LONG}"', "cluster.secret is not used, because cluster.tls is set"),
         (
             f'secret = "{LONG}"\nstore_password = "x"',
-            "cluster.store_password is not used, as there is no cluster.store",
+            "cluster.store_password is not used, because environment variable cluster.store is not"
+            " set",
         ),
         (TLS, "a.pem is for b, c: others of the group will not take it for"),
     ],
@@ -180,7 +190,8 @@ def test_what_is_odd_of_a_group(folder: Folder, text: str, warning: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("voters", "says"), [(2, "no more than one of 1"), (4, "no more than one of 3"), (9, "range")]
+    ("voters", "says"),
+    [(2, "no more failures than 1"), (4, "no more failures than 3"), (9, "range")],
 )
 def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
     folder: Folder, voters: int, says: str
@@ -222,12 +233,12 @@ def test_a_secret_of_two_lines_is_being_changed(folder: Folder) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "it is empty"),
-        (b"\n \n", "it is empty"),
-        (b"\xff\xfe", "not UTF-8"),
-        (b"a\nb\nc\n", "these are 3 secrets"),
-        (b"x" * 10_000, "it is too large for a secret"),
-        (b"a\x07b", "a secret has no control characters"),
+        (b"", "the file is empty"),
+        (b"\n \n", "the file is empty"),
+        (b"\xff\xfe", "invalid UTF-8"),
+        (b"a\nb\nc\n", "too many secrets: 3"),
+        (b"x" * 10_000, "the file is too large for a secret"),
+        (b"a\x07b", "a secret must not contain control characters"),
     ],
 )
 def test_a_secret_file_that_cannot_be_used(folder: Folder, content: bytes, message: str) -> None:
@@ -326,8 +337,8 @@ def test_what_a_changed_group_needs(
 
 
 def test_keys_of_a_group_say_what_needs_a_restart() -> None:
-    assert "A change acts after a restart." in describe("cluster.members")
-    assert "A change acts after a restart." not in describe("cluster.secret")
+    assert "Changing this key requires a restart." in describe("cluster.members")
+    assert "Changing this key requires a restart." not in describe("cluster.secret")
 
 
 # --- An existing store ------------------------------------------------------------------------
@@ -352,12 +363,15 @@ def test_a_store_says_who_the_others_are(folder: Folder) -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ('store = "10.0.0.9:2379"', '"10.0.0.9:2379" is no store'),
-        ('store = "consul://10.0.0.9"', 'no store is of the kind "consul"'),
-        ('store = "etcd://lb:secret@10.0.0.9"', "a URL is shown to others"),
-        ('store = "etcd://10.0.0.9:99999"', '"10.0.0.9:99999" is no server'),
+        ('store = "10.0.0.9:2379"', '"10.0.0.9:2379" is not a valid store URL'),
+        ('store = "consul://10.0.0.9"', 'unknown store type "consul"'),
+        (
+            'store = "etcd://lb:secret@10.0.0.9"',
+            "the store URL must not contain a password, because it is displayed to others",
+        ),
+        ('store = "etcd://10.0.0.9:99999"', '"10.0.0.9:99999" is not a valid server address'),
         ('store = "redis://10.0.0.9,10.0.0.10"', "2 servers are too many for redis"),
-        ('store = "etcd://10.0.0.9"\njoin = "10.0.0.2:1"', "who is in the group is written in"),
+        ('store = "etcd://10.0.0.9"\njoin = "10.0.0.2:1"', "join cannot be used with store"),
     ],
 )
 def test_what_is_no_store(folder: Folder, line: str, message: str) -> None:

@@ -10,9 +10,8 @@ import pytest
 from config.kit import Folder
 from lb.balance import POLICIES
 from lb.config.habits import BALANCE, KEYS, TABLES
-from lb.config.judge import section_in
 from lb.config.schema import Config, Section
-from lb.config.section import keys_of
+from lb.config.section import keys_of, section_in
 
 LISTENER = '[listener.web]\naddress = ":80"\n'
 
@@ -38,7 +37,10 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         (f'{LISTENER}limits = {{ header_bytes = "8KiB" }}', "write header_size"),
         ('[admin]\ntls = { cert = "a", key = "a", client_ca = "a" }', "beside tls: client_ca"),
         ('[frontend.a]\nbind = ":80"', "write [listener.NAME]"),
-        ('[route.a]\npath = "/static/*"', 'write "/static/": it is a prefix by itself'),
+        (
+            '[route.a]\npath = "/static/*"',
+            'write "/static/": a path matches as a prefix without "*"',
+        ),
         ('[route.a]\npath = "/a/*/b"', r'write "~^/a/[^/]*/b$": it is a regular'),
         ('[route.a]\npath = "~* \\\\.php$"', r'write "~(?i)\\.php$"'),
         ('[route.a]\npath = "~ ^/x"', 'write "~^/x"'),

@@ -46,8 +46,8 @@ def test_the_form_of_errors(folder: Folder) -> None:
     assert raised.value.exit_status == 3
     assert str(raised.value) == "\n".join(
         [
-            './lb.toml:3:40: error: "wieght" is not a key of a backend',
-            '    3 | backends = [{ address = "***********", wieght = 3 }]',
+            './lb.toml:3:40: error: unknown key "wieght" in a backend',
+            '    3 | backends = [{ address = "10.0.0.5:80", wieght = 3 }]',
             '      |                                        ^^^^^^ did you mean "weight"?',
             './lb.toml:6:12: error: "8080" has no port',
             '    6 | \taddress = "8080"',
@@ -89,26 +89,26 @@ def test_one_run_says_everything(folder: Folder) -> None:
         """
     )
     assert found == [
-        '2:1 "versoin" is not a key of this file',
+        '2:1 unknown key "versoin" in the config file',
         "4:18 5 has no unit",
-        '6:12 "conections" is not a key of a listener\'s limits',
+        '6:12 unknown key "conections" in a listener\'s limits',
         "6:53 -3 is out of range",
-        '8:12 there is no upstream "ap"',
-        '9:1 "header_size" is not a key of a listener',
+        '8:12 unknown upstream "ap"',
+        '9:1 unknown key "header_size" in a listener',
         '11:19 "10.0.0.1" has no port',
         "12:11 a listener needs address",
-        '13:12 there is no upstream "zz"',
+        '13:12 unknown upstream "zz"',
         "15:28 a backend needs address",
-        '15:30 "adress" is not a key of a backend',
+        '15:30 unknown key "adress" in a backend',
         f'16:11 "hsah" is not one of {", ".join(POLICIES)}',
-        '17:15 "v2" is not a key of an upstream',
-        '19:13 there is no listener "webb"',
-        "20:12 these shares make 90%",
-        '20:27 there is no upstream "canary"',
-        "22:11 a 301 needs a location",
-        "23:8 this route leads nowhere",
-        "24:2 [cluster] needs listen",
-        "26:11 others could reach this: it needs TLS and tokens",
+        '17:15 unknown key "v2" in an upstream',
+        '19:13 unknown listener "webb"',
+        "20:12 the percentages add up to 90%",
+        '20:27 unknown upstream "canary"',
+        "22:11 a 301 response requires a location",
+        "23:8 this route has no destination",
+        "24:2 [cluster] requires listen",
+        "26:11 an admin address that other machines can reach requires TLS and tokens",
     ]
 
 
@@ -143,23 +143,27 @@ def test_what_is_not_built_is_never_taken(folder: Folder, key: str, value: str) 
 @pytest.mark.parametrize(
     ("text", "message", "hint"),
     [
-        ("a = ", "1:4 not TOML: invalid value", ""),
-        ("a = debug", "1:5 not TOML: invalid value", "text goes in quotes"),
-        ("a = True", "1:5 not TOML: invalid value", 'write "true"'),
-        ('a = [{"b": 1}]', None, '"=" goes between a key and its value'),
-        ("a.b = 1\na = 2", '2:1 "a" is defined twice', "first on line 1"),
-        ("[[a]]\n[a]\n", "2:2 [a] is defined twice", "first on line 1"),
-        ("[listener.web\n", "1:14 not TOML: expected ']' at the end of a table declaration", ""),
-        ("[a]\nx = 0.0.0.0:80\n", None, "text goes in quotes"),
+        ("a = ", "1:4 invalid TOML: invalid value", ""),
+        ("a = debug", "1:5 invalid TOML: invalid value", "put strings in quotes"),
+        ("a = True", "1:5 invalid TOML: invalid value", 'write "true"'),
+        ('a = [{"b": 1}]', None, 'use "=" between a key and its value'),
+        ("a.b = 1\na = 2", '2:1 "a" is defined twice', "first defined on line 1"),
+        ("[[a]]\n[a]\n", "2:2 [a] is defined twice", "first defined on line 1"),
+        (
+            "[listener.web\n",
+            "1:14 invalid TOML: expected ']' at the end of a table declaration",
+            "",
+        ),
+        ("[a]\nx = 0.0.0.0:80\n", None, "put strings in quotes"),
         ('x = "abc\n', None, ""),
-        ("x = [1,\n2", "2:2 not TOML: unclosed array", ""),
-        ("x = 1\nx = 2\n", '2:1 "x" is defined twice', "first on line 1"),
-        ("[a]\n[b]\n[a]\n", "3:2 [a] is defined twice", "first on line 1"),
-        ("a = {b = 1, b = 2}", '1:13 "b" is defined twice', "first on line 1"),
-        ("a = 1\n[a.b]", "2:2 [a] is defined twice", "first on line 1"),
-        ("x = " + "[" * 3000, "1:37 values are nested more than 32 deep", ""),
-        ("x = " + "[" * 40 + "]" * 40, "1:37 values are nested more than 32 deep", ""),
-        ("x" + " . 'x'" * 40 + " = 1", "1:191 a key has at most 32 parts", ""),
+        ("x = [1,\n2", "2:2 invalid TOML: unclosed array", ""),
+        ("x = 1\nx = 2\n", '2:1 "x" is defined twice', "first defined on line 1"),
+        ("[a]\n[b]\n[a]\n", "3:2 [a] is defined twice", "first defined on line 1"),
+        ("a = {b = 1, b = 2}", '1:13 "b" is defined twice', "first defined on line 1"),
+        ("a = 1\n[a.b]", "2:2 [a] is defined twice", "first defined on line 1"),
+        ("x = " + "[" * 3000, "1:37 values are nested more than 32 levels deep", ""),
+        ("x = " + "[" * 40 + "]" * 40, "1:37 values are nested more than 32 levels deep", ""),
+        ("x" + " . 'x'" * 40 + " = 1", "1:191 a key must not have more than 32 parts", ""),
         ("x = " + "9" * 5000, "1:5 this number is too long", ""),
         ("x = \x01", None, ""),
     ],
@@ -211,7 +215,7 @@ def only(folder: Folder, name: str) -> str:
 
 def test_a_missing_file(folder: Folder) -> None:
     assert only(folder, "x.toml") == (
-        'x.toml: error: no such file; make one with "lb init", or name another with -c'
+        'x.toml: error: no such file; create one with "lb init", or specify another file with -c'
     )
 
 
@@ -234,7 +238,7 @@ def test_an_unreadable_file(folder: Folder) -> None:
 def test_not_utf8(folder: Folder) -> None:
     (problem,) = folder.errors(b"# caf\xc3\xa9\nx = '\xff'\n")
 
-    assert str(problem).startswith("lb.toml:2:6: error: not UTF-8: byte 0xff")
+    assert str(problem).startswith("lb.toml:2:6: error: invalid UTF-8: byte 0xff")
 
 
 def test_a_byte_order_mark_and_windows_lines(folder: Folder) -> None:
@@ -257,8 +261,7 @@ def test_more_than_a_mebibyte_together(folder: Folder) -> None:
     folder.write("#" * 600_000, "b.toml")
 
     assert only(folder, "lb.toml") == (
-        "b.toml: error: the configuration is larger than 1 MiB, all files together;"
-        " nothing needs that much"
+        "b.toml: error: the config files are larger than 1 MiB in total; reduce their size"
     )
 
 
@@ -285,7 +288,7 @@ def test_a_pattern_may_match_nothing(folder: Folder) -> None:
 
     assert len(loaded.files) == 1
     [warning] = loaded.warnings  # It may be misspelt, or not mounted.
-    assert warning == 'include "conf.d/*.toml" reads nothing: there is no folder conf.d'
+    assert warning == 'include "conf.d/*.toml" matches no files: directory conf.d does not exist'
     (folder.path / "conf.d").mkdir()
     assert folder.load(text).warnings == ()
 
@@ -314,7 +317,7 @@ def test_a_pattern_finds_a_draft_as_it_will_find_the_file(
         if finds:
             assert load("real/lb.toml", {}, draft=draft).config.serial == 7
         else:
-            with pytest.raises(ConfigErrors, match="leads to it"):
+            with pytest.raises(ConfigErrors, match="matches this file"):
                 load("real/lb.toml", {}, draft=draft)
 
 
@@ -322,8 +325,8 @@ def test_errors_name_the_included_file(folder: Folder) -> None:
     folder.write("# one\n[upstream.b]\nbalanse = 'hash'\n", "d/b.toml")
 
     assert [str(each).split("\n")[0] for each in folder.errors('include = ["d/*"]\nx = 1')] == [
-        'lb.toml:2:1: error: "x" is not a key of this file',
-        'd/b.toml:3:1: error: "balanse" is not a key of an upstream',
+        'lb.toml:2:1: error: unknown key "x" in the config file',
+        'd/b.toml:3:1: error: unknown key "balanse" in an upstream',
     ]
 
 
@@ -332,21 +335,21 @@ def test_a_table_in_two_files(folder: Folder) -> None:
     problems = folder.errors('include = "one.toml"\nserial = 1\n[node]\n[upstream.b]\n')
 
     assert [(str(each).split("\n")[0], each.hint) for each in problems] == [
-        ("one.toml:2:11: error: [upstream.b] is defined twice", "first in lb.toml:4"),
-        ("one.toml:3:2: error: [node] is defined twice", "first in lb.toml:3"),
+        ("one.toml:2:11: error: [upstream.b] is defined twice", "first defined in lb.toml:4"),
+        ("one.toml:3:2: error: [node] is defined twice", "first defined in lb.toml:3"),
     ]
 
 
 @pytest.mark.parametrize(
     ("include", "message"),
     [
-        ('"lb.toml"', "1:11 lb.toml: includes go round: lb.toml -> lb.toml"),
-        ('"b.toml"', "2:11 lb.toml: includes go round: lb.toml -> b.toml -> lb.toml"),
+        ('"lb.toml"', "1:11 lb.toml: circular include: lb.toml -> lb.toml"),
+        ('"b.toml"', "2:11 lb.toml: circular include: lb.toml -> b.toml -> lb.toml"),
         ('["c.toml", "d.toml"]', "1:22 d.toml: is included twice"),
         ('"x.toml"', "1:11 x.toml: no such file"),
         ('"."', "1:11 .: is a directory, not a file"),
-        ("5", "1:11 5 is not a file or pattern"),
-        ('["", 5]', '1:12 "" is not a file or pattern'),
+        ("5", "1:11 5 is not a file name or glob pattern"),
+        ('["", 5]', '1:12 "" is not a file name or glob pattern'),
     ],
 )
 def test_bad_includes(folder: Folder, include: str, message: str) -> None:
@@ -403,10 +406,10 @@ def test_variables(folder: Folder) -> None:
 @pytest.mark.parametrize(
     ("written", "message"),
     [
-        ("x ${NOPE}", "2:14 NOPE is not set"),
-        ("${1X}", "2:12 what follows ${ names no variable"),
-        ("${", "2:12 what follows ${ names no variable"),
-        ("${BAD}", "2:12 BAD holds bytes that are not UTF-8"),
+        ("x ${NOPE}", "2:14 environment variable NOPE is not set"),
+        ("${1X}", '2:12 "${" is not followed by a valid variable name and "}"'),
+        ("${", '2:12 "${" is not followed by a valid variable name and "}"'),
+        ("${BAD}", "2:12 environment variable BAD is not valid UTF-8"),
     ],
 )
 def test_variables_that_do_not_work(folder: Folder, written: str, message: str) -> None:
@@ -439,7 +442,7 @@ def test_which_file(folder: Folder) -> None:
     assert find_config("given", {"LB_CONFIG": "named"}) == "given"
     assert find_config(None, {"LB_CONFIG": "named"}) == "named"
     if missing:
-        with pytest.raises(UsageError, match="looked for"):
+        with pytest.raises(UsageError, match="no config file found"):
             find_config(None, {})
     folder.write(SMALLEST)
     assert find_config(None, {}) == "lb.toml"
@@ -451,7 +454,7 @@ def test_a_file_that_another_user_has_laid_out_is_not_taken(folder: Folder) -> N
     os.chown("lb.toml", 4711, 4711)
     assert find_config(None, {}) == "lb.toml", "as in a container, where it is a volume's"
     os.chmod(".", 0o1777)
-    with pytest.raises(UsageError, match="belongs to another user"):
+    with pytest.raises(UsageError, match="is owned by another user"):
         find_config(None, {})
     assert find_config("lb.toml", {}) == "lb.toml"
 

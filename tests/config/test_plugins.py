@@ -60,7 +60,7 @@ def test_our_own_keys_cannot_be_written(folder: Folder) -> None:
     (problem,) = folder.errors(
         USES.replace('"request_id"]', '{ use = "request_id", "*values" = {} }]')
     )
-    assert problem.message == '"*values" is no key'
+    assert problem.message == '"*values" is not a valid key'
 
 
 def test_what_a_plugin_warns_of_at_its_start_is_told_before(folder: Folder) -> None:

@@ -62,7 +62,7 @@ def test_errors_name_the_file_that_was_rolled_out(folder: Folder) -> None:
 
 def test_a_rollout_is_one_file(folder: Folder) -> None:
     folder.write(OWN_FILE)
-    with pytest.raises(ConfigErrors, match="a rollout is one file"):
+    with pytest.raises(ConfigErrors, match="a rollout must be a single file"):
         read(folder, 'include = ["x.toml"]\n' + PLAIN)
 
 

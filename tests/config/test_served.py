@@ -33,12 +33,12 @@ def test_what_we_keep_and_write_is_private(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("more", "said"),
     [
-        ('fallback = "/a.html"\nupstream = "app"', "what is not there"),
-        ("respond = { status = 404 }", "files or an answer"),
-        ('fallback = "/.env"', "no page's name"),
-        ('fallback = "/404"', "no page's name"),
-        ('types = { "tar.gz" = "a/b" }', "last dot"),
-        ('types = { x = "binary" }', "is not a type"),
+        ('fallback = "/a.html"\nupstream = "app"', "both fallback and upstream"),
+        ("respond = { status = 404 }", "both files and respond"),
+        ('fallback = "/.env"', "not the path of a file"),
+        ('fallback = "/404"', "not the path of a file"),
+        ('types = { "tar.gz" = "a/b" }', "not a valid file extension"),
+        ('types = { x = "binary" }', "is not a MIME type"),
         ('cache_control = "max-age=\\u00fc"', "ASCII"),
     ],
 )

@@ -52,7 +52,7 @@ def test_an_error_is_told_once_and_where_it_stands(folder: Folder) -> None:
 
     assert folder.messages(text) == [
         "4:42 1 has no unit",
-        '5:1 "wieght" is not a key of an upstream',
+        '5:1 unknown key "wieght" in an upstream',
     ]
 
 
@@ -61,11 +61,13 @@ def test_a_default_that_does_not_go_with_an_upstream_is_told_there(folder: Folde
     text = SHARED.replace("[upstream.a]", 'tls.ca = "ca.pem"\n[upstream.a]\ntls.verify = false')
 
     [problem] = folder.errors(text)
-    assert (problem.line, problem.message) == (7, "ca means nothing without verify")
-    assert problem.hint == "leave one out; upstream_defaults.tls.ca holds here as well"
+    assert (problem.line, problem.message) == (7, "ca has no effect when verify is false")
+    assert (
+        problem.hint == "remove one of them; upstream_defaults.tls.ca also applies to this upstream"
+    )
 
 
 def test_backends_are_nobody_s_default(folder: Folder) -> None:
     text = SHARED.replace("[upstream.a]", 'backends = "10.0.0.9:80"\n[upstream.a]')
 
-    assert folder.messages(text) == ["5:12 backends belong to one upstream"]
+    assert folder.messages(text) == ["5:12 backends cannot be set in [upstream_defaults]"]

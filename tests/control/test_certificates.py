@@ -84,12 +84,18 @@ def test_a_pair_says_whom_it_is_for(files: Files) -> None:
     ("spoil", "words"),
     [
         (lambda files: files.cert.unlink(), "no such file"),
-        (lambda files: files.cert.write_bytes(b"\xff\0"), "holds no certificate"),
+        (lambda files: files.cert.write_bytes(b"\xff\0"), "contains no PEM certificate"),
         (lambda files: files.cert.write_bytes(files.cert.read_bytes()[:500]), "no certificate"),
         (lambda files: files.cert.write_bytes(b"x" * (1024 * 1024 + 1)), "larger than 1 MiB"),
-        (lambda files: files.key.write_bytes(files.cert.read_bytes()), "holds no private key"),
-        (lambda files: files.key.write_bytes(OTHER.private_key_pem.bytes()), "is not the key of"),
-        (locked, "wants a passphrase"),
+        (
+            lambda files: files.key.write_bytes(files.cert.read_bytes()),
+            "contains no PEM private key",
+        ),
+        (
+            lambda files: files.key.write_bytes(OTHER.private_key_pem.bytes()),
+            "does not match certificate",
+        ),
+        (locked, "is encrypted with a passphrase"),
     ],
 )
 def test_what_cannot_be_used_is_said_in_words(
@@ -105,7 +111,7 @@ def test_a_key_of_another_kind_is_no_match(files: Files) -> None:
     files.put(CA.issue_cert("a.example", key_type=trustme.KeyType.RSA))
     files.key.write_bytes(CERT.private_key_pem.bytes())
 
-    with pytest.raises(BadCertificateError, match="is not the key of") as caught:
+    with pytest.raises(BadCertificateError, match="does not match certificate") as caught:
         files.read()
     assert not caught.value.match
 
@@ -115,14 +121,14 @@ def test_certificates_that_were_glued_together(files: Files) -> None:
 
     with pytest.raises(BadCertificateError) as caught:
         files.read()
-    assert "a line of its own" in caught.value.hint
+    assert "on its own line" in caught.value.hint
 
 
 def test_a_bundle_may_have_comments(files: Files) -> None:
     files.ca.write_bytes("# Größte Stelle\n".encode() + files.ca.read_bytes() * 2)
 
     assert read_bundle(str(files.ca)).pem.count(b"BEGIN") == 2
-    with pytest.raises(BadCertificateError, match="holds no certificates"):
+    with pytest.raises(BadCertificateError, match="contains no PEM certificates"):
         read_bundle(str(files.key))
 
 
@@ -195,8 +201,8 @@ async def test_a_bad_one_keeps_the_old_and_is_told_when_patience_ends(
     await store.look()
     assert store.standing()[0]["error"] is None
     await store.look()
-    assert "is not the key of" in store.standing()[0]["error"]
-    assert "is not the key of" in caplog.text
+    assert "does not match certificate" in store.standing()[0]["error"]
+    assert "does not match certificate" in caplog.text
     assert store.current is before
     assert not changes
     files.put(OTHER)
@@ -346,13 +352,17 @@ async def test_the_end_of_a_certificate_is_foretold(
 @pytest.mark.parametrize(
     ("listener", "upstream", "words"),
     [
-        ('client_auth = "require"', "", "client_auth means nothing without tls"),
-        ('TLS\nclient_auth = "require"', "", "nobody's certificate could be checked"),
-        ('TLS\nclient_ca = "ca.pem"', "", 'client_ca means nothing while client_auth is "none"'),
+        ('client_auth = "require"', "", "client_auth has no effect without tls"),
+        (
+            'TLS\nclient_auth = "require"',
+            "",
+            "client_auth requires client_ca to verify client certificates",
+        ),
+        ('TLS\nclient_ca = "ca.pem"', "", 'client_ca has no effect while client_auth is "none"'),
         ('TLS\ntls_min = "1.1"', "", "1.1"),
         ("", 'tls = { cert = "a.pem" }', "cert needs its key"),
         ("", 'tls = { ca = "none.pem" }', "none.pem: no such file"),
-        ("", 'tls = { ca = "ca.pem", verify = false }', "ca means nothing without verify"),
+        ("", 'tls = { ca = "ca.pem", verify = false }', "ca has no effect when verify is false"),
         ("", 'tls = { server_name = "a b" }', "is not a host"),
     ],
 )

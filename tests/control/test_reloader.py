@@ -449,7 +449,10 @@ async def test_a_dry_run_says_what_would_be_and_does_nothing(tmp_path: Path) -> 
         assert reply["dry_run"]
         assert reply["changed"] == ['listener.web.address ["127.0.0.1:8080"] -> ["127.0.0.1:81"]']
         assert reply["refused"][0]["reason"] == "would-empty"
-        assert "10.0.0.1:80: live, and not in the file (by " in reply["live"][0]
+        assert (
+            "10.0.0.1:80: in the running instance, but not in the config file (changed by "
+            in reply["live"][0]
+        )
         reply = await house.reloader.reload(BY, dry_run=True, force=True)
         assert "upstream.app.backends - 10.0.0.1:80" in reply["changed"]
         assert house.adopted == []

@@ -263,7 +263,7 @@ def test_a_key_that_may_not_be_read(tmp_path: Path, daemon: Make, plain: str) ->
     said = subprocess.run(words, capture_output=True, text=True, env=environ, check=False)
     assert said.returncode == 3, said.stderr
     assert "a.key" in said.stderr
-    assert "may not read it" in said.stderr
+    assert "permission denied for the user" in said.stderr
     assert f"`chmod u+rX {folder}/a.key`" in said.stderr
 
 

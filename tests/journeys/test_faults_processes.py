@@ -268,7 +268,7 @@ def test_reloads_at_once_go_one_after_the_other(daemon: Make, backends: list[Bac
     ("more", "says"),
     [
         ("[", "lb.toml:"),
-        ("[listener.web2]\nadress = ':1'\n", '"adress" is not a key of a listener'),
+        ("[listener.web2]\nadress = ':1'\n", 'unknown key "adress" in a listener'),
         ('[listener.tls]\naddress = "127.0.0.1:1"\ntls = [{ cert = "no.pem", key = "no.key" }]\n',
          "no.pem"),
         ('[listener.dir]\naddress = "127.0.0.1:1"\ntls = [{ cert = ".", key = "." }]\n', "tls"),

@@ -56,7 +56,7 @@ def test_the_log_tells_of_each_reload_in_one_line(daemon: Make, backends: list[B
     one.admin("/v1/config/reload", "POST")
 
     assert answer.json()["count"] == 2
-    assert on_disk == f'invalid: {one.path}:13:1: "wieght" is not a key of an upstream' + (
+    assert on_disk == f'invalid: {one.path}:13:1: unknown key "wieght" in an upstream' + (
         " (and 1 more: see lb check)"
     )
     bad, good = [line for line in one.log().splitlines() if "reload" in line]

@@ -183,7 +183,7 @@ def test_a_config_error_at_the_start(daemon: Make, backends: list[Backend]) -> N
     one = daemon(config_of(backends, listener="wieght = 3"))
     one.launch()
     assert one.wait() == 3
-    assert '"wieght" is not a key of a listener' in one.log()
+    assert 'unknown key "wieght" in a listener' in one.log()
     assert "1 error; nothing was changed" in one.log()
     assert "Traceback" not in one.log()
 

@@ -100,22 +100,22 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
     said = lb(one, "reload")
     assert (said.status, said.out) == (3, "")
     assert f"{one.path}:" in said.err
-    assert '"backend" is not a key of an upstream' in said.err
+    assert 'unknown key "backend" in an upstream' in said.err
     assert 'did you mean "backends"?' in said.err
-    assert '"wieght" is not a key of a route' in said.err
+    assert 'unknown key "wieght" in a route' in said.err
     assert said.err.rstrip().endswith("nothing was changed")
     answer = one.admin("/v1/config/reload", "POST", body={})
     assert answer.status == 422
     assert answer.headers.get_content_type() == "application/problem+json"
     assert answer.json()["code"] == "config-invalid"
-    assert '"wieght" is not a key of a route' in answer.json()["text"]
+    assert 'unknown key "wieght" in a route' in answer.json()["text"]
     one.send(signal.SIGHUP)
     until(lambda: one.log().count("a reload changed nothing") == 3, "HUP says so in the log")
     said_so = [line for line in one.log().splitlines() if "a reload changed nothing" in line]
-    assert all('"backend" is not a key of an upstream' in line for line in said_so)
+    assert all('unknown key "backend" in an upstream' in line for line in said_so)
     config = one.admin("/v1/status").json()["config"]
     assert config["generation"] == 1
-    assert '"wieght" is not a key' in config["error"]
+    assert 'unknown key "wieght"' in config["error"]
     shown = lb(one, "status")
     assert shown.status == 0  # It serves as before.
     assert "the last reload failed" in shown.out

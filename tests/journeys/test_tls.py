@@ -162,8 +162,8 @@ def test_a_pair_that_does_not_match_keeps_the_old_and_alarms(
     files.put_cert(new)
     until(lambda: certificate(one)["error"], "an alarm")
 
-    assert "is not the key of" in certificate(one)["error"]
-    assert "is not the key of" in one.log()
+    assert "does not match certificate" in certificate(one)["error"]
+    assert "does not match certificate" in one.log()
     refused = 'lb_tls_cert_error{listener="web",names="a.example,old.example"}'
     assert f"{refused} 1.0" in one.admin("/metrics").text
     assert names(one) == {"a.example", "old.example"}
@@ -234,9 +234,9 @@ def test_a_start_serves_whom_it_can(daemon: Make, secure: str, files: Files) -> 
     ("spoil", "words"),
     [
         (lambda files: files.key.unlink(), "no such file"),
-        (lambda files: files.cert.write_text("no certificate"), "holds no certificate in PEM"),
-        (lambda files: files.key.write_text("no key"), "holds no private key in PEM"),
-        (lambda files: files.put_key(CA.issue_cert("a.example")), "is not the key of"),
+        (lambda files: files.cert.write_text("no certificate"), "contains no PEM certificate"),
+        (lambda files: files.key.write_text("no key"), "contains no PEM private key"),
+        (lambda files: files.put_key(CA.issue_cert("a.example")), "does not match certificate"),
     ],
 )
 def test_check_says_what_is_wrong_and_where(

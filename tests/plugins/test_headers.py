@@ -80,10 +80,10 @@ def test_nothing_is_looked_at_where_nothing_is_done() -> None:
         ({"response": {"rename": {"x": "connection"}}}, "Accord manages this header"),
         ({"request": {"remove": ["Via"]}}, "Accord manages this header"),
         ({"request": {"set": {"X-Request-ID": "x"}}}, "Accord manages this header"),
-        ({"response": {"set": {"a b": "3"}}}, "not the name of a header"),
+        ({"response": {"set": {"a b": "3"}}}, "not a valid header name"),
         ({"response": {"set": {"x": "a\nb"}}}, "no header may have"),
-        ({"request": {"set": {"a b": "3"}}}, "not the name of a header"),
-        ({"request": {"append": {"x": "a\nb"}}}, "no control characters"),
+        ({"request": {"set": {"a b": "3"}}}, "not a valid header name"),
+        ({"request": {"append": {"x": "a\nb"}}}, "must not contain control characters"),
         ({"request": {"put": {}}}, "put"),
     ],
 )

@@ -51,7 +51,7 @@ def test_workers_are_told(office: Office, words: list[str], rows: list[list[str]
         ([], "no purge filter was given"),
         (["--route", "nowhere"], "the config has no route nowhere"),
         (["--path", "shop"], 'write "/shop"'),
-        (["--path", "/shop?page=1"], "cannot have a query"),
+        (["--path", "/shop?page=1"], "must not have a query"),
         (["--path", "~^/shop"], "must not be a regular expression"),
         (["--host", "https://shop.example/"], "shop.example"),
         (["--tag", "é"], "of ASCII"),
