@@ -13,7 +13,7 @@ from pydantic_core import PydanticUndefined
 from lb.config import toml
 from lb.config.habits import KEYS
 from lb.config.kinds import Choice, Kind
-from lb.config.schema import Backend, Config, RouteCache, Section, Use
+from lb.config.schema import Backend, Config, RouteCache, Section, Target, Use
 from lb.config.section import keys_of, section_in
 from lb.errors import OperatorError
 
@@ -33,7 +33,7 @@ def describe(key: str) -> str:
     Of a table it lists the keys; the empty key lists the tables.
     """
     if key == "include":
-        return f"include\n  {INCLUDE}\n  type: list of string"
+        return f"include\n  {INCLUDE}\n  type: list; each item: string"
     section: type[Section] = Config
     field: FieldInfo | None = None
     seen: list[str] = []
@@ -163,6 +163,8 @@ def _default(field: FieldInfo) -> str:
 
 
 def _type_words(field: FieldInfo) -> str:
+    if Target in get_args(field.annotation):
+        return "name, or table of names and percentages"
     kind = _kind(field)
     if kind is not None:
         return kind.describe()
@@ -171,7 +173,7 @@ def _type_words(field: FieldInfo) -> str:
         if get_origin(annotation) is Literal:
             return Choice(arguments).describe()
         if get_origin(annotation) is list:
-            return f"list of {_words_in(arguments[0])}"
+            return f"list; each item: {_words_in(arguments[0])}"
         if get_origin(annotation) is dict:
             return f"table; keys: {_words_in(arguments[0])}; values: {_words_in(arguments[1])}"
     return _words_in(field.annotation)

@@ -24,7 +24,7 @@ String values can contain [environment variables](environment-variables.md).
 For the settings of each bundled plugin, see the [plugin reference](plugins.md).
 """
 _TABLE = re.compile(r"  keys:$", re.MULTILINE)
-_LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\$\w+|X-Forwarded-\*')
+_LITERAL = re.compile(r'`[^`]*`|"[^"]*"|\[[\w.]+\]|\{\w+\}|\$\w+|X-Forwarded-\*')
 
 
 def page() -> str:
@@ -40,14 +40,16 @@ def _lines() -> Iterator[str]:
             re.findall(r"^  (?! )(?!type: |default: |example: |keys:)(.+)$", text, re.M)
         )
         first, _, rest = key.partition(".")
+        is_table = _TABLE.search(text) is not None
         if first != top:
             top = first
-            yield from ("", f"## `{text.splitlines()[0]}`", "", _markdown(about))
+            yield from ("", f"## `{text.splitlines()[0]}`")
+            if is_table:
+                yield from ("", _markdown(about))
             if first == "upstream_defaults":
                 continue  # Its keys are listed under [upstream.NAME].
             yield ""
             yield from ("| Key | Description | Type | Default |", "|---|---|---|---|")
-        is_table = _TABLE.search(text) is not None
         if is_table and not rest:
             continue
         kind = "table" if is_table else _markdown(_said(text, "type"))

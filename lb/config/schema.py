@@ -407,7 +407,7 @@ class Cache(Section):
     memory: Bytes = setting(
         64 * 1024 * 1024,
         "Maximum memory for cached responses on this instance, divided among the workers. When the"
-        " cache is full, the least used responses are evicted first.",
+        " cache is full, older responses that have not been requested recently are evicted first.",
     )
 
 

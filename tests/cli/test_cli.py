@@ -596,7 +596,8 @@ def test_what_is_live_and_not_as_the_file_has_it_is_shown_with_who_did_it(office
 
     assert result.exit_code == 1
     first, second = result.stdout.splitlines()
-    assert "127.0.0.1:9001: state is draining live, active in the file (by a, by api, " in first
+    assert "127.0.0.1:9001: state is draining in the running instance, but active in" in first
+    assert "but active in the config file (changed by a via api " in first
     assert (
         "10.9.9.9:80: in the running instance, but not in the config file (changed by a via api "
         in second

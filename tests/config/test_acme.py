@@ -36,9 +36,15 @@ def test_a_file_that_orders_nothing_says_nothing_of_it_to_the_program_before(
 @pytest.mark.parametrize(
     ("tls", "message"),
     [
-        ('{ acme = "*.a.example" }', '"*.a.example" has to be proved by DNS'),
+        (
+            '{ acme = "*.a.example" }',
+            '"*.a.example" is a wildcard, which requires the unsupported DNS-01 challenge',
+        ),
         ('{ acme = "192.0.2.1" }', '"192.0.2.1" is an IP address'),
-        ('{ acme = "a.example", key = "a.key" }', "a certificate is ordered or lies in files"),
+        (
+            '{ acme = "a.example", key = "a.key" }',
+            "a certificate must use either acme or cert and key",
+        ),
         ('{ cert = "a.pem" }', "a certificate requires key"),
         ("{}", "a certificate requires cert"),
     ],

@@ -134,7 +134,7 @@ BAD = {
 def test_a_file_with_something_wrong(folder: Folder, code: str | bytes, words: str) -> None:
     folder.write(code, "p/a.py")
     assert words in said(folder)
-    assert "there is no plugin" not in said(folder)  # Its file has been told of.
+    assert "unknown plugin" not in said(folder)  # Its file has been told of.
 
 
 def test_hooks_may_take_anything_that_fits(folder: Folder) -> None:
@@ -243,14 +243,14 @@ SETTINGS = {
     "a key that is none": (
         "limit: int = 3",
         "limits = 4",
-        'lb.toml:3:20: error: unknown key "limits" in plugin a\n    3 | use = { use = "*", limits'
+        'lb.toml:3:20: error: unknown key "limits" in plugin a\n    3 | use = { use = "a", limits'
         ' = 4 }\n      |                    ^^^^^^ did you mean "limit"?\n1 error; nothing was'
         " changed",
     ),
     "a value of another type": (
         "limit: int = 3",
         'limit = "x"',
-        'lb.toml:3:28: error: "x" is not an integer\n    3 | use = { use = "*", limit = "x" }\n   '
+        'lb.toml:3:28: error: "x" is not an integer\n    3 | use = { use = "a", limit = "x" }\n   '
         "   |                            ^^^\n1 error; nothing was changed",
     ),
     "a type that is not there": (
@@ -272,7 +272,7 @@ SETTINGS = {
     "a value that is missing": (
         "limit: int",
         "",
-        'lb.toml:3:1: error: plugin a requires limit\n    3 | use = { use = "*" }\n      | ^^^ add'
+        'lb.toml:3:1: error: plugin a requires limit\n    3 | use = { use = "a" }\n      | ^^^ add'
         " it\n1 error; nothing was changed",
     ),
 }

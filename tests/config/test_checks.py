@@ -111,31 +111,31 @@ def test_across_tables(folder: Folder, text: str, messages: list[str]) -> None:
     ("text", "warning"),
     [
         (TWO, "no listener is defined, so no clients can connect"),
-        (SMALLEST + TWO + "[route.x]\nupstream = 'a'", "upstream.b is used by no listener"),
+        (SMALLEST + TWO + "[route.x]\nupstream = 'a'", "upstream.b is not used by any listener"),
         (
             SMALLEST + "".join(f"[upstream.u{number}]\n" for number in range(2_000)),
             "the same applies to 1990 more, ending with upstream.u1999",
         ),
-        ('[listener.web]\naddress = ":80"', "listener.web has no upstream to go to"),
+        ('[listener.web]\naddress = ":80"', "listener.web has no upstream, so it returns 404"),
         (
             SMALLEST + "[route.acme]\npath = '/.well-known/'\nupstream = 'app'\n"
             "[route.shop]\nhost = 'a.example'\npath = '/'\nupstream = 'app'",
-            "route.acme has no host: for a.example, route.shop goes before it",
+            "route.acme has no host, so route.shop takes precedence for every path on a.example",
         ),
         (
             SMALLEST + "[route.up]\npath = '~^/api/v\\d+/up$'\nupstream = 'app'\n"
             "[route.api]\npath = '/api/'\nupstream = 'app'",
-            'route.up: nothing comes to "~^/api/v\\d+/up$", as "/api" of route.api goes before all'
-            ' patterns; write that one as ["=/api", "~^/api/"]',
+            'route.up: "~^/api/v\\d+/up$" never matches, because the prefix "/api" of route.api'
+            ' takes precedence over regular expressions; write that prefix as ["=/api", "~^/api/"]',
         ),
         (
             SMALLEST + "[access_log]\noutput = 'no/a.log'",
-            "access_log.output: there is not a directory",
+            "access_log.output: directory ",
         ),
         (SMALLEST + "health = {}", "upstream.app.health has neither path nor type"),
         (
             SMALLEST + "[route.x]\nupstream = 'app'\nhost = '[a.example, b.example]'",
-            "route.x.host: [a.example, b.example] is no IPv6 address",
+            "route.x.host: [a.example, b.example] is in brackets but is not an IPv6 address",
         ),
         (
             SMALLEST.replace("[upstream", "limits.connections = 3\n[upstream")
@@ -207,4 +207,5 @@ def test_a_pattern_that_a_prefix_leaves_something(
 def test_a_pattern_that_a_prefix_leaves_nothing(folder: Folder, pattern: str, prefix: str) -> None:
     routes = f"[route.a]\n{pattern}\nupstream = 'app'\n[route.b]\n{prefix}\nupstream = 'app'"
     [warning] = folder.load(SMALLEST + routes).warnings
-    assert warning.startswith("route.a: nothing comes to")
+    assert warning.startswith("route.a: ")
+    assert "never matches" in warning

@@ -170,14 +170,13 @@ def test_on_one_machine_nothing_needs_proof(folder: Folder, text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "warning"),
     [
-        ('secret = "short"', "cluster.secret has less than 16 characters"),
+        ('secret = "short"', "cluster.secret is shorter than 16 characters"),
         (f'{TLS}secret = "{LONG}"', "cluster.secret is not used, because cluster.tls is set"),
         (
             f'secret = "{LONG}"\nstore_password = "x"',
-            "cluster.store_password is not used, because environment variable cluster.store is not"
-            " set",
+            "cluster.store_password is not used, because cluster.store is not set",
         ),
-        (TLS, "a.pem is for b, c: others of the group will not take it for"),
+        (TLS, "a.pem is issued for b, c: other cluster members will reject it for"),
     ],
 )
 def test_what_is_odd_of_a_group(folder: Folder, text: str, warning: str) -> None:
@@ -204,9 +203,11 @@ def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
 def test_who_is_not_in_members_can_only_join(folder: Folder) -> None:
     text = f'{SMALLEST}[node]\nname = "d"\n{GROUP}secret = "{LONG}"\n'
 
-    assert any("can only join" in each for each in folder.load(text).warnings)
+    assert any(
+        "can join the cluster but not bootstrap it" in each for each in folder.load(text).warnings
+    )
     joins = folder.load(f'{text}join = "10.0.0.1:9901"').warnings
-    assert not any("can only join" in each for each in joins)
+    assert not any("can join the cluster but not bootstrap it" in each for each in joins)
 
 
 def test_a_certificate_of_the_group_that_fits(folder: Folder) -> None:

@@ -16,10 +16,10 @@ OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
     [
         ("path = '/admin'", REST, 'add "~^/admin" to its path'),
         ("path = ['/x/', '/v1.0/admin']", REST, 'add "~^/v1[.]0/admin" to its path'),
-        ("path = '/admin'", "", "the listener takes that"),
-        ("path = '/a/admin'", REST.replace("'/'", "'/a/'"), "guard route.rest too"),
-        ("path = '/admin'\nhost = '*.example'", REST, "route.rest takes that"),
-        ("path = '/admin'", f'{REST}\nplugins = ["request_id"]', "route.rest takes that"),
+        ("path = '/admin'", "", "the listener forwards that"),
+        ("path = '/a/admin'", REST.replace("'/'", "'/a/'"), "protect route.rest too"),
+        ("path = '/admin'\nhost = '*.example'", REST, "route.rest forwards that"),
+        ("path = '/admin'", f'{REST}\nplugins = ["request_id"]', "route.rest forwards that"),
         ("path = '/admin'", REST.replace("'app'", "{ app = '50%', other = '50%' }"), "route.rest"),
     ],
 )
@@ -29,8 +29,9 @@ def test_a_way_past(folder: Folder, guarded: str, rest: str, says: str) -> None:
 
     [warning] = folder.load(SMALLEST + other + config).warnings
 
-    assert warning.startswith("route.admin: ip_filter guards ")
-    assert '/admin.php" as in nginx: ' in warning
+    assert warning.startswith("route.admin: ip_filter protects ")
+    assert 'unlike in nginx, not "' in warning
+    assert '/admin.php": ' in warning
     assert says in warning
 
 

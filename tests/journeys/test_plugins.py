@@ -136,7 +136,7 @@ def test_code_changes_under_load_and_nobody_notices(daemon: Make, backends: list
 
 
 BROKEN = {
-    "def broken(:\n": "plugins/mark.py:1:1: error: not Python",
+    "def broken(:\n": "plugins/mark.py:1:1: error: invalid Python",
     "import not_there_at_all\n" + MARK: "plugins/mark.py:1:1: error: cannot be imported",
     MARK.replace('"mark"', '"other"'): 'unknown plugin "mark"',
 }
