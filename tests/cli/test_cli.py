@@ -637,5 +637,5 @@ def test_errors_of_a_unit_are_errors_to_the_journal(tmp_path: Path) -> None:
         )
         journal.seek(0)
         lines = journal.read().decode().splitlines()
-    assert lines[0].startswith('<3>lb.toml:1:2: error: "lisener"')
+    assert lines[0].startswith('<3>lb.toml:1:2: error: unknown key "lisener"')
     assert all(line.startswith("<3>") for line in lines)

@@ -85,7 +85,7 @@ def test_a_pair_says_whom_it_is_for(files: Files) -> None:
     [
         (lambda files: files.cert.unlink(), "no such file"),
         (lambda files: files.cert.write_bytes(b"\xff\0"), "contains no PEM certificate"),
-        (lambda files: files.cert.write_bytes(files.cert.read_bytes()[:500]), "no certificate"),
+        (lambda files: files.cert.write_bytes(files.cert.read_bytes()[:500]), "no PEM certificate"),
         (lambda files: files.cert.write_bytes(b"x" * (1024 * 1024 + 1)), "larger than 1 MiB"),
         (
             lambda files: files.key.write_bytes(files.cert.read_bytes()),
@@ -360,7 +360,7 @@ async def test_the_end_of_a_certificate_is_foretold(
         ),
         ('TLS\nclient_ca = "ca.pem"', "", 'client_ca has no effect while client_auth is "none"'),
         ('TLS\ntls_min = "1.1"', "", "1.1"),
-        ("", 'tls = { cert = "a.pem" }', "cert needs its key"),
+        ("", 'tls = { cert = "a.pem" }', "cert requires key"),
         ("", 'tls = { ca = "none.pem" }', "none.pem: no such file"),
         ("", 'tls = { ca = "ca.pem", verify = false }', "ca has no effect when verify is false"),
         ("", 'tls = { server_name = "a b" }', "is not a host"),
