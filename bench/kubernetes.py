@@ -471,9 +471,9 @@ async def outages(cluster: Cluster, dns: DnsServer) -> None:
         config = log.with_name("lb.toml")
         token = cluster.folder / "token"
         cluster.signal("kube-apiserver", signal.SIGSTOP)
-        await see("the API server stands still", "API server has not answered", 100)
+        await see("the API server stands still", "API server did not respond", 100)
         cluster.signal("kube-apiserver", signal.SIGKILL)
-        await see("it is killed", "API server can't be asked", 30)
+        await see("it is killed", "cannot query the Kubernetes API server", 30)
         cluster.start("kube-apiserver")
         await cluster.until_ready()
         late = Pod(cluster, "late")
@@ -481,7 +481,7 @@ async def outages(cluster: Cluster, dns: DnsServer) -> None:
         await see("it is back, with another pod", "", 15)
         shown[-1] += f" the new pod has {sum(pod == late.address for pod, _ in ARRIVED.values())}"
         token.write_text("nobody")
-        await see("the token is over", "does not take our token", 100)
+        await see("the token is over", "rejected the token", 100)
         token.write_text("reader")
         roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop/rolebindings/lb"
         await cluster.ask("DELETE", roles)

@@ -396,7 +396,7 @@ class FakeInstance:
 
     async def upgrade(self) -> int:
         if self.upgrade_fails:
-            raise OperatorError(self.upgrade_fails, "it goes on as before")
+            raise OperatorError(self.upgrade_fails, "it keeps running unchanged")
         return 4711
 
     async def take_file(self) -> None:

@@ -85,5 +85,7 @@ class Guarded(RoundRobin[C]):
 
     def _fail(self, error: BaseException) -> None:
         name = type(self._own).__name__ if self._own is not None else "a plugin's balancer"
-        log.error("%s failed, round robin from here on: %s: %s", name, type(error).__name__, error)
+        log.error(
+            "%s failed, falling back to round robin: %s: %s", name, type(error).__name__, error
+        )
         self._own = None

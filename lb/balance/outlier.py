@@ -84,14 +84,16 @@ def why_not(
     that is well.
     """
     if address not in pool:
-        return "it takes no traffic"
+        return "it receives no traffic"
     if ejected_max <= 0:
         return "outlier.ejected_max is 0%"
     if not any(well and other not in ejected for other, well in pool.items() if other != address):
-        return "it is the last one that is well"
+        return "it is the last healthy backend"
     count = sum(other in pool for other in ejected if other != address)
     if count and count + 1 > int(ejected_max * len(pool) + 1e-9):
-        return f"outlier.ejected_max: {count} of {len(pool)} are out already"
+        return (
+            f"outlier.ejected_max is reached: {count} of {len(pool)} backends are already ejected"
+        )
     return ""
 
 

@@ -128,7 +128,7 @@ def lay_out_turns(weights: Sequence[int]) -> list[int]:
         richest = credit.index(max(credit))  # a tie goes to the first: turns are repeatable
         credit[richest] -= total
         turns.append(richest)
-    assert not any(credit), "a full round leaves nobody in credit or in debt"
+    assert not any(credit), "all credits are zero after a full round"
     return turns
 
 

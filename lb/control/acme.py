@@ -229,7 +229,7 @@ class Acme:
         held = reply.locks.get(lock)
         if reply.refusal is not None or held is None:
             if not is_ordering(held, self._wall()):  # Else it has it when we ask again.
-                why = reply.refusal.detail if reply.refusal else "nobody has its lock"
+                why = reply.refusal.detail if reply.refusal else "the lock could not be acquired"
                 await self._order_alone(name, account, why)
             return
         try:
@@ -243,7 +243,7 @@ class Acme:
     async def _order_alone(self, name: str, account: Account, why: str) -> None:
         """Order though the group does not say that it is our turn, where time is running out."""
         if self._may_go_alone(name):
-            log.warning("%s: ordered without the group's word: %s", name, why)
+            log.warning("%s: requesting the certificate without the cluster lock: %s", name, why)
             await self._order(name, account)
 
     def _may_go_alone(self, name: str) -> bool:
@@ -277,9 +277,13 @@ class Acme:
             if answer.get("ends", 0.0) > (ours.ends if ours else 0.0):
                 pem = account.decrypt(answer["pair"], name)
                 if pem is None:
-                    log.warning("%s orders certificates by another secret than we do", member)
+                    log.warning(
+                        "ACME secret mismatch: %s requests certificates with a different secret "
+                        "than this instance",
+                        member,
+                    )
                 elif await self._take_up(name, pem):
-                    log.info("%s: %s had its certificate", name, member)
+                    log.info("%s: copied the certificate from member %s", name, member)
                     return True
             if theirs := answer.get("failure"):
                 known, failure = self._failure(name), Failure(*theirs)
@@ -290,14 +294,18 @@ class Acme:
         # The authority may ask any of them, and some are still to be reloaded.
         unable = sorted(member for member, answer in said.items() if not answer)
         if unable and name not in self._waits:
-            log.info("%s: not ordered before %s can answer for it", name, " and ".join(unable))
+            log.info(
+                "%s: delaying the certificate request until %s can serve the ACME challenge",
+                name,
+                " and ".join(unable),
+            )
         return bool(unable) and not self._has_waited(name)
 
     async def _order(self, name: str, account: Account) -> None:
         acme, files = self._config().acme, self._files().get(name)
         if files is None:
             return  # A reload came in between: nobody wants it any more.
-        log.info("%s: a certificate is ordered from %s", name, acme.directory)
+        log.info("%s: requesting a certificate from %s", name, acme.directory)
         question = {
             "name": name,
             "account": account.pem,
@@ -311,7 +319,9 @@ class Acme:
             await asyncio.to_thread(_make_room, *files)
             pem = _signed_by(acme.directory) + (await _ask_authority(question)).encode()
             if not await self._take_up(name, pem) and self._is_wanted(name, acme.directory):
-                raise OperatorError("what came has hardly any life left: is our clock right?")
+                raise OperatorError(
+                    "the issued certificate is expired or about to expire; check the system clock"
+                )
         except (OperatorError, *NOT_KEPT) as error:
             self._fail(name, acme.directory, error)
 
@@ -327,13 +337,13 @@ class Acme:
             times, transient = times + 1, 0
         words = reason_of(error)
         if isinstance(error, NOT_KEPT):
-            words = f"{os.path.dirname(self._files()[name][0])} cannot be written to: {words}"
-        why = f"{name}: no certificate from {authority}: {words}"
+            words = f"cannot write to {os.path.dirname(self._files()[name][0])}: {words}"
+        why = f"{name}: cannot obtain a certificate from {authority}: {words}"
         refused = isinstance(error, RefusedByAuthorityError)
         failure = Failure(authority, times, self._wall(), why, refused, transient)
         self._note(name, failure)
         log.error(
-            "%s; tried again at %s", why, day_of(failure.at + failure.pause(self._pair(name)))
+            "%s; next attempt at %s", why, day_of(failure.at + failure.pause(self._pair(name)))
         )
 
     def _is_wanted(self, name: str, authority: str) -> bool:
@@ -395,19 +405,19 @@ async def _ask_authority(question: Plain) -> str:
     try:
         process = await asyncio.create_subprocess_exec(*words, stdin=PIPE, stdout=PIPE, stderr=PIPE)
     except OSError as error:
-        raise OperatorError(f"no process can be started to ask it: {reason_of(error)}") from None
+        raise OperatorError(f"cannot start the ACME client process: {reason_of(error)}") from None
     try:
         async with asyncio.timeout(ORDER_S_MAX):
             answer, said = await process.communicate(orjson.dumps(question))
     except TimeoutError:
-        raise TransientError(f"it did not answer within {ORDER_S_MAX:.0f} s") from None
+        raise TransientError(f"the CA did not respond within {ORDER_S_MAX:.0f} s") from None
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode:
         last = said.decode(errors="replace").strip().rpartition("\n")[2]
-        raise OperatorError(f"the process that orders it died: {last or process.returncode}")
+        raise OperatorError(f"the ACME client process died: {last or process.returncode}")
     found: dict[str, str] = orjson.loads(answer)
     if "refused" in found:
         raise RefusedByAuthorityError(found["refused"])

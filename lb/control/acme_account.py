@@ -88,7 +88,7 @@ def account_of(config: Config) -> Account | None:
     try:
         return _made_of(_own_seed(folder))
     except (OSError, UnsettledError) as error:
-        log.error("no certificates can be ordered: %s: %s", folder, reason_of(error))
+        log.error("cannot request ACME certificates: %s: %s", folder, reason_of(error))
         return None
 
 

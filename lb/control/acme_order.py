@@ -60,7 +60,7 @@ class Bounded(HTTPAdapter):
             body += piece
             if len(body) > ANSWER_BYTES_MAX:
                 answer.close()
-                raise RequestException(f"more than {ANSWER_BYTES_MAX} bytes came")
+                raise RequestException(f"the response is larger than {ANSWER_BYTES_MAX} bytes")
         answer._content = body
         return answer
 
@@ -121,7 +121,7 @@ class Retrying(client.ClientNetwork):
             raise kind(in_words(errors.ClientError(response))) from None
         is_page = response.headers.get("Content-Type", "").startswith("text/html")
         if is_page and response.content.lstrip().startswith(b"<"):
-            raise UnavailableError("it returned a web page instead of an ACME response")
+            raise UnavailableError("the CA returned a web page instead of an ACME response")
         return checked
 
 
@@ -188,7 +188,10 @@ def order(question: dict[str, Any]) -> dict[str, str]:
         if each.body.status == messages.STATUS_PENDING:
             ways = [one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)]
             if not ways:
-                raise errors.Error("it will not ask over HTTP, and no other way is known here")
+                raise errors.Error(
+                    "the CA does not offer the HTTP-01 challenge, the only type that Accord "
+                    "supports"
+                )
             with _ignoring_out_of_turn(net):
                 authority.answer_challenge(ways[0], ways[0].response(signer))
     until = datetime.now() + timedelta(seconds=ORDER_SECONDS_MAX)
@@ -217,11 +220,11 @@ def _judged(chain: str, key: bytes, name: str) -> str:
         found = x509.load_pem_x509_certificates(chain.encode())
         names = found[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (ValueError, x509.ExtensionNotFound):
-        raise errors.Error("what came is no certificate") from None
+        raise errors.Error("the CA returned an invalid certificate") from None
     if name.lower() not in map(str.lower, names.get_values_for_type(x509.DNSName)):
-        raise errors.Error("its certificate is for another name")
+        raise errors.Error("the CA returned a certificate for a different hostname")
     if found[0].public_key() != load_pem_private_key(key, None).public_key():
-        raise errors.Error("its certificate is for another key")
+        raise errors.Error("the CA returned a certificate for a different key")
     return "".join(each.public_bytes(Encoding.PEM).decode() for each in found)
 
 
@@ -252,11 +255,11 @@ def in_words(error: Exception) -> str:
         case messages.Error():
             return f"{error.detail or error.description} ({error.code or error.typ})"
         case RequestException():
-            return f"it cannot be asked: {reason_of(_root(error))}"
+            return f"cannot reach the CA: {reason_of(_root(error))}"
         case errors.ClientError(args=[Response() as answer, *_]):
-            return f"it answered {answer.status_code} {answer.reason}".rstrip()
+            return f"the CA returned {answer.status_code} {answer.reason}".rstrip()
         case errors.TimeoutError():
-            return f"it did not decide within {ORDER_SECONDS_MAX} s"
+            return f"the CA did not complete the order within {ORDER_SECONDS_MAX} s"
         case _:
             return str(error) or type(error).__name__
 

@@ -57,8 +57,8 @@ log = logging.getLogger("lb.audit")
 log.setLevel(logging.INFO)  # Whatever `log.level` is: who wants no audit log filters it out.
 
 MEMBERS: Final = {
-    "add": "member {} added, as a learner",
-    "promote": "member {} votes from now on",
+    "add": "member {} added as a learner",
+    "promote": "member {} promoted to voter",
     "remove": "member {} removed",
 }
 
@@ -92,7 +92,7 @@ def _line_of_several(news: Sequence[Applied]) -> str:
     names = ", ".join(each.command.upstream for each in news if each.command is not None)
     first, last = news[0], news[-1]
     return _line(
-        f"{len(news)} new upstreams, with the backends that a file names: {names}",
+        f"{len(news)} new upstreams added with their backends from a config file: {names}",
         f"revisions {first.revision} to {last.revision}",
         last,
     )
@@ -152,7 +152,7 @@ def asker(by: By) -> str:
 
 
 def _whom(by: By) -> str:
-    who = by.token or ("this machine's operator" if by.source == "api" else by.source)
+    who = by.token or ("local operator" if by.source == "api" else by.source)
     note = f": {by.note[:NOTE_MAX]}" if by.note else ""
     way = f" ({by.source})" if by.token or by.source == "api" else ""
     return f"{who}{f' on {by.member}' if by.member else ''}{way}{note}"
@@ -180,49 +180,51 @@ OTHERS = (
 def _in_words(command: Command, reply: Reply, registry: Registry) -> str:
     match command:
         case RaiseLevel():
-            return f"feature level {command.level}"
+            return f"cluster feature level set to {command.level}"
         case MoveMember():
             member = registry.members[command.member]
-            return f"{member.name} is at {member.address or 'no address'} now"
+            return f"member {member.name} changed its address to {member.address or 'none'}"
         case RemoveUpstream():
-            return f"{command.upstream}: forgotten"
+            return f"{command.upstream}: upstream removed from the registry"
         case RenewLease():
-            return f"{command.upstream}: {command.key} has its lease anew"
+            return f"{command.upstream}: lease of {command.key} renewed"
         case _ if isinstance(command, OTHERS):
             return in_one_line(list(_others_in_words(command, reply)))
         case Restore():
             head = "restored from a backup: "
         case EndIntents():
-            head = "its time is over: "
+            head = "temporary change expired: "
         case ExpireLeases():
-            head = "nobody renewed: "
+            head = "lease expired: "
         case _:
             head = f"{command.upstream}: "
     words = list(_changes_in_words(command, reply, registry))
-    return head + (in_one_line(words) if words else "what its file says was taken down")
+    return head + (in_one_line(words) if words else "config file recorded, no backends changed")
 
 
 def _others_in_words(command: Command, reply: Reply) -> Iterator[str]:
     """Say what became of a split, a client, kept answers, or locks."""
     if isinstance(command, SetSplit):
         shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in command.shares)
-        yield f"route {command.route} is shared out {shares or 'as the file says'}"
+        yield f"traffic split of route {command.route} set to {shares or 'the config file values'}"
     if isinstance(command, BlockClient):
-        until = f"blocked until {_time(command.at + command.lasts)}" if command.lasts else "let in"
+        until = (
+            f"blocked until {_time(command.at + command.lasts)}" if command.lasts else "unblocked"
+        )
         yield f"client {command.client} is {until}"
     if isinstance(command, PurgeCache):
-        yield f"kept answers are void: {purge_in_words(command)}"
+        yield f"cache purged: {purge_in_words(command)}"
     if isinstance(command, MoveRegistry):
-        yield f"the registry has moved to {command.to or 'where it was'}"
+        yield f"registry migrated to {command.to or 'its previous location'}"
     if isinstance(command, Renumber):
-        yield f"revisions go on from {reply.revision}"
+        yield f"revision bumped to {reply.revision}"
     if isinstance(command, SetElection):
-        yield f"leaders are elected by the rule of {command.rule.title()}"
+        yield f"election algorithm set to {command.rule.title()}"
     for name, lock in reply.locks.items():
         if lock is None:
-            yield f"lock {name} is free"
+            yield f"lock {name} was released"
         else:
-            yield f"lock {name} is held by {lock.holder.owner}, with token {lock.token}"
+            yield f"lock {name} is held by {lock.holder.owner} with fencing token {lock.token}"
 
 
 def _changes_in_words(command: Command, reply: Reply, registry: Registry) -> Iterator[str]:
@@ -238,9 +240,12 @@ def change_in_words(change: BackendChange, name: str, registry: Registry) -> str
     if entry is None or change.what != "changed":
         return f"{change.key} {change.what}"
     if change.fields == ("suspect",):
-        return f"{change.key} is {'suspect, and kept' if entry.suspect else 'no longer suspect'}"
+        return (
+            f"{change.key} is "
+            f"{'suspect (kept after a mass expiry)' if entry.suspect else 'no longer suspect'}"
+        )
     plain = whole_plain(entry)
     plain["labels"] = " ".join(f"{label}={text}" for label, text in entry.labels.items()) or "none"
-    plain["until"] = "it is changed" if entry.until is None else _time(entry.until)
+    plain["until"] = "further notice" if entry.until is None else _time(entry.until)
     said = ", ".join(f"{field} {plain.get(field)}" for field in change.fields)
     return f"{change.key} now has {said}"

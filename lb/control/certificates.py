@@ -178,11 +178,11 @@ class CertificateStore:
         self._held[key] = found
         self._prepared.pop(key, None)  # Read before: a reload that only looked left it.
         if held.error is not None:
-            log.info("%s: what is on disk can be used again", key[0])
+            log.info("%s: the file on disk is valid again", key[0])
         assert found.value is not None, "it was read"
         if held.value is not None and found.value.digest == held.value.digest:
             return held.error is not None
-        log.info("%s is new, and in use", key[0])
+        log.info("%s changed on disk and was reloaded", key[0])
         return True
 
     def _refuse(self, key: Key, held: _Held, stamp: Stamp, error: BadCertificateError) -> None:
@@ -206,10 +206,14 @@ class CertificateStore:
         found, now = read_pair(*key), self._wall()
         if isinstance(before.value, Pair) and _is_valid(before.value, now):
             if found.ends <= now:
-                raise OutOfDateError(f"{key[0]} expired at {day_of(found.ends)}", "renew it")
+                raise OutOfDateError(
+                    f"{key[0]} expired at {day_of(found.ends)}", "renew the certificate"
+                )
             if found.starts > now:
                 words = f"{key[0]} is not valid before {day_of(found.starts)}"
-                raise OutOfDateError(words, "it is taken up then", found.starts)
+                raise OutOfDateError(
+                    words, "it will be loaded automatically at that time", found.starts
+                )
         return _Held(found, stamp)
 
     def _warn_of_end(self, key: Key, held: _Held) -> None:
@@ -222,7 +226,7 @@ class CertificateStore:
         """Say when a certificate ends, or has ended; None while that is far away."""
         now, pair = self._wall(), held.value
         if isinstance(pair, Pair) and pair.starts > now:
-            return f"{key[0]} is not valid before {day_of(pair.starts)}: is our clock right?"
+            return f"{key[0]} is not valid before {day_of(pair.starts)}: check the system clock"
         # Those that live for days are renewed within the last of them.
         if not isinstance(pair, Pair) or pair.ends - now >= min(
             SOON, (pair.ends - pair.starts) * SOON_SHARE
@@ -375,9 +379,9 @@ def _wanted(config: Config) -> dict[Key, list[str]]:
 
 def _instead(held: _Held) -> str:
     if held.value is None:
-        return "nothing is there in its place"
-    until = f", until {day_of(held.value.ends)}" if isinstance(held.value, Pair) else ""
-    return f"what is in use stays{until}"
+        return "no previous version is available to use instead"
+    until = f" until {day_of(held.value.ends)}" if isinstance(held.value, Pair) else ""
+    return f"the previous version stays in use{until}"
 
 
 def _is_valid(pair: Pair, now: float) -> bool:

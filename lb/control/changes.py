@@ -91,7 +91,7 @@ class ChangeHistory:
         except FileNotFoundError:
             pass
         except OSError as error:
-            log.warning("%s cannot be used: %s", self._path, reason_of(error))
+            log.warning("cannot load %s: %s", self._path, reason_of(error))
 
     def take(self, news: Sequence[Applied]) -> None:
         """Hear of entries that took a revision; see `Group.subscribe_applied`."""
@@ -110,7 +110,7 @@ class ChangeHistory:
             told = words_of(each)
             self.note(kind, told, by, undo=undo, touched=touched, at=at, revision=each.revision)
         if several:
-            self.note("apply-file", f"{len(several)} new upstreams, with what a file names")
+            self.note("apply-file", f"{len(several)} new upstreams added from a config file")
 
     def note(
         self,
@@ -146,7 +146,7 @@ class ChangeHistory:
     def reloaded(self, changed: Sequence[str], by: By, *, undo: bool) -> None:
         """Write down a reload, if it changed anything."""
         if changed:
-            head = "went back to the config before" if undo else "reloaded"
+            head = "restored the previous config" if undo else "reloaded"
             back = None if undo else ("POST", BACK, None)
             self.note("reload", f"{head}: {in_one_line(changed)}", by, undo=back, touched=[BACK])
 
@@ -211,7 +211,7 @@ class ChangeHistory:
                 with open(self._path, "ab", buffering=0) as file:
                     written = file.write(data)  # Less than all of it, where the disk is full now.
         except (OSError, UnsettledError) as error:
-            log.debug("%s cannot be written: %s", self._path, reason_of(error))
+            log.debug("cannot write %s: %s", self._path, reason_of(error))
             return
         self._on_disk += written
         self._torn = written < len(data)
@@ -235,19 +235,19 @@ def picture_of(instance: Instance) -> WatchedFacts:
 def differences(before: WatchedFacts, now: WatchedFacts) -> Iterator[tuple[str, str]]:
     """Say what became different by itself, each with its kind."""
     if now.leader != before.leader:
-        was = f"; before, {before.leader}" if before.leader else ""
-        yield "leader", f"{now.leader or 'nobody'} leads the group{was}"
+        was = f"; the previous leader was {before.leader}" if before.leader else ""
+        yield "leader", f"the cluster leader is now {now.leader or 'unknown'}{was}"
     if now.unready != before.unready:
         yield "ready", f"not ready: {now.unready}" if now.unready else "ready"
     for names, ends in now.certificates.items():
         if names in before.certificates and ends != before.certificates[names]:
-            yield "certificate", f"another certificate for {names} is in use"
+            yield "certificate", f"loaded a new certificate for {names}"
     for upstream in now.forced.keys() | before.forced.keys():
         old, new = before.forced.get(upstream, {}), now.forced.get(upstream, {})
         for key in sorted(old.keys() | new.keys()):
             if old.get(key) != new.get(key):
                 to = f"forced {new[key]}" if key in new else "no longer forced"
-                yield "forced", f"{upstream}: {key} is {to}, on this instance alone"
+                yield "forced", f"{upstream}: {key} is {to} on this instance only"
 
 
 def is_passing(command: Command | None) -> bool:

@@ -109,7 +109,7 @@ def kept_edition(fds: list[int]) -> Edition | None:
     try:
         return unpack(link.unseal(fds[0]))
     except FormatError as error:
-        log.warning("the edition in force cannot be read, so the file is: %s", error)
+        log.warning("cannot read the running config; loading the config file instead: %s", error)
         return None
     finally:
         link.close_all(fds)

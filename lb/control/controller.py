@@ -76,8 +76,8 @@ FIRST_ANSWERS_SECONDS = 2.0  # A name that takes longer has no address in the fi
 TASKS_MAX = 1024
 GC_AFTER_OBJECTS = 20_000
 DISK_FAILED = (
-    "the disk failed while the log was written, so what can be read of it may not be there: "
-    "mend the disk, remove raft/ in the data_dir, and restart"
+    "a disk error occurred while writing the cluster log, so the log cannot be trusted: repair "
+    "the disk, remove raft/ from the data_dir, and restart"
 )
 
 
@@ -139,7 +139,7 @@ class Controller:
         self._began = self._loop.time() - welcome["age"]
         self._supervisor.take_welcome(welcome)
         if welcome["ended"]:
-            log.warning("the controller before this one %s", welcome["ended"])
+            log.warning("controller restarted: the previous controller %s", welcome["ended"])
         kept = kept_edition(fds)
         in_force = await self._config_to_start_with(kept)
         self._in_force = in_force.with_workers(welcome["slots"])
@@ -426,7 +426,9 @@ class Controller:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._loop.call_exception_handler({"message": "a task failed", "exception": error})
+            self._loop.call_exception_handler(
+                {"message": "a background task failed", "exception": error}
+            )
 
     # Workers
 
@@ -566,17 +568,21 @@ class Controller:
         if self._stopping:
             return "stopping"
         if self._group.is_removed:
-            return "removed from its group"
+            return "removed from the cluster"
         behind = [each.slot for each in self._standings() if not each.up or each.edition == 0]
         if behind or not self._standings():
-            return f"not serving yet: worker {', '.join(map(str, behind)) or 'none'}"
+            return f"waiting for workers to start serving: {', '.join(map(str, behind)) or 'none'}"
         if name := self._resolver.unanswered():
-            asked = "API server" if name.startswith(KUBERNETES) else "name server"
-            return f"no {asked} tells an address of {name}"
+            asked = "Kubernetes API server" if name.startswith(KUBERNETES) else "DNS server"
+            return f"the {asked} has returned no address for {name}"
         if why := self._group.without_vote():
             return why
         undecided = self._prober.undecided()
-        return f"first health checks: {undecided} still out" if undecided else self._isolation.why
+        return (
+            f"waiting for initial health checks: {undecided} pending"
+            if undecided
+            else self._isolation.why
+        )
 
     def note_asked(self) -> None:
         """Pass on that somebody looks at readiness."""
@@ -595,7 +601,7 @@ class Controller:
             self._reloader.require_before()  # Else the file would be said to be wrong.
         if dry_run:
             return await self._reloader.reload(by, dry_run=True, force=force, undo=undo)
-        failed = "by a mistake of ours; the log says more"
+        failed = "internal error; see the log for details"
         self._supervisor.reloading()
         try:
             reply = await self._reloader.reload(by, force=force, undo=undo, after=after)
@@ -604,8 +610,12 @@ class Controller:
             failed = error.brief
             self._reloads["failed"] += 1
             self._error = error.message
-            self._changes.note("reload-failed", f"a reload changed nothing: {error.brief}", by)
-            log.warning("a reload changed nothing (asked by %s): %s", asker(by), error.brief)
+            self._changes.note(
+                "reload-failed", f"reload failed, config unchanged: {error.brief}", by
+            )
+            log.warning(
+                "reload failed, config unchanged (requested by %s): %s", asker(by), error.brief
+            )
             raise
         finally:  # Whoever manages us waits for it, and begins no other.
             self._supervisor.reloaded(failed)
@@ -613,11 +623,11 @@ class Controller:
         self._error = None
         self._changes.reloaded(reply["changed"], by, undo=undo)
         log.info(
-            "reloaded (asked by %s): generation %d, edition %d: %s",
+            "reloaded (requested by %s): generation %d, config snapshot %d: %s",
             *(asker(by), reply["generation"], reply["edition"], in_one_line(reply["changed"])),
         )
         for key in reply["needs_restart"]:
-            log.warning("%s: takes effect at the next restart", key)
+            log.warning("%s: this change takes effect at the next restart", key)
         return reply
 
     async def stop(self, drain: float | None) -> None:

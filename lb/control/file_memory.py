@@ -84,7 +84,7 @@ class FileMemory:
             data = disk.read(path)
         except OSError as error:
             raise StartError(
-                f"{path} cannot be read: {error.strerror}", "make it readable, or remove it"
+                f"cannot read {path}: {error.strerror}", "make the file readable, or remove it"
             ) from error
         if data is None:
             return cls(path, {}, disk)
@@ -96,8 +96,8 @@ class FileMemory:
                 path,
                 {},
                 disk,
-                f"{path} cannot be used: {reason}; what this file said before is forgotten, "
-                "and `lb config sync` makes the registry follow it again",
+                f"cannot load {path}: {reason}; the record of the last-applied config is lost; "
+                "run `lb config sync` to make the registry match the config file",
             )
 
     def last_said(self, upstream: str, registry: Registry, member: str) -> SaidList | None:
@@ -182,8 +182,9 @@ def left_behind(before: Container[str], file: FileSays, registry: Registry) -> I
         if unlike:
             more = f" and {len(unlike) - LEFT_NAMED_MAX} more" * (len(unlike) > LEFT_NAMED_MAX)
             yield (
-                f"upstream {name} was changed before it came into the file, and stays so:"
-                f" {', '.join(unlike[:LEFT_NAMED_MAX])}{more}; see `lb backend list {name}`"
+                f"upstream {name} was changed at runtime before it was added to the config file, "
+                f"and those changes are kept: {', '.join(unlike[:LEFT_NAMED_MAX])}{more}; see `lb "
+                f"backend list {name}`"
             )
 
 
@@ -345,7 +346,7 @@ async def _note(note: Callable[[], None], outcome: FileOutcome) -> None:
         await asyncio.to_thread(note)
     except (OSError, UnsettledError) as error:
         # No harm: after a restart the same is proposed again, and found to be done.
-        outcome.warnings.append(f"what the file said could not be kept: {reason_of(error)}")
+        outcome.warnings.append(f"cannot save the last-applied config: {reason_of(error)}")
 
 
 def _same(said: SaidList, last: SaidList | None) -> bool:
@@ -355,5 +356,7 @@ def _same(said: SaidList, last: SaidList | None) -> bool:
 def _from_file(data: bytes) -> dict[str, Remembered]:
     form, body = unseal(data)
     if form != MEMORY_FORMAT:
-        raise DamagedError(f"it has format {form}, and this version reads {MEMORY_FORMAT}")
+        raise DamagedError(
+            f"the file has format {form}, but this version reads format {MEMORY_FORMAT}"
+        )
     return {name: from_plain(Remembered, each) for name, each in body.items()}

@@ -41,16 +41,21 @@ async def end_overtaken(
     for route in overtaken(before, loaded.config, splits):
         if splits[route].changed.at > written:
             told.append(
-                f"route {route} goes by `lb split set`, which is newer than this file:"
-                f" `lb split reset {route}` ends that"
+                f"route {route} keeps the split from `lb split set`, which is newer than this "
+                f"config file; run `lb split reset {route}` to use the file"
             )
             continue
         try:
             await store.propose(SetSplit(route=route, by=by, at=at))
         except AccordError as error:
-            told.append(f"route {route} stays split, whatever the file says: {error.brief}")
+            told.append(
+                f"route {route} keeps its runtime split, which overrides the config file: "
+                f"{error.brief}"
+            )
         else:
-            told.append(f"route {route} goes by the file again, no longer by `lb split set`")
+            told.append(
+                f"route {route} uses the config file again instead of the split from `lb split set`"
+            )
     return told
 
 

@@ -37,8 +37,8 @@ SAME = "same"
 CHANGED = "changed"
 
 # What the log says where they are not the same.
-OTHER = "the configuration on disk is not the one in force: %s"
-UNKNOWN = "whether the configuration on disk is the one in force is %s"
+OTHER = "the config on disk differs from the running config: %s"
+UNKNOWN = "cannot compare the config on disk with the running config: %s"
 
 Stamp = tuple[tuple[int, int, int], ...]
 

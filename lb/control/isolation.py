@@ -63,10 +63,10 @@ class Isolation:
         else:
             self._since = now if self._since is None else self._since
             if now - self._since >= AFTER_S:
-                others = f", and {able[0]} reaches some" if able else ""
-                self.why = f"no backend is usable from here{others}"
+                others = f", although member {able[0]} can reach some" if able else ""
+                self.why = f"this instance cannot reach any usable backend{others}"
         if bool(before) is not bool(self.why):
-            log.warning("%s", self.why or "backends are usable again from here: ready")
+            log.warning("%s", self.why or "ready: this instance can reach backends again")
             self._changed()
 
 

@@ -36,7 +36,7 @@ class KeptNames:
                 if form == NAMES_FORMAT:
                     self._written = {str(name): list(map(str, body[name])) for name in body}
         except (OSError, DamagedError, TypeError) as error:
-            log.warning("%s cannot be used: %s", self._path, reason_of(error))
+            log.warning("cannot load %s: %s", self._path, reason_of(error))
         return self._written
 
     async def follow(self, resolver: Resolver) -> None:
@@ -52,6 +52,6 @@ class KeptNames:
         try:
             self._disk.replace(self._path, seal(NAMES_FORMAT, names))
         except (OSError, UnsettledError) as error:
-            log.debug("%s cannot be written: %s", self._path, reason_of(error))
+            log.debug("cannot write %s: %s", self._path, reason_of(error))
             return
         self._written = names

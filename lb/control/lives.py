@@ -21,7 +21,10 @@ async def work(config_path: str, fd: int, first: ParserProcess) -> int:
     parser = Parser(config_path, first)
     try:
         while await Controller(config_path, parser).main(os.dup(fd)):
-            log.debug("at rest: another program's controller works")
+            log.debug(
+                "controller paused: the controller of the other version is active during the "
+                "upgrade"
+            )
     finally:
         parser.close()
     return 0

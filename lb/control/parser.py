@@ -74,8 +74,8 @@ class Parser:
                 raise
             except TimeoutError:
                 raise OperatorError(
-                    f"{self._path} was not parsed within {PARSE_SECONDS_MAX:.0f} s",
-                    "try again when this machine is less busy, or make it simpler",
+                    f"parsing {self._path} timed out after {PARSE_SECONDS_MAX:.0f} s",
+                    "try again when this machine is less busy, or simplify the config",
                 ) from None
             finally:
                 if not whole:  # It may be in the midst of an answer that nobody waits for.
@@ -106,7 +106,8 @@ class Parser:
             raise _died(_last_words(process)) from None
         if plain["build"] != BUILD:
             raise OperatorError(
-                "the lb on disk is not the one that runs", "run the new one with `lb upgrade`"
+                "the installed version of lb differs from the running version",
+                "run `lb upgrade` to switch to the installed version",
             )
         if "died" in plain:
             raise _died(plain["died"])
@@ -164,8 +165,8 @@ def _started() -> ParserProcess:
         )
     except OSError as error:
         raise OperatorError(
-            f"no parser of the configuration could be started: {error.strerror or error}",
-            "what is running stays as it is; free memory or descriptors, and reload again",
+            f"cannot start the config parser process: {error.strerror or error}",
+            "the running config is unchanged; free memory or file descriptors, and reload again",
         ) from None
     _be_nicer(process.pid)
     return process
@@ -186,4 +187,4 @@ def _last_words(process: ParserProcess) -> str:
 
 
 def _died(words: str) -> OurError:
-    return OurError(f"the parser of the configuration died: {words[-500:] or 'silently'}")
+    return OurError(f"the config parser process died: {words[-500:] or 'no error output'}")

@@ -163,7 +163,10 @@ def _load(path: str, offered: str, *, at_start: bool) -> Loaded:
         loaded = load(path, os.environ, at_start=True)
         if any(reports_rename(problem.message) for problem in errors.problems):
             raise _outdated_rollout(loaded.config.node.data_dir, errors) from None
-        warning = f"what was rolled out can't be used here, {path} is in force: {errors.brief}"
+        warning = (
+            f"the rolled-out config is invalid on this instance, so {path} is used instead: "
+            f"{errors.brief}"
+        )
         return replace(loaded, warnings=(*loaded.warnings, warning))
 
 

@@ -60,7 +60,11 @@ async def plan_room(
     named = set(own)
     for member, said in (await ask()).items():
         if not isinstance(names := said.get("upstreams"), list):
-            log.warning("no upstream makes room for new ones: %s does not say what it uses", member)
+            log.warning(
+                "cannot evict unused upstreams from the registry: member %s did not report which "
+                "upstreams it uses",
+                member,
+            )
             return []
         named.update(names)
     return in_the_way(registry, commands, named)
@@ -74,4 +78,7 @@ async def make_room(store: Store, removals: Sequence[RemoveUpstream]) -> None:
             if isinstance(reply, BaseException) and not isinstance(reply, PROPOSAL_ERRORS):
                 raise reply
     if removals:
-        log.info("%d upstreams that no config names made room for new ones", len(removals))
+        log.info(
+            "evicted %d unused upstreams from the registry to free space for new ones",
+            len(removals),
+        )

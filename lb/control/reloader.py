@@ -133,8 +133,8 @@ class Reloader:
             if loaded.rollout is not None and loaded.rollout.strays:
                 raise RefusedError(
                     "rollout-active",
-                    f"{self._in_force.path} has changed in what a rollout replaces",
-                    "roll out what you want, or `lb rollout detach` first",
+                    f"{self._in_force.path} changes settings that the active rollout overrides",
+                    "apply the change with `lb rollout apply`, or run `lb rollout detach` first",
                 )
             changes, config = await self._compared_with(loaded.config)
             loaded = replace(loaded, config=config)
@@ -162,16 +162,19 @@ class Reloader:
     def require_before(self) -> None:
         """Raise unless there is something to go back to."""
         if self._in_force.loaded.rollout is not None:
-            hint = "`lb rollout rollback` goes back, on all instances"
-            raise RefusedError("rollout-active", "a rollout is in force, not the file", hint)
+            hint = "run `lb rollout rollback` to restore the previous config on all instances"
+            raise RefusedError(
+                "rollout-active", "cannot undo a reload while a rollout is active", hint
+            )
         if self._in_force.undone and not self._before:
-            what = "what was in force before the last reload is in force again already"
-            raise RefusedError("no-previous-config", what, "put the file right, and reload it")
+            what = "the last reload has already been undone"
+            raise RefusedError("no-previous-config", what, "edit the config file and reload it")
         if not self._before:
             raise RefusedError(
                 "no-previous-config",
-                "no reload has changed anything since this controller began, or a rollout ended",
-                "put the file right, and reload it",
+                "there is no reload to undo: none has changed the config since the controller "
+                "started or the last rollout ended",
+                "edit the config file and reload it",
             )
 
     async def _loaded_before(self) -> Loaded:
@@ -235,7 +238,8 @@ class Reloader:
         """Wait for our turn, if not too many do."""
         if self._asked >= RELOADS_MAX:
             raise OperatorError(
-                f"{RELOADS_MAX} reloads are waiting already", "let one of them finish first"
+                f"too many reloads are queued (limit {RELOADS_MAX})",
+                "wait for a reload to finish, then try again",
             )
         self._asked += 1
         try:
@@ -275,7 +279,7 @@ class Reloader:
             silent = await parts.publisher.wait_live(edition.number, patience)
         for slot in sorted(silent):
             log.error(
-                "worker %d did not take up edition %d within %.0f s: it is replaced",
+                "worker %d did not load config snapshot %d within %.0f s: replacing the worker",
                 *(slot, edition.number, patience),
             )
             parts.supervisor.replace(slot)
@@ -363,7 +367,7 @@ class Reloader:
             outcome = await self._propose_once(by, force=force)
             if not outcome.pending:
                 _tell(outcome)
-                log.info("what the file says of backends has been decided")
+                log.info("pending backend changes from the config file have been processed")
                 return
 
     async def _propose_once(self, by: By, *, force: bool) -> FileOutcome:
@@ -440,23 +444,29 @@ def _names_to_come(config: Config) -> Collection[str]:
 def _tell(outcome: FileOutcome) -> None:
     for each in outcome.refused():
         about = {"upstream": each["upstream"]}
-        log.warning("%s keeps its backends: %s", each["upstream"], each["detail"], extra=about)
+        log.warning(
+            "upstream %s: backend changes were not applied: %s",
+            each["upstream"],
+            each["detail"],
+            extra=about,
+        )
     for each in outcome.stale():
         log.warning(
-            "%s: what this file says of %s is older than the registry and was passed over",
+            "upstream %s: ignored the config file entry for %s because the registry has a newer "
+            "change",
             *(each["upstream"], each["backend"]),
         )
     for each in outcome.differs():
         log.warning(
-            "%s: %s differs from the registry, and this file is new here;"
-            " `lb config sync` would make the registry follow it",
+            "upstream %s: %s differs from the registry, which takes precedence when a config file "
+            "is first loaded; run `lb config sync` to make the registry match the file",
             *(each["upstream"], each["backend"]),
         )
     for warning in outcome.warnings:
         log.warning("%s", warning)
     if outcome.pending:
         log.warning(
-            "what the file says of %s waits: %s",
+            "backend changes in the config file are pending for %s: %s",
             *(", ".join(outcome.pending), outcome.why_pending),
         )
 

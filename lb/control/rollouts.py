@@ -127,10 +127,10 @@ class Rollouts:
                 try:
                     await self._follow()
                 except (NoQuorum, NotStored, UnknownOutcome) as error:
-                    log.debug("put off: %s", error.message)
+                    log.debug("operation postponed: %s", error.message)
                     self._loop.call_later(AGAIN_SECONDS, self._woken.set)
                 except (AccordError, OSError) as error:
-                    log.error("rollouts can't be followed just now: %s", error)
+                    log.error("cannot process rollouts at the moment: %s", error)
                     self._loop.call_later(TROUBLE_SECONDS, self._woken.set)
                 await self._woken.wait()
         finally:
@@ -213,14 +213,14 @@ class Rollouts:
             await self._keep(replace(rolled, instead_of=in_place.instead_of))
             reply = await self._reloader.take(replace(loaded, rollout=in_place))
             self._note(rollout, reply["changed"])
-            log.info("rollout %d (%s) is in force", rollout.id, rollout.name)
+            log.info("rollout %d (%s) is active", rollout.id, rollout.name)
         except AccordError as error:
             self._note_problem(rollout.id, error)
             path = self._reloader.in_force.path
             instead_of = await asyncio.to_thread(says_instead, path, os.environ)
             await self._keep(replace(rolled, instead_of=instead_of))
             log.error(
-                "rollout %d (%s) can't be put into effect here; the last good config stays: %s",
+                "cannot apply rollout %d (%s) on this instance; keeping the last good config: %s",
                 *(rollout.id, rollout.name, error.brief),
             )
 
@@ -239,7 +239,7 @@ class Rollouts:
                 self._note(last, reply["changed"])
             except AccordError as error:
                 self._note_problem(0, error)
-                log.error("the own file can't be gone back to: %s", error.brief)
+                log.error("cannot switch back to the local config file: %s", error.brief)
         await self._reloader.release()
 
     def _note_problem(self, rollout: int, error: AccordError) -> None:
@@ -264,7 +264,7 @@ class Rollouts:
                 await asyncio.to_thread(self._disk.write, path, Rolled(0, name, config).to_bytes())
                 loaded = await self._parser.parse(str(path))
             except OSError as error:
-                raise NotStored(f"{path} can't be written: {error.strerror}") from error
+                raise NotStored(f"cannot write {path}: {error.strerror}") from error
             finally:
                 await asyncio.to_thread(self._disk.remove, path)
         return Ready(loaded, tuple(await self._reloader.hold(loaded.config)))
@@ -288,7 +288,7 @@ class Rollouts:
             self._is_kept = True
         except (OSError, UnsettledError) as error:
             # The group has it: at the next start it is taken up again from there.
-            log.error("what was rolled out can't be kept in %s: %s", self._folder, reason_of(error))
+            log.error("cannot save the rolled-out config in %s: %s", self._folder, reason_of(error))
 
     # --- What operators ask -------------------------------------------------------------------
 
@@ -336,7 +336,8 @@ class Rollouts:
 
         if not await self._group.until(decided, DECIDE_SECONDS_MAX):
             raise UnknownOutcome(
-                f"rollout {id_} is still being voted on", "`lb rollout status` shows its end"
+                f"rollout {id_} is still waiting for votes",
+                "run `lb rollout status` to see the result",
             )
         return self._find(id_)
 
@@ -349,7 +350,7 @@ class Rollouts:
     def _find(self, id_: int) -> Rollout:
         rollout = self._group.registry.rollout(id_)
         if rollout is None:
-            raise RefusedError("not-found", f"there is no rollout {id_}")
+            raise RefusedError("not-found", f"rollout {id_} does not exist")
         return rollout
 
     async def members(self, seconds: float = 0.0) -> dict[str, Plain]:

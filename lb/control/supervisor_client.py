@@ -164,7 +164,9 @@ class SupervisorClient:
         """Have what is installed now run in our place; return its process, once it serves."""
         message, _ = await self._ask("upgrade", UPGRADE_SECONDS_MAX)
         if message["error"]:
-            raise OperatorError(message["error"], "it goes on as before; see its log")
+            raise OperatorError(
+                message["error"], "the instance keeps running unchanged; see its log"
+            )
         return int(message["pid"])
 
     async def _ask(self, kind: str, seconds: float, **fields: Any) -> tuple[Message, list[int]]:
@@ -178,7 +180,9 @@ class SupervisorClient:
             async with asyncio.timeout(seconds):
                 return await answer
         except TimeoutError:
-            raise OperatorError("the supervisor does not answer", "restart this instance") from None
+            raise OperatorError(
+                "the supervisor process is not responding", "restart this instance"
+            ) from None
         finally:
             self._answers.pop(number, None)
 

@@ -185,12 +185,12 @@ def judge(status: int, lines: bytes, limits: Limits, *, told: bool, now: float) 
     if terms is None and not said and limits.lifetime and status in GUESSED_STATUSES and not told:
         terms = Terms(limits.lifetime, 0.0, False, limits.stale, limits.stale)
     if terms is None:
-        return "nothing says for how long it may be kept"
+        return "the response has no freshness lifetime, such as max-age or Expires"
     age = _age(lines)
     if terms.lifetime <= age:
-        return "it may be kept for no time"
+        return "the response has a freshness lifetime of zero"
     if told and not terms.for_all:
-        return "its request says who asks, and it is neither public nor has s-maxage"
+        return "the request has credentials, and the response has neither public nor s-maxage"
     return terms._replace(age=age)
 
 
@@ -204,7 +204,7 @@ def _bar(status: int, lines: bytes, said: dict[str, bytes]) -> str:
     if varies is None:
         return "Vary: *"
     if not _EACH_ITS_OWN.isdisjoint(map(folded, varies)):
-        return "Vary names what each client has for itself"
+        return "Vary lists a header that differs for each client"
     if len(tags_of(lines)) > TAGS_MAX:
         return f"more than {TAGS_MAX} tags"  # It could not be purged by the others.
     words = (word for word in ("no-store", "private", "no-cache") if word in said)

@@ -158,7 +158,7 @@ class ChunkedBody:
             at = end + 2
             if self._want is _DATA_END:
                 if line:
-                    raise FramingError("a chunk is longer than its size says")
+                    raise FramingError("a chunk is longer than its declared size")
                 self._want = _SIZE
             elif self._want is _SIZE:
                 self._take_size(line)
@@ -186,7 +186,7 @@ class ChunkedBody:
             raise FramingError(f"more than {TRAILER_FIELDS_MAX} trailer fields")
         self.trailers += line + b"\r\n"
         if len(self.trailers) > TRAILERS_BYTES_MAX or _TRAILER.fullmatch(line) is None:
-            raise FramingError("malformed or endless trailers")
+            raise FramingError("the trailers are malformed or too large")
 
     def _line_max(self) -> int:
         """Return how long the present line may be: a trailer is a field, and may say much."""
@@ -196,11 +196,11 @@ class ChunkedBody:
         """Keep an unfinished line for the next call, if it can still become a good one."""
         limit = 1 if self._want is _DATA_END else self._line_max() + 1
         if size > limit:
-            raise FramingError("a chunk's line is too long")
+            raise FramingError("a chunk size line is too long")
         if b"\n" in line or (b"\r" in line and not line.endswith(b"\r")):
-            raise FramingError("bare CR or LF in a chunk's line")
+            raise FramingError("bare CR or LF in a chunk size line")
         if self._want is _DATA_END and line not in (b"", b"\r"):
-            raise FramingError("a chunk is longer than its size says")
+            raise FramingError("a chunk is longer than its declared size")
         self._held = line
 
 

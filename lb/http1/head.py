@@ -260,16 +260,18 @@ def read_request_head(
         raise ClientError(414, "the request line is too long", "limits.request_line")
     judge_request(octets, method)
     if method == b"CONNECT":
-        raise ClientError(501, "tunnels are not made here")  # Whatever its target looks like.
+        raise ClientError(
+            501, "the CONNECT method is not supported"
+        )  # Whatever its target looks like.
     block = octets[line_end:-2]
     if before is not None and before.fields.block == block:
         fields = before.fields
     else:
         fields = read_request_fields(block, fields_max)
     if not minor and fields.chunked:
-        raise ClientError(400, "Transfer-Encoding in HTTP/1.0")  # RFC 9112 6.1
+        raise ClientError(400, "Transfer-Encoding is not allowed in HTTP/1.0")  # RFC 9112 6.1
     if fields.host is None and minor:
-        raise ClientError(400, "no Host")  # RFC 9112 3.2
+        raise ClientError(400, "missing Host header")  # RFC 9112 3.2
     odd = _SPELT.search(target)
     normal = target[:1] == b"/" and (odd is None or odd[0] == b"?")
     return RequestHead(octets, method, target, minor, fields, normal)
@@ -344,7 +346,9 @@ def judge_request(head: bytes, method: bytes) -> None:
         judge_request(b"POST" + head[len(method) :], b"POST")
         if method.upper() in _ENDS_OTHERWISE:
             name = method.decode()
-            raise ClientError(501, f"{name} is no method here: methods differ by case") from None
+            raise ClientError(
+                501, f"unknown method {name}: method names are case-sensitive"
+            ) from None
 
 
 def judge_response(head: bytes) -> None:
@@ -367,7 +371,7 @@ def read_request_fields(block: bytes, fields_max: int) -> RequestFields:
     fields = RequestFields(block)
     lines = _lines(block)
     if lines is None:
-        raise ClientError(400, "bare CR, LF or NUL in the head")
+        raise ClientError(400, "bare CR, LF or NUL in the request headers")
     if len(lines) > fields_max:
         raise ClientError(431, "too many header fields", "limits.headers")
     kept = [b""]
@@ -382,7 +386,9 @@ def read_request_fields(block: bytes, fields_max: int) -> RequestFields:
         if rule is not _keep:
             rule(fields, value.strip(b" \t"), nominated)
     if fields.chunked and fields.length >= 0:
-        raise ClientError(400, "both Content-Length and Transfer-Encoding")  # RFC 9112 6.1
+        raise ClientError(
+            400, "Content-Length and Transfer-Encoding must not both be present"
+        )  # RFC 9112 6.1
     options = _apply_hop_by_hop(fields, nominated)
     fields.kept = _join_kept(kept, options)
     if fields.claims:
@@ -408,7 +414,7 @@ def read_response_fields(block: bytes) -> ResponseFields:
     fields = ResponseFields(block)
     lines = _lines(block)
     if lines is None:
-        raise BackendError("bare CR, LF or NUL in the response head")
+        raise BackendError("bare CR, LF or NUL in the response headers")
     if len(lines) > REPLY_FIELDS_MAX:
         raise BackendError(f"more than {REPLY_FIELDS_MAX} header fields")
     kept = [b""]
@@ -423,7 +429,7 @@ def read_response_fields(block: bytes) -> ResponseFields:
         if rule is _keep or rule is _response_date or rule is _response_call:
             kept.append(line)
     if fields.chunked and fields.length >= 0:
-        raise BackendError("both Content-Length and Transfer-Encoding")
+        raise BackendError("Content-Length and Transfer-Encoding must not both be present")
     options = _options_in(nominated)
     if options is None:
         raise BackendError(f"Connection has more than {CONNECTION_OPTIONS_MAX} options")
@@ -507,7 +513,7 @@ def _read_length(known: int, value: bytes) -> int:
 
 def _request_host(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     if fields.host is not None:
-        raise ClientError(400, "more than one Host")  # RFC 9112 3.2
+        raise ClientError(400, "more than one Host header")  # RFC 9112 3.2
     if HOST.fullmatch(value) is None:
         raise ClientError(400, "malformed Host")
     fields.host = without_zone(value)
@@ -553,7 +559,7 @@ def _trailer(fields: RequestFields | ResponseFields, value: bytes, _: set[bytes]
 
 def _request_expect(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
     if value.lower() != b"100-continue":
-        raise ClientError(417, "unknown expectation")  # RFC 9110 10.1.1
+        raise ClientError(417, "unsupported Expect header value")  # RFC 9110 10.1.1
     fields.expects_continue = True
 
 
@@ -579,7 +585,7 @@ def _response_length(fields: ResponseFields, value: bytes, _: set[bytes]) -> Non
 
 def _response_coding(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
     if fields.chunked or value.lower() != b"chunked":
-        raise BackendError("a Transfer-Encoding other than chunked")
+        raise BackendError("unsupported Transfer-Encoding: only chunked is supported")
     fields.chunked = True
 
 

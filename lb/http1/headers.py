@@ -215,7 +215,7 @@ class _Name:
 
     def __init__(self, name: str) -> None:
         if _NAME.fullmatch(name) is None:
-            raise ValueError(f"{name!r} is not the name of a header")
+            raise ValueError(f"{name!r} is not a valid header name")
         self.lower = name.lower()
         self.bit: i64 = _bit(self.lower)
         self.begins = f"\r\n{name}: ".encode()
@@ -224,7 +224,9 @@ class _Name:
         """Return the line that says a value. ValueError if none may say it."""
         if not (value.isascii() and value.isprintable()) and _VALUE.fullmatch(value) is None:
             name = self.begins[2:-2].decode()
-            raise ValueError(f"what is to stand in {name} has a character that no header may have")
+            raise ValueError(
+                f"the value of {name} contains a character that is not allowed in a header"
+            )
         # No other blank: in UTF-8 those are parts of letters.
         return self.begins + value.strip(" \t").encode("latin-1")
 

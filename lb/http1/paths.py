@@ -66,12 +66,12 @@ def _normalised(path: str) -> str:
         if _MALFORMED_ESCAPE.search(path):
             raise ClientError(400, "the path has a % without two hex digits", "write % as %25")
         if "%00" in path:
-            raise ClientError(400, "the path has %00 in it")
+            raise ClientError(400, "the path must not contain %00")
         path = _replaced(path, _NORMAL_ESCAPES)
     if "." in path:
         ended = path.replace("%2F", "\\").replace("%5C", "\\") + "/"
         if ("\\" in ended or ";" in ended) and _HIDDEN_DOTS.search(ended):
-            raise ClientError(400, "the path hides a dot segment")
+            raise ClientError(400, "the path contains a disguised dot segment")
         if "/./" in ended or "/../" in ended:
             path = _without_dot_segments(path)
     return _merged(path)
@@ -89,7 +89,7 @@ def _without_dot_segments(path: str) -> str:
     for segment in path[1:].split("/"):
         if segment == "..":
             if not kept:
-                raise ClientError(400, "the path climbs above the root")
+                raise ClientError(400, "the path uses .. to go above the root")
             if not kept.pop():
                 # With slashes merged first this leads elsewhere than with dots resolved first.
                 raise ClientError(400, "the path has .. after an empty segment")

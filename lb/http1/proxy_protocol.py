@@ -66,7 +66,7 @@ def read_proxy_header(data: bytes) -> ProxyHeader | None:
         return _read_v2(data) if len(data) >= _V2_HEAD.size else None
     if data[:6] == V1_WORD[: len(data)]:
         return _read_v1(data)
-    raise ProxyHeaderError("what came first is no PROXY header")
+    raise ProxyHeaderError("the connection did not start with a PROXY header")
 
 
 def write_proxy_header(version: str, ends: Ends | None) -> bytes:
@@ -90,14 +90,14 @@ def _read_v1(data: bytes) -> ProxyHeader | None:
     end = data.find(b"\r\n", 0, V1_BYTES_MAX)
     if end < 0:
         if len(data) >= V1_BYTES_MAX:
-            raise ProxyHeaderError("a PROXY line without an end")
+            raise ProxyHeaderError("the PROXY line is not terminated")
         return None
     line, size = data[:end], end + 2
     if line == b"PROXY UNKNOWN" or line.startswith(b"PROXY UNKNOWN "):
         return ProxyHeader(None, size)
     found = _V1.fullmatch(line)
     if found is None:
-        raise ProxyHeaderError("a malformed PROXY line")
+        raise ProxyHeaderError("malformed PROXY line")
     family = 4 if found[1] == b"TCP4" else 6
     return ProxyHeader(
         Ends(
@@ -111,21 +111,21 @@ def _read_v1(data: bytes) -> ProxyHeader | None:
 def _read_v2(data: bytes) -> ProxyHeader | None:
     _, kind, family, length = _V2_HEAD.unpack_from(data)
     if kind >> 4 != 2:
-        raise ProxyHeaderError(f"PROXY protocol of version {kind >> 4}, which nobody knows")
+        raise ProxyHeaderError(f"unsupported PROXY protocol version {kind >> 4}")
     if kind & 15 > 1:
-        raise ProxyHeaderError("a PROXY command that nobody knows")
+        raise ProxyHeaderError("unknown PROXY command")
     size = _V2_HEAD.size + length
     if size > V2_BYTES_MAX:
-        raise ProxyHeaderError(f"a PROXY header of {size} bytes")
+        raise ProxyHeaderError(f"the PROXY header is too large ({size} bytes)")
     if len(data) < size:
         return None
     if kind & 15 == 0 or family in _UNTOLD:
         return ProxyHeader(None, size)
     if family not in _STREAMS:
-        raise ProxyHeaderError("a PROXY header about no TCP connection")
+        raise ProxyHeaderError("the PROXY header does not describe a TCP connection")
     octets, whole = _STREAMS[family]
     if length < whole:
-        raise ProxyHeaderError("a PROXY header too short for its addresses")
+        raise ProxyHeaderError("the PROXY header is too short for its addresses")
     tls = _tell_of_tls(data[_V2_HEAD.size + whole : size])
     rest = data[_V2_HEAD.size : _V2_HEAD.size + whole]
     ports = struct.unpack("!HH", rest[2 * octets :])
@@ -141,11 +141,11 @@ def _tell_of_tls(data: bytes) -> bool:
     while at < len(data):
         count += 1
         if count > TLVS_MAX:
-            raise ProxyHeaderError(f"a PROXY header with more than {TLVS_MAX} TLVs")
+            raise ProxyHeaderError(f"the PROXY header has more than {TLVS_MAX} TLVs")
         start = at + 3
         end = start + int.from_bytes(data[at + 1 : start], "big")
         if end > len(data):
-            raise ProxyHeaderError("a PROXY header whose fields overlap its end")
+            raise ProxyHeaderError("a TLV extends past the end of the PROXY header")
         if data[at] == _TLV_OF_TLS and end > start:
             tls = bool(data[start] & _SPOKE_TLS)
         at = end
@@ -156,16 +156,16 @@ def _address(text: bytes, family: int) -> str:
     try:
         address = ip_address(text.decode("ascii"))
     except ValueError:
-        raise ProxyHeaderError("a PROXY line with an address that is none") from None
+        raise ProxyHeaderError("the PROXY line has an invalid address") from None
     if address.version != family:
-        raise ProxyHeaderError("a PROXY line with an address of another family")
+        raise ProxyHeaderError("the PROXY line has an address of the wrong family")
     return str(unmapped(address))
 
 
 def _port(digits: bytes) -> int:
     port = int(digits)
     if port > 65535 or (digits[:1] == b"0" and len(digits) > 1):
-        raise ProxyHeaderError("a PROXY line with a port that is none")
+        raise ProxyHeaderError("the PROXY line has an invalid port")
     return port
 
 

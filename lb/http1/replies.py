@@ -62,7 +62,7 @@ class Reply:
     body: str | bytes | None = None
 
 
-NO_BACKEND: Final = Reply(503, "no_backend", "there is no backend that may be used")
+NO_BACKEND: Final = Reply(503, "no_backend", "no backend is available")
 
 
 def ends_events(reply: Reply, head: RequestHead) -> bool:

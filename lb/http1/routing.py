@@ -33,7 +33,9 @@ from lb.model import Listener, Route
 
 Headers = Callable[[str], Sequence[str]]
 
-TWO_ROUTES: Final = "the path is two routes' at once, for the ;, %2F or \\ in it"
+TWO_ROUTES: Final = (
+    "the path is ambiguous: it matches two routes, depending on how ;, %2F or \\ is interpreted"
+)
 ENCODED_ROUTE: Final = "the path matches a different route if its punctuation is percent-decoded"
 _SPELT: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
 PROOF_LENGTH = 16  # What has fewer characters could be guessed.
@@ -142,7 +144,7 @@ class Router:
         if not method.isupper():
             upper = method.upper()
             if not match.leads_as(self.find(listener, host, path, upper, headers)):
-                raise ClientError(400, f"methods differ by case: write {upper}")
+                raise ClientError(400, f"method names are case-sensitive: use {upper}")
         return match
 
     def reading(self, listener: str, host: str, path: str, method: str, headers: Headers) -> str:
@@ -476,7 +478,7 @@ def _reason(
         *([f"method {method}"] if route.methods else []),
         *(f"header {name}: {told(value)}" for name, value in route.headers),
     ]
-    return Reason(route.name, True, ", ".join(conditions) or "it takes everything")
+    return Reason(route.name, True, ", ".join(conditions) or "the route matches all requests")
 
 
 def _against(
@@ -484,16 +486,19 @@ def _against(
 ) -> str:
     """Say which of a route's conditions does not hold; nothing if all do."""
     if not _serves(route, listener):
-        return f"it is for listener {' or '.join(route.listeners)}, not {listener}"
+        return f"the route requires listener {' or '.join(route.listeners)}, not {listener}"
     if route.hosts and not any(host_fits(pattern, host) for pattern in route.hosts):
-        return f"its host is {' or '.join(route.hosts)}, not {host or 'none'}"
+        return f"the route requires host {' or '.join(route.hosts)}, not {host or 'none'}"
     if not path_fits(route.path, path):
-        return f"its path is {route.path}, not {path}"
+        return f"the route requires path {route.path}, not {path}"
     if route.methods and method not in route.methods:
-        return f"its method is {' or '.join(route.methods)}, not {method}"
+        return f"the route requires method {' or '.join(route.methods)}, not {method}"
     for name, value in route.headers:
         if value not in headers(name):
-            return f"its header {name} is {told(value)}, not {', '.join(headers(name)) or 'none'}"
+            return (
+                f"the route requires header {name} to be {told(value)}, not "
+                f"{', '.join(headers(name)) or 'none'}"
+            )
     return ""
 
 

@@ -45,7 +45,9 @@ def read_request_line(head: bytes) -> tuple[bytes, bytes, int, int]:
         return method, target, 1, match.end() - 2
     if version[:1] != b"1":
         # HTTP/0.9 never had a version to write, so a written 0 is as odd as a 7.
-        raise ClientError(505 if version >= b"2" else 400, "only HTTP/1.x is spoken here")
+        raise ClientError(
+            505 if version >= b"2" else 400, "unsupported HTTP version: expected HTTP/1.x"
+        )
     return method, target, int(version != b"1.0"), match.end() - 2
 
 
@@ -60,7 +62,7 @@ def split_absolute(target: bytes) -> tuple[bytes, bytes]:
     """Return authority and origin-form of an absolute-form target (RFC 9112 3.2.2)."""
     match = _ABSOLUTE.fullmatch(target)
     if match is None or HOST.fullmatch(match[1]) is None:
-        raise ClientError(400, "malformed target")
+        raise ClientError(400, "malformed request target")
     path = match[2]
     return without_zone(match[1]), path if path.startswith(b"/") else b"/" + path
 
@@ -111,7 +113,7 @@ def judge_request_begun(octets: bytes, seen: int) -> None:
     elif line_end + 2 > seen:
         read_request_line(octets)
     if _has_bare(octets, seen):
-        raise ClientError(400, "bare CR, LF or NUL in the head")
+        raise ClientError(400, "bare CR, LF or NUL in the request headers")
 
 
 def _has_bare(octets: bytes, start: int) -> bool:
@@ -137,7 +139,7 @@ def judge_response_begun(octets: bytes, seen: int = 0) -> None:
     else:
         bare = _has_bare(octets, start if first_cr < seen else 0)
     if bare:
-        raise BackendError("bare CR, LF or NUL in the response head")
+        raise BackendError("bare CR, LF or NUL in the response headers")
 
 
 def in_crlf(octets: bytes) -> bytes:
@@ -153,15 +155,15 @@ def in_crlf(octets: bytes) -> bytes:
 
 def _instead_of_request(octets: bytes) -> str:
     if octets.startswith(b"\x16\x03"):
-        return "this port speaks no TLS: write http://"
+        return "this port does not use TLS: use http://"
     if octets.startswith((b"PROXY ", b"\0\r\nQUIT\n")):  # Version 2 has empty lines before.
-        return "a PROXY header: set proxy_protocol for this listener"
+        return "unexpected PROXY header: set proxy_protocol for this listener"
     return "malformed request line"
 
 
 def _instead_of_response(octets: bytes) -> str:
     if octets.startswith(b"\x15\x03"):
-        return "the backend speaks TLS: write https:// before its address"
+        return "the backend uses TLS: prefix its address with https://"
     if octets.startswith(b"\0\0") and octets[3:4] == b"\4":  # A SETTINGS frame.
-        return "the backend speaks HTTP/2 only, and we HTTP/1.1"
-    return "what the backend sent is no HTTP: is that its port?"
+        return "the backend supports only HTTP/2, but the upstream is configured for HTTP/1.1"
+    return "the backend's response is not HTTP; check its port"

@@ -144,7 +144,7 @@ class Connection(Sender):
                 high, low, kind, flags, number = FRAME.unpack_from(data, at)
                 end = at + 9 + (high << 16 | low)
                 if end - at > 9 + FRAME_BYTES_MAX:
-                    raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "a frame that is too large")
+                    raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "the frame is too large")
                 if end > len(data):
                     break
                 self._take(kind, flags, number & WINDOW_MAX, data[at + 9 : end])
@@ -167,7 +167,7 @@ class Connection(Sender):
 
     def _take_preface(self, data: bytes) -> int:
         if not data.startswith(PREFACE[: len(data)]):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "this is no HTTP/2")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
         if len(data) < len(PREFACE):
             return 0
         self._preface = b""
@@ -175,13 +175,13 @@ class Connection(Sender):
 
     def _take(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         if self._block_of and (kind != MORE or number != self._block_of):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a frame within a head")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "another frame interrupted a header block")
         if kind == HEADERS:
             self._take_headers(flags, number, payload)
         elif kind == DATA:
             self._take_data(flags, number, payload)
         elif not self._greeted and kind != SETTINGS:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "no SETTINGS first")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
         elif kind == WINDOW and len(payload) == 4:
             self._take_window(number, int.from_bytes(payload, "big") & WINDOW_MAX)
         elif kind == SETTINGS:
@@ -197,12 +197,14 @@ class Connection(Sender):
         """Put up with what serves nothing, as long as it is not too much."""
         self._odd += 1
         if self._odd > ODD_MAX:
-            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too much that serves nothing")
+            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that make no progress")
 
     def _take_data(self, flags: int, number: int, payload: bytes) -> None:
         self.room -= len(payload)
         if self.room < 0:
-            raise BreachError(ErrorCode.FLOW_CONTROL_ERROR, "more than the connection's window")
+            raise BreachError(
+                ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection's flow-control window"
+            )
         stream = self.streams.get(number)
         if stream is None or stream.whole:
             self._misplaced(number, stream, empty=not payload)
@@ -215,11 +217,17 @@ class Connection(Sender):
         stream.came += len(payload)
         stream.whole = flags & END_STREAM != 0
         if stream.room < 0:
-            self._refuse(stream, ErrorCode.FLOW_CONTROL_ERROR, "more than the stream's window")
+            self._refuse(
+                stream,
+                ErrorCode.FLOW_CONTROL_ERROR,
+                "DATA exceeds the stream's flow-control window",
+            )
         elif not stream.began:
-            self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "a body without a head")
+            self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "DATA before HEADERS")
         elif stream.lacks():
-            self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "a body of another length")
+            self._refuse(
+                stream, ErrorCode.PROTOCOL_ERROR, "the body length does not match Content-Length"
+            )
         else:
             if payload:
                 self._odd = min(self._odd, 0)
@@ -245,9 +253,9 @@ class Connection(Sender):
     def _misplaced(self, number: int, stream: Stream | None, *, empty: bool) -> None:
         """Take a frame for a stream that has none to come."""
         if stream is not None:
-            self._refuse(stream, ErrorCode.STREAM_CLOSED, "more behind the end")
+            self._refuse(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
         elif self._is_idle(number):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a frame for a stream that nobody opened")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "frame for a stream that was never opened")
         elif not self._gone.get(number, True):
             self._mind_odd()
             self._frame(RESET, 0, number, ErrorCode.STREAM_CLOSED.to_bytes(4, "big"))
@@ -259,20 +267,22 @@ class Connection(Sender):
 
     def _take_headers(self, flags: int, number: int, payload: bytes) -> None:
         if number % 2 == 0 or not self._greeted:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a head where none may be")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "HEADERS is not allowed on this stream")
         on_itself = False
         if flags & PADDED:
             payload = _unpadded(payload)
         if flags & PRIORITIZED:
             if len(payload) < 5:
-                raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "a head without its priority")
+                raise BreachError(
+                    ErrorCode.FRAME_SIZE_ERROR, "HEADERS is too short for its priority fields"
+                )
             on_itself = int.from_bytes(payload[:4], "big") & WINDOW_MAX == number
             payload = payload[5:]
         ends = flags & END_STREAM != 0
         if flags & END_HEADERS:
             self._take_block(number, payload, ends=ends)
             if on_itself and (stream := self.streams.get(number)) is not None:
-                self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "a priority that can't be")
+                self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "invalid stream priority")
         else:
             self._block_of, self._block_flags = number, flags
             self._block_frames, self._block_size = 1, len(payload)
@@ -280,12 +290,14 @@ class Connection(Sender):
 
     def _take_more(self, flags: int, payload: bytes) -> None:
         if not self._block_of:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a CONTINUATION of nothing")
+            raise BreachError(
+                ErrorCode.PROTOCOL_ERROR, "CONTINUATION without a preceding HEADERS frame"
+            )
         self._block_frames += 1
         self._block_size += len(payload)
         limits = self._limits
         if self._block_size > limits.block_bytes or self._block_frames > limits.continuations:
-            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "a head without an end")
+            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "the header block is too long")
         if flags & END_HEADERS:
             number, self._block_of = self._block_of, 0
             self._take_block(number, payload, ends=self._block_flags & END_STREAM != 0)
@@ -311,12 +323,12 @@ class Connection(Sender):
                 self._open(number, fields, ends=ends)
             return
         if stream.whole:
-            self._refuse(stream, ErrorCode.STREAM_CLOSED, "a head behind the end")
+            self._refuse(stream, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
             return
         stream.whole = ends
         try:
             if fields is None:
-                raise ValueError(f"a head of more than {self._limits.head_bytes} bytes")
+                raise ValueError(f"the headers are larger than {self._limits.head_bytes} bytes")
             if stream.began:
                 self._take_trailers(stream, fields)
             else:
@@ -330,9 +342,9 @@ class Connection(Sender):
     def _take_late_head(self, number: int) -> None:
         """Take one that may have been sent before the other end heard of a reset."""
         if self._is_idle(number) or (number not in self._gone and len(self._gone) < GONE_MAX):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a stream out of turn")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "stream ID out of order")
         if not self._gone.get(number, True):
-            raise BreachError(ErrorCode.STREAM_CLOSED, "a head for a stream that has ended")
+            raise BreachError(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
         self._mind_odd()
 
     def _open(self, number: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
@@ -350,7 +362,7 @@ class Connection(Sender):
                     self._judged = self._decoder.repeated  # Others are not worth their room.
                 stream.expected = self._length
                 if ends and stream.lacks():
-                    raise ValueError("no body, though a length is said")
+                    raise ValueError("Content-Length is set, but there is no body")
             except ValueError:
                 self._turn_away(number, ErrorCode.PROTOCOL_ERROR)
                 return
@@ -368,50 +380,60 @@ class Connection(Sender):
     def _take_trailers(self, stream: Stream, fields: tuple[Field, ...]) -> None:
         check_trailers(fields)
         if not stream.whole:
-            raise ValueError("trailers that end nothing")
+            raise ValueError("trailers without END_STREAM")
         if stream.lacks():
-            raise ValueError("a body of another length")
+            raise ValueError("the body length does not match Content-Length")
         self._events.append(TrailersReceived(stream.id, fields))
 
     def _take_response(self, stream: Stream, fields: tuple[Field, ...]) -> None:
         status, length = response_length(fields)
         if status[:1] == b"1":
             if stream.whole:
-                raise ValueError("an interim answer at the end")
+                raise ValueError("an interim response ends the stream")
             self._events.append(InformationalResponseReceived(stream.id, fields))
             return
         stream.began = True
         self._odd = min(self._odd, 0)
         stream.expected = 0 if stream.is_head else length
         if stream.whole and stream.lacks():
-            raise ValueError("no body, though a length is said")
+            raise ValueError("Content-Length is set, but there is no body")
         self._events.append(ResponseReceived(stream.id, fields, stream.whole))
 
     def _take_window(self, number: int, more: int) -> None:
         stream = self.streams.get(number)
         if not number:
             if not more:
-                raise BreachError(ErrorCode.PROTOCOL_ERROR, "a window that grows by nothing")
+                raise BreachError(
+                    ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero"
+                )
             self.sends += more
             if self.sends > WINDOW_MAX:
-                raise BreachError(ErrorCode.FLOW_CONTROL_ERROR, "a window beyond all bounds")
+                raise BreachError(
+                    ErrorCode.FLOW_CONTROL_ERROR, "the flow-control window exceeds its maximum"
+                )
         elif stream is not None:
             stream.sends += more
             if not more:
-                self._refuse(stream, ErrorCode.PROTOCOL_ERROR, "a window that grows by nothing")
+                self._refuse(
+                    stream, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of zero"
+                )
             elif stream.sends > WINDOW_MAX:
-                self._refuse(stream, ErrorCode.FLOW_CONTROL_ERROR, "a window beyond all bounds")
+                self._refuse(
+                    stream,
+                    ErrorCode.FLOW_CONTROL_ERROR,
+                    "the flow-control window exceeds its maximum",
+                )
             elif stream.queued and stream.sends > 0:
                 self._ready[number] = stream
         elif self._is_idle(number):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a frame for a stream that nobody opened")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "frame for a stream that was never opened")
         self._mind_odd()  # What we send makes up for it.
 
     def _take_settings(self, flags: int, number: int, payload: bytes) -> None:
         if number:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "SETTINGS of a stream")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "SETTINGS with a nonzero stream ID")
         if len(payload) % 6 or (flags & ACK and payload):
-            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of an odd size")
+            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS has an invalid length")
         if flags & ACK:
             self._mind_odd()
             self._events.append(SettingsAcknowledged())
@@ -432,32 +454,39 @@ class Connection(Sender):
     def _adopt(self, key: int, value: int) -> None:
         if key == Setting.INITIAL_WINDOW_SIZE:
             if value > WINDOW_MAX:
-                raise BreachError(ErrorCode.FLOW_CONTROL_ERROR, "a window beyond all bounds")
+                raise BreachError(
+                    ErrorCode.FLOW_CONTROL_ERROR, "the flow-control window exceeds its maximum"
+                )
             more, self._first_sends = value - self._first_sends, value
             for stream in tuple(self.streams.values()):
                 stream.sends += more
                 if stream.sends > WINDOW_MAX:
-                    raise BreachError(ErrorCode.FLOW_CONTROL_ERROR, "a window beyond all bounds")
+                    raise BreachError(
+                        ErrorCode.FLOW_CONTROL_ERROR, "the flow-control window exceeds its maximum"
+                    )
                 if stream.queued and stream.sends > 0:
                     self._ready[stream.id] = stream
         elif (key == Setting.ENABLE_PUSH and value > 1) or (
             key == Setting.MAX_FRAME_SIZE and not FRAME_BYTES_MAX <= value < 2**24
         ):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a setting that can't be")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "invalid SETTINGS value")
 
     def _acknowledge(self, kind: int, payload: bytes) -> None:
         self._acks += 1
         if self._acks > ACKNOWLEDGEMENTS_MAX:
-            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "asks, and does not read the answers")
+            raise BreachError(
+                ErrorCode.ENHANCE_YOUR_CALM,
+                "the peer is not reading the acknowledgements of its frames",
+            )
         self._frame(kind, ACK, 0, payload)
 
     def _take_rare(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         if len(payload) != _SIZES.get(kind, len(payload)):
             if kind != PRIORITY:
-                raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "a frame of an odd size")
+                raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid frame length")
             self._turn_away_or_refuse(number, ErrorCode.FRAME_SIZE_ERROR)
         elif (kind in (PRIORITY, RESET)) is not (number != 0) or kind == PUSH:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a frame where none may be")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the frame type is not allowed here")
         elif kind == PING:
             if not flags & ACK:
                 self._events.append(PingReceived())
@@ -474,9 +503,9 @@ class Connection(Sender):
     def _turn_away_or_refuse(self, number: int, code: int) -> None:
         """Answer a PRIORITY that is wrong: that of a stream to come ends all, by the rules."""
         if (stream := self.streams.get(number)) is not None:
-            self._refuse(stream, code, "a priority that can't be")
+            self._refuse(stream, code, "invalid stream priority")
         elif self._is_idle(number):
-            raise BreachError(code, "a priority that can't be")
+            raise BreachError(code, "invalid stream priority")
 
     def _take_reset(self, number: int, code: int) -> None:
         stream = self.streams.get(number)
@@ -484,13 +513,13 @@ class Connection(Sender):
             stream.whole = True
             self._close(stream, code or (0 if stream.ended else ErrorCode.CANCEL))
         elif self._is_idle(number):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "a frame for a stream that nobody opened")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "frame for a stream that was never opened")
         else:
             self._mind_odd()
 
     def _take_goodbye(self, payload: bytes) -> None:
         if len(payload) < 8:
-            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "a frame of an odd size")
+            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid frame length")
         self._mind_odd()
         last, code = struct.unpack_from("!II", payload)
         self._leaves = True
@@ -517,5 +546,5 @@ class Connection(Sender):
 
 def _unpadded(payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
-        raise BreachError(ErrorCode.PROTOCOL_ERROR, "more padding than frame")
+        raise BreachError(ErrorCode.PROTOCOL_ERROR, "the padding is longer than the frame")
     return payload[1 : len(payload) - payload[0]]

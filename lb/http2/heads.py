@@ -65,7 +65,7 @@ def read_request(
         elif name == b"cookie":
             cookies.append(value)
         elif name in _CONNECTIONS_OWN or b":" in name:
-            raise ClientError(400, "a header field that HTTP/2 does not have")
+            raise ClientError(400, "a header is not allowed in HTTP/2")
         else:
             lines.append(b"%b: %b" % (name, value))
     method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
@@ -157,7 +157,7 @@ def read_response(
         if name == b":status":
             status = value
         elif name in _CONNECTIONS_OWN or b":" in name:
-            raise BackendError("a header field that HTTP/2 does not have")
+            raise BackendError("a header is not allowed in HTTP/2")
         else:
             if name == b"content-length":
                 sized = True

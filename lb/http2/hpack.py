@@ -148,7 +148,7 @@ class Decoder:
         try:
             return self._read(block)
         except IndexError:
-            raise HpackError("a field that is not whole") from None
+            raise HpackError("truncated header field") from None
 
     def feed(self, fragment: bytes) -> None:
         """
@@ -178,7 +178,7 @@ class Decoder:
         state, self._open = self._open, None
         assert state is not None, "`feed` opens a block"
         if state.rest or state.skip or state.expects != _FIELD:
-            raise HpackError("a field that is not whole")
+            raise HpackError("truncated header field")
         return None if state.fields is None else tuple(state.fields)
 
     def _begin_field(self, state: _OpenBlock, data: bytes, at: int) -> int:
@@ -201,7 +201,7 @@ class Decoder:
         state.work += 1
         state.entries += 1
         if state.work > WORK_MAX or state.entries > self._entries_max:
-            raise HpackError("a header block with far too many fields")
+            raise HpackError("the header block has too many fields")
         return at
 
     def _continue_field(self, state: _OpenBlock, data: bytes, at: int) -> int:
@@ -259,7 +259,7 @@ class Decoder:
                 fields.append(field)
                 again = again and octet < 0x40
         if at > end:
-            raise HpackError("a text that is longer than its block")
+            raise HpackError("a string is longer than its header block")
         found = None if self._is_too_much(fields, end) else tuple(fields)
         if again and end <= REPEATED_BYTES_MAX:
             self._block, self.repeated = block, found
@@ -278,7 +278,7 @@ class Decoder:
         if 0 < number < _DYNAMIC:
             return _STATIC[number]
         if not number or number - _DYNAMIC >= len(self._table):
-            raise HpackError("a field that is in no table")
+            raise HpackError("invalid HPACK table index")
         return self._table[_DYNAMIC - 1 - number]
 
     def _literal(self, block: bytes, at: int, octet: int) -> tuple[Field, int]:
@@ -321,7 +321,7 @@ class Decoder:
         if size == 0x1F:
             size, at = _number(block, at, 0x1F)
         if size > TABLE_BYTES_MAX or not first:
-            raise HpackError("a table of another size than was agreed on")
+            raise HpackError("invalid HPACK dynamic table size")
         self._table_max = size
         self._evict(size)
         return at
@@ -335,7 +335,7 @@ def _number(block: bytes, at: int, number: int) -> tuple[int, int]:
         number += (octet & 0x7F) << shift
         if octet < 0x80:
             return number, at
-    raise HpackError("a number without an end")
+    raise HpackError("an HPACK integer is too long")
 
 
 def _string(block: bytes, at: int) -> tuple[bytes, int]:
@@ -349,7 +349,7 @@ def _string(block: bytes, at: int) -> tuple[bytes, int]:
         return block[at:end], end
     text = huffman.decode(block[at:end])
     if text is None:
-        raise HpackError("a text that no code gives")
+        raise HpackError("invalid Huffman encoding")
     return text, end
 
 

@@ -126,7 +126,7 @@ class Sender:
     def send_request(self, fields: Sequence[Field], *, end_stream: bool = False) -> int:
         """Open a stream by a request's head, its method first; return its number."""
         if self._leaves or self._closed:
-            raise EngineError("no further streams")
+            raise EngineError("no more streams can be opened")
         number = self._next
         self._next += 2
         stream = Stream(number, self._first_sends, whole=False)

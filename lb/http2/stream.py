@@ -85,7 +85,7 @@ def request_length(fields: Headers) -> int:
     for name, value in fields:
         if name[:1] == b":":
             if regular or name in pseudo or name not in _PSEUDO:
-                raise ValueError("a pseudo-header field out of place")
+                raise ValueError("misplaced pseudo-header")
             pseudo[name] = value
         else:
             regular = True
@@ -94,9 +94,9 @@ def request_length(fields: Headers) -> int:
     method = pseudo.get(b":method")
     if method == b"CONNECT":
         if b":scheme" in pseudo or b":path" in pseudo or b":authority" not in pseudo:
-            raise ValueError("a CONNECT with a path, or to nobody")
+            raise ValueError("CONNECT must have :authority and no :path")
     elif not method or not pseudo.get(b":path") or b":scheme" not in pseudo:
-        raise ValueError("a request without method, scheme or path")
+        raise ValueError("the request lacks :method, :scheme or :path")
     return length
 
 
@@ -104,11 +104,11 @@ def response_length(fields: Headers) -> tuple[bytes, int]:
     """Return a response's status, and the length of its body; ValueError: it is malformed."""
     name, status = fields[0] if fields else (b"", b"")
     if name != b":status" or len(status) != 3 or not status.isdigit() or status == b"101":
-        raise ValueError("an answer without a status")
+        raise ValueError("the response has no valid :status")
     length = UNKNOWN
     for name, value in fields[1:]:
         if name[:1] == b":":
-            raise ValueError("a pseudo-header field out of place")
+            raise ValueError("misplaced pseudo-header")
         if name in _ODD:
             length = _odd(name, value, length)
     return status, 0 if status in _WITHOUT_BODY else length
@@ -118,11 +118,11 @@ def _odd(name: bytes, value: bytes, length: int) -> int:
     if name == b"content-length":
         return _length(value)
     if name != b"te" or value.lower() != b"trailers":
-        raise ValueError("a header field that HTTP/2 does not have")
+        raise ValueError("a header is not allowed in HTTP/2")
     return length
 
 
 def check_trailers(fields: Headers) -> None:
     """ValueError: they are malformed."""
     if any(name in _NEVER or name[:1] == b":" for name, _ in fields):
-        raise ValueError("a trailer that HTTP/2 does not have")
+        raise ValueError("a trailer is not allowed in HTTP/2")

@@ -82,7 +82,7 @@ def refuse_optimised() -> None:
     """Refuse `python -O`: the asserts are part of the program."""
     if not __debug__:
         raise UsageError(
-            "python -O takes the asserts out, and Accord relies on them",
+            "python -O disables assertions, which Accord requires",
             "run without -O and without PYTHONOPTIMIZE",
         )
 

@@ -328,19 +328,21 @@ def pack(edition: Edition) -> bytes:
 def unpack(data: bytes) -> Edition:
     """Read what `pack` wrote; FormatError if it is of a format that we do not know."""
     if len(data) < PREFACE.size:
-        raise FormatError(f"an edition of {len(data)} bytes is cut short")
+        raise FormatError(f"the config snapshot is truncated ({len(data)} bytes)")
     magic, number, table_bytes = PREFACE.unpack_from(data)
     if magic != MAGIC:
-        raise FormatError("this is no edition")
+        raise FormatError("the data is not a config snapshot")
     if number not in READABLE:
-        raise FormatError(f"an edition of format {number}; this program reads {FORMAT}")
+        raise FormatError(
+            f"the config snapshot has format {number}, but this version reads format {FORMAT}"
+        )
     start = PREFACE.size + table_bytes
     try:
         table = orjson.loads(data[PREFACE.size : start])
     except orjson.JSONDecodeError as error:
-        raise FormatError("an edition's table is damaged") from error
+        raise FormatError("the config snapshot's section table is corrupt") from error
     if len(data) != start + sum(length for _, length in table["parts"]):
-        raise FormatError("an edition's parts are cut short")
+        raise FormatError("the config snapshot's sections are truncated")
     parts = {}
     for name, length in table["parts"]:
         parts[name] = data[start : start + length]
@@ -504,7 +506,7 @@ class Assembly:
         """Make an edition of the parts as they are now."""
         changed, self._changed = self._changed, set()
         if CONFIG not in self._parts or VERDICTS not in self._parts:
-            raise OurError(f"edition {number} was committed before it was whole")
+            raise OurError(f"config snapshot {number} was committed before it was complete")
         self.number = number
         return EditionChange(
             number=number,

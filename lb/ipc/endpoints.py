@@ -93,9 +93,9 @@ def barred(
     if left == found:
         return NONE_BARRED
     one = next(each for each in found if each not in left)
-    why = "outside of the networks of the token that registered it"
+    why = "outside the networks allowed for the token that registered it"
     if one in admins:
-        why = "an instance's admin, which only a file may name"
+        why = "an admin API address, which is allowed as a backend only in a config file"
     return Barred(f"not used: {one} is {why}", all=not left)
 
 

@@ -72,7 +72,7 @@ class EventLoop(uvloop.Loop):
         """Connect to the first address of `host` that accepts, or raise the last one's OSError."""
         wanted = {name: options.pop(name, 0) for name in ("family", "proto", "flags")}
         local = options.pop("local_addr", None)
-        failure = OSError(f"{host} has no address")
+        failure = OSError(f"{host} did not resolve to an address")
         found = await self.getaddrinfo(host, port, type=socket.SOCK_STREAM, **wanted)
         for family, kind, proto, _, address in found:
             try:

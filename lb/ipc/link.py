@@ -147,7 +147,10 @@ class Channel:
             return
         data = json.dumps({"kind": kind, **fields}, separators=(",", ":")).encode()
         if len(data) > MESSAGE_BYTES_MAX or len(fds) > MESSAGE_FDS_MAX:
-            raise OurError(f"a {kind!r} message of {len(data)} bytes and {len(fds)} descriptors")
+            raise OurError(
+                f"the {kind!r} message is too large: {len(data)} bytes and {len(fds)} file "
+                "descriptors"
+            )
         try:
             if not self._waiting and self._push(data, fds):
                 return
@@ -265,7 +268,7 @@ class Frame:
         head = json.dumps({"kind": self.kind, **self.fields}, separators=(",", ":")).encode()
         length = _FRAME.size - 4 + len(head) + len(self.body)
         if length > FRAME_BYTES_MAX:
-            raise OurError(f"a {self.kind!r} frame of {length} bytes")
+            raise OurError(f"the {self.kind!r} frame is too large ({length} bytes)")
         return b"".join((_FRAME.pack(length, len(head)), head, self.body))
 
 
@@ -283,7 +286,7 @@ class Framer:
         while len(buffer) - start >= _FRAME.size:
             length, head_length = _FRAME.unpack_from(buffer, start)
             if length > FRAME_BYTES_MAX or head_length > length:
-                raise OurError(f"a frame that claims {length} bytes")
+                raise OurError(f"invalid frame length of {length} bytes")
             end = start + 4 + length
             if len(buffer) < end:
                 break

@@ -79,10 +79,10 @@ class SharedTables:
         self._view = memoryview(mapped)
         size = len(self._view)
         if size < _FIRST:
-            raise ValueError("too short for a table")
+            raise ValueError("the data is too short for a shared table")
         magic, places, self._salt = _HEADER.unpack_from(self._view)
         if magic != MAGIC or size != _FIRST + places * _PLACE.size or places & (places - 1):
-            raise ValueError("not a table of this format")
+            raise ValueError("the shared table has an unsupported format")
         self._buckets = places // _IN_BUCKET
 
     def close(self) -> None:

@@ -110,7 +110,7 @@ class AccessLogWriter:
             self._writer.reopen()
             if (why := self._writer.stale) and self._worker == 0:
                 _log.warning(
-                    "access log %s cannot be opened anew: %s; the renamed file is written on",
+                    "cannot reopen access log %s: %s; still writing to the renamed file",
                     *(self._writer.target, why),
                 )
 
@@ -148,11 +148,11 @@ class AccessLogWriter:
             if self._warned_at is None or now - self._warned_at >= WARN_SECONDS:
                 self._warned_at = now
                 _log.warning(
-                    "access log %s: %s; lines are lost, and counted in %s",
+                    "access log %s: %s; lines are being dropped and counted in %s",
                     writer.target,
-                    writer.problem or "writing failed for a while",
+                    writer.problem or "writing failed temporarily",
                     "lb_access_log_dropped_total",
                 )
         elif self._warned_at is not None and now - self._warned_at >= WARN_SECONDS:
             self._warned_at = None
-            _log.warning("access log %s is written again", writer.target)
+            _log.warning("access log %s is writable again", writer.target)

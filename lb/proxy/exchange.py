@@ -317,7 +317,7 @@ class Exchange(RunningExchange):
     def forward_request_data(self, payload: Octets, *, whole: bool) -> None:
         """Send octets of the request's body, or hold them until there is a backend."""
         body, limit = self._body, self._route.body_max
-        assert body is not None, "it comes only where the head says so"
+        assert body is not None, "the request headers must announce it"
         if limit is not None and self.bytes_in > limit:
             self._refuse_body(limit)
             return
@@ -380,7 +380,7 @@ class Exchange(RunningExchange):
 
     def _refuse_body(self, limit: int) -> None:
         self._client.met_limit("body_max")
-        detail = f"the body is over route.{self.route_name}.body_max ({limit} bytes)"
+        detail = f"the request body exceeds route.{self.route_name}.body_max ({limit} bytes)"
         self.end_early(Reply(413, "too_large", detail))
 
     @property
@@ -450,7 +450,13 @@ class Exchange(RunningExchange):
 
     def queue_timed_out(self) -> None:
         self._leave_queue()
-        self.answer(Reply(503, "queue_timeout", "no backend had room in time"))
+        self.answer(
+            Reply(
+                503,
+                "queue_timeout",
+                "timed out in the queue while waiting for an available backend",
+            )
+        )
 
     def _leave_queue(self) -> None:
         place, self._waiting = self._waiting, None
@@ -481,7 +487,7 @@ class Exchange(RunningExchange):
         if self._connecting is None:
             self._leave_endpoint(endpoint, "resource_limited", now, _NOBODY)
             self.answer(
-                Reply(503, "resource_limited", "too many connections to one backend are being made")
+                Reply(503, "resource_limited", "too many pending connections to the backend")
             )
 
     def _opening(self, endpoint: LiveEndpoint) -> Opening:
@@ -847,7 +853,7 @@ class Exchange(RunningExchange):
             return False
         backend.close()
         self.worker.view[endpoint.answers.slots[self.verdict // 100]] += 1
-        self.fail_try(Failure.STATUS, "an answer to be tried again")
+        self.fail_try(Failure.STATUS, "the backend returned a retryable status")
         return True
 
     @property
@@ -904,7 +910,7 @@ class Exchange(RunningExchange):
         if self._step is _DONE:  # Another deadline of the same tick has ended it.
             return
         late = self._waited(now) >= self._route.timeout / 2  # Another may have had the rest of it.
-        detail = f"route.{self.route_name}.timeout passed"
+        detail = f"route.{self.route_name}.timeout expired"
         self.end_early(Reply(504, "backend_timeout", detail), late=late)
 
     def uses(self, endpoints: Container[LiveEndpoint]) -> bool:
@@ -914,10 +920,10 @@ class Exchange(RunningExchange):
         self._client.end_after_this()
 
     def overdue(self) -> None:
-        self.end_early(Reply(503, "shutdown", "drain.force of the upstream passed"))
+        self.end_early(Reply(503, "shutdown", "the upstream's drain.force expired"))
 
     def watches_in_vain(self) -> None:
-        self.end_early(Reply(503, "shutdown", "this backend takes no new requests"))
+        self.end_early(Reply(503, "shutdown", "the backend is not accepting new requests"))
 
     def end_early(self, reply: Reply, *, late: bool = False) -> None:
         if self._step is _DONE:
@@ -1001,7 +1007,7 @@ class Exchange(RunningExchange):
     def _finish(self, end: str, now: float, *, cut: bool = False) -> None:
         """Count it, log it, and let the client go on or go."""
         if self._step is _DONE:
-            raise OurError("an exchange ends once")
+            raise OurError("the request was finished twice")
         hooks = self.hooks
         if hooks is not None:
             hooks.ending()

@@ -128,7 +128,7 @@ class Listeners:
         # Who stops alone has its clients wait for nobody.
         idle = seconds if followed else min(seconds, IDLE_S)
         await self._let_finish(seconds, idle)
-        await self.end_the_rest("node.drain_timeout passed")
+        await self.end_the_rest("node.drain_timeout expired")
 
     def say_goodbye(self, seconds: float) -> None:
         """Go on accepting, and have clients go elsewhere meanwhile: we are about to stop."""

@@ -85,20 +85,20 @@ class Descriptors:
             return
         self._short = short
         if not short:
-            log.info("new clients are accepted again: %d descriptors are free", free + self.kept)
+            log.info("accepting new clients again: %d file descriptors are free", free + self.kept)
             return
         self._next_log_at = now + LOG_EVERY_S
         if self._refused in (0, errno.EMFILE):
             log.warning(
-                "out of descriptors: %d of %d are open and %d are kept for backends, so new "
-                "clients wait until some close; raise LimitNOFILE in the unit (or ulimit -n), "
-                "or lower limits.connections",
+                "out of file descriptors: %d of %d are open and %d are reserved for backends, so "
+                "new clients must wait; raise LimitNOFILE in the systemd unit (or ulimit -n), or "
+                "lower limits.connections",
                 *(self.limit - self.kept - free, self.limit, self.kept),
             )
         else:
             log.warning(
-                "out of descriptors: this machine has none left (%s), so new clients wait until "
-                "it has; see what holds them (/proc/sys/fs/file-nr), or raise fs.file-max",
+                "out of file descriptors: the system-wide limit is reached (%s), so new clients "
+                "must wait; check /proc/sys/fs/file-nr, or raise fs.file-max",
                 os.strerror(self._refused),
             )
 

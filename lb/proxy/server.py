@@ -129,7 +129,9 @@ class ProxyServer(Server):
         if counts.open >= most:
             counts.turn_away("connections")
             setting = f"listener.{listener.name}.limits.connections"
-            client.refusal = Reply(503, "resource_limited", f"{setting} are open")
+            client.refusal = Reply(
+                503, "resource_limited", f"too many open connections: reached {setting}"
+            )
         else:
             counts.admit()
         self.clients.add(client)
@@ -224,7 +226,9 @@ class ProxyServer(Server):
         if self.load.shed and self._sheds(client, head, started):
             return
         if fields.via and loops(fields, self.worker.via):
-            raise ClientError(508, "the request has come through here too often")
+            raise ClientError(
+                508, "proxy loop detected: the request has passed through this proxy too many times"
+            )
         if not fields.hops and head.method in COUNTS_HOPS:
             self._answer_as_last(client, head, started)
             return
@@ -255,7 +259,7 @@ class ProxyServer(Server):
             head = head.with_authority(authority, b"*" if whole_server else path)
         elif path == b"*":  # RFC 9112 3.2.4
             if method != b"OPTIONS":
-                raise ClientError(400, "malformed target")
+                raise ClientError(400, "malformed request target")
             path = b"/"
         fields, listener = head.fields, client.listener
         info = self._client_info(client, fields)
@@ -326,7 +330,7 @@ class ProxyServer(Server):
         """Turn away a part of what comes, while there is more than this worker can do."""
         if self.worker.rng.random() >= self.load.shed or _asks_if_ready(client, head):
             return False
-        reply = Reply(503, "overloaded", "this worker has more to do than it can")
+        reply = Reply(503, "overloaded", "this worker is overloaded")
         self.answer(client, head, started, reply)
         return True
 
@@ -351,7 +355,7 @@ class ProxyServer(Server):
         if head.method == b"OPTIONS":
             reply = Reply(200, "ok", body="")
         else:
-            reply = Reply(405, "no_route", "TRACE is not answered here", (("Allow", ""),))
+            reply = Reply(405, "no_route", "the TRACE method is not allowed", (("Allow", ""),))
         self.answer(client, head, started, reply)
 
     def answer(
@@ -404,7 +408,7 @@ def _own_reply(match: Match) -> Reply:
     respond = match.route.respond if match.route is not None else None
     if match.kind is Kind.METHOD_NOT_ALLOWED:
         allow = (("Allow", ", ".join(match.allow)),)
-        return Reply(405, "no_route", "no route takes this method here", allow)
+        return Reply(405, "no_route", "no route allows this method for this path", allow)
     if respond is not None:
         where = (
             (("Location", respond.location.encode().decode("latin-1")),) if respond.location else ()
@@ -412,4 +416,4 @@ def _own_reply(match: Match) -> Reply:
         return Reply(respond.status, "ok", headers=where, body=respond.body)
     if match.kind is Kind.NOT_FOUND:
         return Reply(404, "no_route", "no route matches, and the listener has no upstream")
-    return Reply(503, "no_backend", "its upstream is not known here yet")
+    return Reply(503, "no_backend", "the route's upstream is not available on this instance yet")

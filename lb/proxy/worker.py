@@ -91,7 +91,7 @@ class Worker:
             draining.result()
         else:
             draining.cancel()
-            await self._listeners.end_the_rest("told to stop now")
+            await self._listeners.end_the_rest("immediate shutdown was requested")
 
     # The supervisor's channel
 
@@ -101,7 +101,10 @@ class Worker:
         self._inbox.put_nowait((message, fds))
 
     def _orphaned(self) -> None:
-        log.warning("the supervisor is gone: accepting no more, what runs is finished")
+        log.warning(
+            "the supervisor has exited: no longer accepting connections, finishing in-flight "
+            "requests"
+        )
         # A new supervisor wants our ports now, not after what stands in the inbox.
         self._inbox.put_nowait(({"kind": "drain", "seconds": self._drain, "followed": False}, []))
 
@@ -308,24 +311,24 @@ class Worker:
                 self._server.config.cut(**frame.fields)
             case "exchanges" | "clients":
                 assert self._server is not None, "a stream comes after the welcome"
-                assert self._stream is not None, "it was asked over one"
+                assert self._stream is not None, "the request arrived over a controller link"
                 config, id_ = self._server.config, frame.fields.get("id")
                 told = config.clients() if id_ is None else config.exchanges(id_)
                 self._stream.send("told", told, number=frame.fields["number"])
             case "kept":
                 assert self._server is not None, "a stream comes after the welcome"
-                assert self._stream is not None, "it was asked over one"
+                assert self._stream is not None, "the request arrived over a controller link"
                 number = frame.fields.pop("number")
                 kept = self._server.config.cache.told(self._slot, self._loop.time(), **frame.fields)
                 self._stream.send("told", kept, number=number)
             case "purge":
                 assert self._server is not None, "a stream comes after the welcome"
-                assert self._stream is not None, "it was asked over one"
+                assert self._stream is not None, "the request arrived over a controller link"
                 scopes = frame.fields["scopes"]
                 self._server.config.purges.add(Scope(*each) for each in scopes)
                 self._stream.send("told", b"[{}]", number=frame.fields["number"])
             case kind:
-                log.error("the controller says %r, which is no word of ours", kind)
+                log.error("the controller sent an unknown message type %r", kind)
 
     def _install(self, change: EditionChange) -> None:
         """Swap to an edition. An address that it left out is closed when we are told to."""
@@ -333,7 +336,7 @@ class Worker:
             self._wanted = frozenset(
                 address for listener in change.plans.listeners for address in listener.addresses
             )
-        assert self._server is not None, "an edition comes with the welcome or after it"
+        assert self._server is not None, "a config snapshot never precedes the welcome"
         self._server.config.install(
             change.plans,
             change.upstreams,

@@ -76,7 +76,7 @@ class Calls:
     def check_room(self) -> None:
         """Dropped: too many calls wait already."""
         if len(self._forwarded) + len(self._pending) + len(self._reads) >= self._calls_max:
-            raise Dropped("too many calls wait for an answer", "try again in a moment")
+            raise Dropped("too many calls are waiting for a response", "try again in a moment")
 
     def answered(self, name: bytes, is_read: bool) -> bytes | None:
         """Return the ctx of a call that the leader has answered; None if nobody waits for it."""
@@ -94,7 +94,7 @@ class Calls:
             if call.until > now:
                 return
             del self._forwarded[number]
-            self._failed.append(call.failed("the leader did not answer"))
+            self._failed.append(call.failed("the leader did not respond"))
 
     # --- What becomes of calls ----------------------------------------------------------------
 

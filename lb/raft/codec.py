@@ -95,13 +95,15 @@ def _encode_chunk(chunk: SnapChunk) -> list[bytes]:
 def decode(data: bytes) -> Message:
     """Read what `encode` made. BadMessageError: it did not."""
     if len(data) > MESSAGE_BYTES_MAX:
-        raise BadMessageError(f"a message of {len(data)} bytes, more than {MESSAGE_BYTES_MAX}")
+        raise BadMessageError(
+            f"the message has {len(data)} bytes, more than the limit of {MESSAGE_BYTES_MAX}"
+        )
     return _Reader(data).message()
 
 
 def ends_of(data: bytes) -> tuple[int, int]:
     """Read whom a message is from and to, and nothing else of it. BadMessageError: cut short."""
-    refuse(len(data) < _HEAD.size, "cut short")
+    refuse(len(data) < _HEAD.size, "truncated")
     frm, to = _ENDS.unpack_from(data)
     return frm, to
 
@@ -115,23 +117,26 @@ class _Reader:
 
     def message(self) -> Message:
         kind, flags, *numbers, ctx_bytes, count = self._unpack(_HEAD)
-        refuse(kind not in _TYPES, "a type of message that this version does not know")
-        refuse(flags > _REJECT | _CHUNK, "flags that this version does not know")
+        refuse(kind not in _TYPES, "unknown message type")
+        refuse(flags > _REJECT | _CHUNK, "unknown flags")
         refuse(max(numbers) > NUMBER_MAX, "a number out of range")
         frm, to, term, log_index, log_term, commit, hint_index, hint_term = numbers
-        refuse(not frm or not to, "from nobody, or to nobody")
-        refuse(ctx_bytes > CTX_BYTES_MAX, "too long a ctx")
+        refuse(not frm or not to, "missing sender or recipient")
+        refuse(ctx_bytes > CTX_BYTES_MAX, "the context is too long")
         refuse(count > ENTRIES_MAX, "too many entries")
         type_ = _TYPES[kind]
-        refuse(bool(count) and type_ not in _WITH_ENTRIES, "entries where none belong")
+        refuse(
+            bool(count) and type_ not in _WITH_ENTRIES,
+            "entries are not allowed in this message type",
+        )
         has_chunk = bool(flags & _CHUNK)
         may_have_chunk = type_ in (MessageType.SNAPSHOT, MessageType.VOTE_REPLY)
-        refuse(has_chunk and not may_have_chunk, "a snapshot where none belongs")
-        refuse(type_ is MessageType.SNAPSHOT and not has_chunk, "a snapshot without its bytes")
+        refuse(has_chunk and not may_have_chunk, "a snapshot is not allowed in this message type")
+        refuse(type_ is MessageType.SNAPSHOT and not has_chunk, "the snapshot has no data")
         ctx = self._take(ctx_bytes)
         entries = tuple([self._entry() for _ in range(count)])
         chunk = self._chunk() if has_chunk else None
-        refuse(self._at != len(self._data), "bytes after its end")
+        refuse(self._at != len(self._data), "trailing bytes")
         return Message(
             type=type_,
             frm=frm,
@@ -150,7 +155,7 @@ class _Reader:
 
     def _entry(self) -> Entry:
         index, term, kind, size = self._unpack(_ENTRY)
-        refuse(kind not in _KINDS, "a kind of entry that this version does not know")
+        refuse(kind not in _KINDS, "unknown entry type")
         refuse(max(index, term) > NUMBER_MAX, "a number out of range")
         return Entry(index, term, _KINDS[kind], self._take(size))
 
@@ -177,11 +182,11 @@ class _Reader:
     def _take(self, size: int) -> bytes:
         start = self._at
         self._at += size
-        refuse(self._at > len(self._data), "cut short")
+        refuse(self._at > len(self._data), "truncated")
         return self._data[start : self._at]
 
 
 def refuse(wrong: bool, why: str) -> None:
     """BadMessageError if something is wrong."""
     if wrong:
-        raise BadMessageError(f"not a message of a member: {why}")
+        raise BadMessageError(f"invalid consensus message: {why}")

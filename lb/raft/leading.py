@@ -113,12 +113,12 @@ class Leadership:
         """Append an entry and return its index. Dropped: it was not taken."""
         entry_bytes = len(data)
         if self.transferee:
-            raise Deferred("leadership is being handed over", "try again in a moment")
+            raise Deferred("a leadership transfer is in progress", "try again in a moment")
         if self._ledger.id not in self._ledger.members.in_force.members:
             raise Deferred("this leader is being removed", "try again in a moment")
         room = self._config.uncommitted_bytes_max - self._uncommitted_bytes
         if self._uncommitted and entry_bytes > room:
-            raise Dropped("too much is not committed yet", "try again in a moment")
+            raise Dropped("too many writes are waiting to be committed", "try again in a moment")
         return self._append(EntryKind.NORMAL, data)
 
     def propose_conf(self, change: ConfChange) -> int:
@@ -128,17 +128,26 @@ class Leadership:
         data = change.encode()
         after = conf_after(members.in_force, data)
         if self.transferee:
-            raise Dropped("leadership is being handed over", "try again in a moment")
+            raise Dropped("a leadership transfer is in progress", "try again in a moment")
         if not self.owns_commit:
-            raise Dropped("this leader is new and has committed nothing", "try again in a moment")
+            raise Dropped(
+                "the leader was just elected and has not committed an entry yet",
+                "try again in a moment",
+            )
         if members.changed_at > ledger.commit:
-            raise Dropped("another change of members is under way", "try again when it is done")
+            raise Dropped("another membership change is in progress", "try again when it is done")
         if change.what is MemberChange.PROMOTE and not self._keeps_up(change.member):
-            raise Dropped(f"learner {change.member} has not caught up", "try again when it has")
+            raise Dropped(
+                f"learner {change.member} has not caught up",
+                "try again when the learner has caught up",
+            )
         voters = after.voters - {ledger.id}
         heard = sum(voter in self.peers and self._hears(self.peers[voter]) for voter in voters)
         if heard + (ledger.id in after.voters) < size(after.voters):
-            raise Dropped("too few of those who would remain can be heard", "bring them back first")
+            raise Dropped(
+                "too few of the remaining voters are reachable",
+                "restore the unreachable voters first",
+            )
         index = self._append(EntryKind.CONF, data)
         self._meet_members()
         return index
@@ -485,7 +494,7 @@ class Leadership:
         assert ledger.log.last_term == ledger.term
         assert ledger.log.restoring is None
         members = ledger.members.in_force.members - {ledger.id}
-        assert len(self.peers) == len(members), "a leader follows exactly the members in force"
+        assert len(self.peers) == len(members), "a leader tracks exactly the current members"
         assert self._uncommitted_bytes >= 0
         assert self.transferee == NOBODY or self.transferee in self.peers
         for progress in self.peers.values():

@@ -150,5 +150,5 @@ class Ledger:
         assert log.stable <= log.last
         assert log.last_term <= self.term, "no entry is of a term to come"
         assert self.outbox.sure.term <= self.term, "the disk is never ahead"
-        assert self.members.changed_at <= log.last, "who is in force is what the log says"
+        assert self.members.changed_at <= log.last, "the current members must match the log"
         assert log.snapshot_index <= self.commit

@@ -96,7 +96,7 @@ class Log:
         """Return an entry's term. Compacted, Unavailable: there is none."""
         place = index - self._tail_first
         if place >= len(self._tail):
-            raise Unavailable(f"there is no entry {index} yet")
+            raise Unavailable(f"entry {index} does not exist yet")
         if place >= 0:
             return self._tail[place].term
         if self.restoring is None:
@@ -294,7 +294,7 @@ class MemoryLog:
         if index <= self._base_index:
             raise Compacted(f"entry {index} is in a snapshot")
         if index > self.last:
-            raise Unavailable(f"there is no entry {index} yet")
+            raise Unavailable(f"entry {index} does not exist yet")
         return index - self._base_index - 1
 
 

@@ -50,10 +50,10 @@ class BadChangeError(ValueError):
 def decode_change(data: bytes) -> ConfChange:
     """Read what `encode` made."""
     if not _HEAD.size <= len(data) <= _HEAD.size + CONTEXT_BYTES_MAX:
-        raise BadChangeError("no change of members has this length")
+        raise BadChangeError("the membership change has an invalid length")
     form, what, member = _HEAD.unpack_from(data)
     if form != _FORM or what not in set(MemberChange) or member == NOBODY:
-        raise BadChangeError("this is not a change of members")
+        raise BadChangeError("the entry is not a membership change")
     return ConfChange(MemberChange(what), member, data[_HEAD.size :])
 
 
@@ -64,20 +64,22 @@ def conf_after(conf: ConfState, data: bytes) -> ConfState:
     match change.what:
         case MemberChange.ADD_LEARNER:
             if member <= conf.members:
-                raise BadChangeError(f"{change.member} is a member already")
+                raise BadChangeError(f"{change.member} is already a member")
             after = ConfState(conf.voters, conf.learners | member)
         case MemberChange.PROMOTE:
             if not member <= conf.learners:
-                raise BadChangeError(f"{change.member} is no learner")
+                raise BadChangeError(f"{change.member} is not a learner")
             after = ConfState(conf.voters | member, conf.learners - member)
         case _:
             if not member <= conf.members:
-                raise BadChangeError(f"{change.member} is no member")
+                raise BadChangeError(f"{change.member} is not a member")
             after = ConfState(conf.voters - member, conf.learners - member)
     if not after.voters:
-        raise BadChangeError("a group needs a voter")
+        raise BadChangeError("a cluster needs at least one voter")
     if len(after.voters) > VOTERS_MAX or len(after.learners) > LEARNERS_MAX:
-        raise BadChangeError(f"at most {VOTERS_MAX} voters and {LEARNERS_MAX} learners")
+        raise BadChangeError(
+            f"a cluster can have at most {VOTERS_MAX} voters and {LEARNERS_MAX} learners"
+        )
     return after
 
 

@@ -278,7 +278,7 @@ class NotLeader(AccordError):  # noqa: N818  # It says where to go, more than wh
     """This member does not lead; `leader` does, as far as it knows."""
 
     def __init__(self, leader: int) -> None:
-        super().__init__("this member does not lead the group", "ask the leader")
+        super().__init__("this member is not the cluster leader", "send the request to the leader")
         self.leader = leader
 
 

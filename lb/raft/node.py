@@ -218,7 +218,10 @@ class Node:
         NotLeader: there is no leader known, or forwarding is off. Dropped: not taken, and why.
         """
         if len(data) > self.config.max_entry_bytes:
-            raise Dropped(f"an entry may have {self.config.max_entry_bytes} bytes", "send less")
+            raise Dropped(
+                f"an entry must not exceed {self.config.max_entry_bytes} bytes",
+                "split the change into smaller writes",
+            )
         self._calls.check_room()
         if self._leading is not None:
             index = self._leading.propose(data)
@@ -237,7 +240,7 @@ class Node:
         try:
             index = self._leading.propose_conf(change)
         except BadChangeError as error:
-            raise Dropped(str(error), "look at who the members are") from None
+            raise Dropped(str(error), "check the member list with `lb cluster status`") from None
         self._calls.place(ctx, index, self.term)
         self._settle()
 
@@ -250,7 +253,7 @@ class Node:
         self._calls.check_room()
         if self._leading is not None:
             if not self._leading.reads.ask(Read(self.id, ctx)):
-                raise Dropped("too many reads wait for an answer", "try again in a moment")
+                raise Dropped("too many reads are waiting for a response", "try again in a moment")
         else:
             name = self._forward(ctx, is_read=True)
             self.ledger.send(MessageType.READ_INDEX, self.leader, ctx=name)

@@ -30,5 +30,5 @@ class Config:
     election: ElectionRule = "raft"  # by which rule it becomes leader; see `election`
 
     def __post_init__(self) -> None:
-        assert self.id > 0, "0 is nobody"
+        assert self.id > 0, "member ID 0 is reserved"
         assert 0 < self.heartbeat_ticks < self.election_ticks, "leaders must be heard in time"

@@ -79,7 +79,7 @@ class Answers(Mapping[str, RecordedAnswer]):
 
     def with_answer(self, key: str, answer: RecordedAnswer) -> Answers:
         """Return these and one more, whose key is new; without the oldest if they are full."""
-        assert key not in self, "a key is answered once"
+        assert key not in self, "a key has only one recorded response"
         row, start, end = self._row, self._start, self._end
         if end < len(row.items) or start > UNUSED_MAX:
             # Another registry came after this one, or too much of the row is nobody's.

@@ -46,11 +46,11 @@ def block_client(registry: Registry, command: BlockClient) -> tuple[Registry, Re
 def check_block(client: str, lasts: float) -> Refusal | None:
     """Return why a client can't be blocked for so many seconds, or None."""
     if _NETWORK.fullmatch(client) is None:
-        return Refusal(Code.INVALID, "a client is an address, or a network of them")
+        return Refusal(Code.INVALID, "a client must be an IP address or a CIDR network")
     if not 0 <= lasts <= BLOCK_SECONDS_MAX:
         days = f"{BLOCK_SECONDS_MAX / 86_400:.0f} days"
-        hint = "who is to stay out for good belongs into the config: see the plugin ip_filter"
-        return Refusal(Code.INVALID, f"a block lasts at most {days}", hint)
+        hint = "to block a client permanently, use the ip_filter plugin in the config file"
+        return Refusal(Code.INVALID, f"a block must not last longer than {days}", hint)
     return None
 
 

@@ -83,7 +83,7 @@ def check_address(address: str) -> Refusal | None:
     ):
         return Refusal(
             Code.INVALID,
-            f'"{_shown(address)}" is not an address of a backend',
+            f'"{_shown(address)}" is not a valid backend address',
             'write "host:port", "[ipv6]:port", "https://host:port" or "unix:/path"',
         )
     return None
@@ -92,14 +92,14 @@ def check_address(address: str) -> Refusal | None:
 def check_entry(entry: BackendEntry) -> Refusal | None:
     """Return what is wrong with a backend that came from outside, as a whole, or None."""
     if entry.name is not None and not is_name(entry.name):
-        return _invalid(f'"{_shown(entry.name)}" is not a name of a backend')
+        return _invalid(f'"{_shown(entry.name)}" is not a valid backend name')
     if (
         type(entry.backup) is not bool
         or None in entry.labels.values()
         or entry.ttl == 0
         or not are_networks(entry.networks or ())
     ):
-        return _invalid(f"{_shown(entry.key)} has a field of another form")
+        return _invalid(f"{_shown(entry.key)} has a field of the wrong type")
     fields = Fields(address=entry.address, weight=entry.weight, labels=entry.labels, ttl=entry.ttl)
     return _first(_check_fields(fields), _check_intent(entry))
 
@@ -114,7 +114,7 @@ def _check_intent(entry: BackendEntry) -> Refusal | None:
         and type(back.get("backup", False)) is bool
     )
     if not sound:
-        return _invalid(f"{_shown(entry.key)} has an end or a state before it of another form")
+        return _invalid(f"{_shown(entry.key)} has an invalid expiry time or previous state")
     return _check_weight(back.get("weight", 1))
 
 
@@ -123,12 +123,12 @@ def check_said(said: Iterable[Said]) -> Refusal | None:
     seen: set[str] = set()
     for backend in said:
         if backend.name is not None and not is_name(backend.name):
-            return _invalid(f'"{_shown(backend.name)}" is not a name of a backend')
+            return _invalid(f'"{_shown(backend.name)}" is not a valid backend name')
         problem = _first(check_address(backend.address), _check_weight(backend.weight))
         if problem:
             return problem
         if backend.key in seen:
-            return _invalid(f"{backend.key} is in the list twice")
+            return _invalid(f"{backend.key} is listed twice")
         seen.add(backend.key)
     if len(seen) > BACKENDS_MAX:
         return Refusal(Code.TOO_MANY, f"an upstream has at most {BACKENDS_MAX} backends")
@@ -173,15 +173,15 @@ def _check_common(command: Command) -> Refusal | None:
     key = command.idempotency_key
     if not command.about_upstream:
         if command.upstream:
-            return _invalid(f"{command.kind} is about no single upstream")
+            return _invalid(f"{command.kind} does not apply to a single upstream")
     elif not is_name(command.upstream):
-        return _invalid(f'"{_shown(command.upstream)}" is not a name of an upstream')
+        return _invalid(f'"{_shown(command.upstream)}" is not a valid upstream name')
     if not is_text(command.by.note, NOTE_LENGTH_MAX):
-        return _invalid(f"a note is a text of at most {NOTE_LENGTH_MAX} characters")
+        return _invalid(f"a note must be a string of at most {NOTE_LENGTH_MAX} characters")
     if key is not None and not (key and key.isascii() and is_text(key, KEY_LENGTH_MAX)):
-        return _invalid(f"an idempotency key has 1 to {KEY_LENGTH_MAX} characters of ASCII")
+        return _invalid(f"an idempotency key must have 1 to {KEY_LENGTH_MAX} ASCII characters")
     if not 0 <= command.active_min <= 1:
-        return _invalid("active_min is a share, from 0 to 1")
+        return _invalid("active_min must be a fraction from 0 to 1")
     return None
 
 
@@ -220,9 +220,9 @@ def _check_key(key: str) -> Refusal | None:
 
 def _check_put(command: PutBackend) -> Refusal | None:
     if None in (command.fields.labels or {}).values():
-        return _invalid("a label has a text as its value")
+        return _invalid("a label value must be a string")
     if not are_networks(command.networks or ()):
-        return _invalid("networks are like 10.0.0.0/8, or the word unix")
+        return _invalid("each network must be a CIDR range such as 10.0.0.0/8, or the word unix")
     return None
 
 
@@ -240,34 +240,39 @@ def _check_lasting(command: PatchBackend) -> Refusal | None:
     if lasts is None:
         return None
     if type(lasts) not in (int, float) or not LASTS_MIN <= lasts <= LASTS_MAX:
-        return _invalid(f"something is said for {LASTS_MIN} s to {LASTS_MAX // 86_400} days")
+        return _invalid(
+            f"a temporary change must last from {LASTS_MIN} s to {LASTS_MAX // 86400} days"
+        )
     if set(to_plain(fields)) <= {*LASTING_FIELDS}:
         return None
-    return _invalid("only state, weight and backup can be said for a while")
+    return _invalid("only state, weight and backup can be changed temporarily")
 
 
 def _check_ttl(ttl: float) -> Refusal | None:
     sound = type(ttl) in (int, float) and (ttl == 0 or TTL_MIN <= ttl <= TTL_MAX)
     if not sound:
         return _invalid(
-            f"ttl is from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease",
-            "renew at a third of it",
+            f"ttl must be from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease",
+            "renew the lease at intervals of one third of the ttl",
         )
     return None
 
 
 def _check_weight(weight: int) -> Refusal | None:
     if type(weight) is not int or not 0 <= weight <= WEIGHT_MAX:  # A bool is no weight.
-        return _invalid(f"weight is a whole number from 0 to {WEIGHT_MAX}")
+        return _invalid(f"weight must be an integer from 0 to {WEIGHT_MAX}")
     return None
 
 
 def _check_labels(labels: Mapping[str, str | None]) -> Refusal | None:
     if len(labels) > LABELS_MAX:
-        return _invalid(f"a backend has at most {LABELS_MAX} labels")
+        return _invalid(f"a backend can have at most {LABELS_MAX} labels")
     for name, value in labels.items():
         if not is_name(name) or not is_text(value or "", LABEL_LENGTH_MAX):
-            return _invalid(f"a label is a name and a text of at most {LABEL_LENGTH_MAX}")
+            return _invalid(
+                f"a label must have a valid name and a string value of at most {LABEL_LENGTH_MAX} "
+                "characters"
+            )
     return None
 
 
@@ -275,7 +280,7 @@ def _check_edits(edits: tuple[tuple[str, Fields | None], ...]) -> Refusal | None
     if len(edits) > EDITS_MAX:
         return Refusal(Code.TOO_MANY, f"one PATCH changes at most {EDITS_MAX} backends")
     if len({key for key, _ in edits}) < len(edits):
-        return _invalid("a backend is named twice")
+        return _invalid("a backend is listed twice")
     for key, fields in edits:
         problem = _first(_check_key(key), None if fields is None else _check_fields(fields))
         if problem:

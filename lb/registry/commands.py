@@ -231,7 +231,9 @@ class RaiseLevel(Command):
 
     def __post_init__(self) -> None:
         if self.level > LEVEL:
-            raise ValueError(f"feature level {self.level}; this version knows {LEVEL}")
+            raise ValueError(
+                f"feature level {self.level} is not supported; this version supports up to {LEVEL}"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -76,7 +76,7 @@ class IntentClock:
 
     def begin(self, said: PatchBackend, after: BackendEntry, now: float) -> None:
         """Count from now on: this was just applied, and the backend is as in `after`."""
-        assert said.lasts is not None, "it is said for a while"
+        assert said.lasts is not None, "the change must be temporary"
         name, end = (said.upstream, said.key), now + said.lasts
         known = self._ends.pop(name, None)
         if set(after.back) - set(_names(said.fields)):  # Said before, and it has the same end.

@@ -233,20 +233,20 @@ def lost(name: str, token: int, lock: Lock | None) -> Refusal:
 def _check_take(command: TakeLock) -> Refusal | None:
     if not is_name(command.lock):
         return _invalid(
-            f'"{_shown(command.lock)}" is not a name of a lock',
-            "a name has letters, digits, _ - . and at most 63 of them",
+            f'"{_shown(command.lock)}" is not a valid lock name',
+            "a name must have at most 63 characters: letters, digits, _ - and .",
         )
     if not command.owner or not is_text(command.owner, OWNER_LENGTH_MAX):
-        return _invalid(f"an owner is a text of 1 to {OWNER_LENGTH_MAX} characters")
+        return _invalid(f"the owner must be a string of 1 to {OWNER_LENGTH_MAX} characters")
     if type(command.ttl) not in (int, float) or not TTL_MIN <= command.ttl <= TTL_MAX:
         return _invalid(
-            f"the ttl of a lock is from {TTL_MIN} s to {TTL_MAX // 3600} h",
-            "renew at a third of it",
+            f"the ttl of a lock must be from {TTL_MIN} s to {TTL_MAX // 3600} h",
+            "renew the lease at intervals of one third of the ttl",
         )
     if type(command.wait) not in (int, float) or not 0 <= command.wait <= WAIT_SECONDS_MAX:
-        return _invalid(f"one waits for a lock for at most {WAIT_SECONDS_MAX // 60} minutes")
+        return _invalid(f"the wait for a lock must not exceed {WAIT_SECONDS_MAX // 60} minutes")
     if command.idempotency_key is None:
-        return _invalid("a lock is taken with an idempotency key")
+        return _invalid("acquiring a lock requires an idempotency key")
     return None
 
 

@@ -248,12 +248,14 @@ def _require_address(key: str, address: str) -> None:
     if not is_name(key) and address != key:
         raise JudgedError(
             Code.INVALID,
-            f"{key} has no name: its address is what it is known by",
-            "remove it and add the new address, or add that under a name",
+            f"the address of {key} cannot be changed because the backend has no name",
+            "remove the backend and add the new address, optionally with a name",
         )
     if is_name(key) and address == key:
         raise JudgedError(
-            Code.INVALID, f"{key} is a name, and no address is given for it", 'say "address" too'
+            Code.INVALID,
+            f"{key} is a backend name, so an address is required",
+            'also specify "address"',
         )
 
 

@@ -42,7 +42,7 @@ def change_member(registry: Registry, what: str, member: int, context: bytes) ->
             members.pop(member, None)
             removed = (*removed, member)[-REMOVED_MAX:]
         case _:
-            raise UnknownCommandError(f'"{what}" is no change of members')
+            raise UnknownCommandError(f'"{what}" is not a known membership change')
     return replace(registry, revision=registry.revision + 1, members=members, removed=removed)
 
 
@@ -63,4 +63,6 @@ def _read(context: bytes, revision: int) -> tuple[str, str, Changed]:
         stamp = Changed(from_plain(By, plain["by"]), revision, plain["at"])
         return plain["name"], plain["address"], stamp
     except (KeyError, ValueError, TypeError, RecursionError) as error:
-        raise UnknownCommandError(f"no context of a change of members ({error!r})") from error
+        raise UnknownCommandError(
+            f"the membership change has an invalid context ({error!r})"
+        ) from error

@@ -26,7 +26,7 @@ class MoveRegistry(Command):
 def move(registry: Registry, command: MoveRegistry) -> tuple[Registry, Reply]:
     """Apply one command."""
     if not is_text(command.to, PLACE_LENGTH_MAX):
-        refusal = Refusal(Code.INVALID, "this is no place to move to")
+        refusal = Refusal(Code.INVALID, "the migration destination is not valid")
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     if command.to == registry.moved:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)

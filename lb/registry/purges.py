@@ -61,15 +61,15 @@ def check_purge(command: PurgeCache) -> Refusal | None:
     """Return why nothing can be purged so, or None."""
     tags, host, path, route = command.tags, command.host, command.path, command.route
     if not (tags or host or path or route):
-        hint = 'say a tag, a host, a path or a route; the path "/" is all there is'
-        return Refusal(Code.INVALID, "this names nothing to purge", hint)
+        hint = 'specify a tag, host, path or route; to purge everything, use the path "/"'
+        return Refusal(Code.INVALID, "the request does not specify what to purge", hint)
     if len(tags) > TAGS_MAX:
         return Refusal(Code.TOO_MANY, f"one purge names at most {TAGS_MAX} tags")
     if not all(_TAG.fullmatch(tag) and len(tag) <= TAG_LENGTH_MAX for tag in tags):
-        return Refusal(Code.INVALID, f"a tag has 1 to {TAG_LENGTH_MAX} characters of ASCII")
+        return Refusal(Code.INVALID, f"a tag must have 1 to {TAG_LENGTH_MAX} ASCII characters")
     if path and not (_PATH.fullmatch(path) and len(path) <= PATH_LENGTH_MAX):
-        detail = f"a path begins with /, and has at most {PATH_LENGTH_MAX} characters"
+        detail = f"a path must begin with / and have at most {PATH_LENGTH_MAX} characters"
         return Refusal(Code.INVALID, detail)
     if not _HOST.fullmatch(host) or len(host) > HOST_LENGTH_MAX or (route and not is_name(route)):
-        return Refusal(Code.INVALID, "a host and a route are known by their names")
+        return Refusal(Code.INVALID, "the host and route must be valid names")
     return None

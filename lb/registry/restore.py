@@ -131,11 +131,13 @@ def _same(one: BackendEntry, other: BackendEntry) -> bool:
 def _read(plain: Any, level: int) -> Registry:
     try:
         if plain.get("level", 1) > level:
-            raise _bad(f"it needs feature level {plain['level']}, and this group has {level}")
+            raise _bad(
+                f"it requires feature level {plain['level']}, but this cluster has level {level}"
+            )
         content = registry_from_plain(plain)
         for name, upstream in content.upstreams.items():
             if not is_name(name):
-                raise _bad("a name of an upstream is none")
+                raise _bad("it contains an invalid upstream name")
             for entry in upstream.backends.values():
                 if problem := check_entry(entry):
                     raise _bad(f"{name}: {problem.detail}")
@@ -143,7 +145,7 @@ def _read(plain: Any, level: int) -> Registry:
                 _check_view(name, upstream.view)
         _check_others(content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise _bad(f"it lacks something, or has it in another form ({error!r})") from error
+        raise _bad(f"a field is missing or has the wrong type ({error!r})") from error
     if len(content.upstreams) > UPSTREAMS_MAX:
         raise JudgedError(Code.TOO_MANY, f"a registry has at most {UPSTREAMS_MAX} upstreams")
     return content
@@ -172,12 +174,12 @@ def _check_view(name: str, view: View) -> None:
         and all(type(said.backup) is bool for said in view.said.values())
     )
     if not sound or max(len(view.past), len(view.merged)) > PAST_VIEWS_MAX:
-        raise _bad(f"{name}: the file's view is none")
+        raise _bad(f"{name}: the last-applied config is invalid")
 
 
 def _bad(detail: str) -> JudgedError:
     return JudgedError(
         Code.INVALID,
-        f"this is no backup of a registry: {detail}",
-        "take one with `lb cluster backup`",
+        f"invalid registry backup: {detail}",
+        "create a backup with `lb cluster backup`",
     )

@@ -161,9 +161,11 @@ def _vote(registry: Registry, command: VoteOnRollout, stamp: Changed) -> tuple[R
     if rollout.stage is not Stage.VOTING or rollout.votes.get(voter) is not None:
         return _unchanged(registry)  # Decided without it, or it is told again.
     if voter not in rollout.votes:
-        raise JudgedError(Code.INVALID, f"{voter} has no vote on {name_of(rollout)}")
+        raise JudgedError(Code.INVALID, f"{voter} is not a voter for {name_of(rollout)}")
     if command.says is None and not command.no and voter == rollout.offered.by.member:
-        raise JudgedError(Code.INVALID, "whoever offers a rollout says what is in it")
+        raise JudgedError(
+            Code.INVALID, "the instance that proposes a rollout must report its backends"
+        )
     votes = {**rollout.votes, voter: Vote(command.no, command.digest)}
     rollout = replace(rollout, votes=votes, says=command.says or rollout.says)
     if command.no:
@@ -321,26 +323,26 @@ def _as_it_was(was: BackendEntry, now: BackendEntry | None, stamp: Changed) -> B
 def _check_offer(command: OfferRollout) -> None:
     config, within, voters = command.config, command.confirm_within, command.voters
     sound = is_text(config, CONFIG_BYTES_MAX) and len(config.encode()) <= CONFIG_BYTES_MAX
-    _require(bool(config) and sound, "a rollout has a config, of at most 1 MiB")
+    _require(bool(config) and sound, "a rollout must have a config of at most 1 MiB")
     _require(
         is_text(command.name, NAME_LENGTH_MAX),
-        f"a file's name has at most {NAME_LENGTH_MAX} characters",
+        f"the file name must have at most {NAME_LENGTH_MAX} characters",
     )
     _require(
         not within or CONFIRM_MIN <= within <= CONFIRM_MAX,
-        f"confirm_within is from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds",
+        f"confirm_within must be from {CONFIRM_MIN:g} to {CONFIRM_MAX:g} seconds",
     )
     _require(
         command.by.member in voters and len(voters) <= VOTERS_MAX and all(map(is_name, voters)),
-        "a rollout needs instances that vote, whoever offers it among them",
+        "a rollout's voters must include the instance that proposes it",
     )
 
 
 def _check_vote(command: VoteOnRollout) -> None:
     fits = is_text(command.no, REASON_LENGTH_MAX) and is_text(command.digest, DIGEST_LENGTH)
-    _require(fits, f"a reason has at most {REASON_LENGTH_MAX} characters")
+    _require(fits, f"a reason must have at most {REASON_LENGTH_MAX} characters")
     for name, said in command.says.upstreams.items() if command.says else ():
-        _require(is_name(name), "an upstream has a name")
+        _require(is_name(name), "an upstream must have a valid name")
         if problem := check_said(said or ()):
             raise JudgedError(problem.code, problem.detail, problem.hint)
 
@@ -402,7 +404,9 @@ def _known(registry: Registry, id_: int) -> Rollout:
     if rollout := registry.rollout(id_):
         return rollout
     raise JudgedError(
-        Code.NOT_FOUND, f"there is no rollout {id_}", "`lb rollout history` shows those there were"
+        Code.NOT_FOUND,
+        f"rollout {id_} does not exist",
+        "`lb rollout history` shows those there were",
     )
 
 

@@ -63,13 +63,17 @@ def check_shares(route: str, said: Sequence[tuple[str, float]]) -> Refusal | Non
     names = [name for name, _ in said]
     shares = [share for _, share in said]
     if not is_name(route) or not all(map(is_name, names)):
-        return Refusal(Code.INVALID, "a route and upstreams are known by their names")
+        return Refusal(Code.INVALID, "the route and upstreams must have valid names")
     if len(set(names)) < len(names) or len(names) > SHARES_MAX:
-        return Refusal(Code.INVALID, f"a split names at most {SHARES_MAX} upstreams, each once")
+        return Refusal(
+            Code.INVALID, f"a split must list at most {SHARES_MAX} upstreams, without duplicates"
+        )
     if not all(type(share) in (int, float) and 0 <= share <= 1 for share in shares):
-        return Refusal(Code.INVALID, "a share is from 0% to 100%")
+        return Refusal(Code.INVALID, "each percentage must be from 0% to 100%")
     if shares and not abs(sum(shares) - 1) <= ROUNDING:
         return Refusal(
-            Code.INVALID, f"these shares make {sum(shares) * 100:g}%", "they must make 100%"
+            Code.INVALID,
+            f"the percentages add up to {sum(shares) * 100:g}%",
+            "they must add up to 100%",
         )
     return None

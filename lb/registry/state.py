@@ -77,7 +77,9 @@ class Registry:
 def registry_from_plain(plain: Plain) -> Registry:
     """Read what `to_plain` wrote of one; ValueError if it needs a newer version."""
     if (level := plain.get("level", 1)) > LEVEL:
-        raise ValueError(f"it has feature level {level}, and this version knows {LEVEL}")
+        raise ValueError(
+            f"the registry has feature level {level}, but this version supports up to {LEVEL}"
+        )
     return from_plain(Registry, plain)
 
 

@@ -29,7 +29,7 @@ class UnknownCommandError(OperatorError):
     def __init__(self, why: str) -> None:
         super().__init__(
             f"the log holds a command that this version cannot read: {why}",
-            "upgrade this instance to the version that the rest of the group runs",
+            "upgrade this instance to the version that the rest of the cluster runs",
         )
 
 
@@ -46,7 +46,7 @@ def decode_command(data: bytes) -> Command:
     try:
         return command_from_plain(_DECODE(_text_of(data).decode()))
     except KeyError as error:
-        raise UnknownCommandError(f"it has or lacks {error}") from error
+        raise UnknownCommandError(f"missing or unexpected field {error}") from error
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise UnknownCommandError(str(error)) from error
 
@@ -59,7 +59,7 @@ def unpack(data: bytes, most: int) -> bytes:
     except zlib.error as error:
         raise ValueError(str(error)) from None
     if not unpacker.eof or unpacker.unused_data:
-        raise ValueError(f"it is cut short, or longer than {most} bytes")
+        raise ValueError(f"the data is truncated or longer than {most} bytes")
     return unpacked
 
 
@@ -68,5 +68,5 @@ def _text_of(data: bytes) -> bytes:
     if form == bytes([JSON]):
         return body
     if form != bytes([PACKED]):
-        raise UnknownCommandError(f"it is of form {form.hex() or 'nothing'}")
+        raise UnknownCommandError(f"unsupported format {form.hex() or '(empty)'}")
     return unpack(body, COMMAND_BYTES_MAX)

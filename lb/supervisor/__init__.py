@@ -72,7 +72,7 @@ class Supervisor:
         """Run until told to stop, or until the start has failed; return the exit status."""
         self._take_signals()
         for name, sock in given:
-            log.info("given by the service manager: %s, %s", name, sock.getsockname())
+            log.info("received a socket from the service manager: %s, %s", name, sock.getsockname())
             self._instance.sockets.given.append(sock)
         if self._taking is None:
             self._control.start()
@@ -133,7 +133,7 @@ class Supervisor:
         if self._upgrading.done:
             self._upgrading.pass_on_upgrade()
         else:
-            self._upgrading.start("asked for by USR2")
+            self._upgrading.start("requested by SIGUSR2")
 
     # What the parts ask of each other
 
@@ -184,7 +184,9 @@ class Supervisor:
                 self._instance.fork_server.close()
                 self._service.ready(self._workers.in_words())
                 for where in self._instance.sockets.unused():
-                    log.warning("%s, from the service manager, is no address of the config", where)
+                    log.warning(
+                        "socket %s from the service manager matches no address in the config", where
+                    )
 
     def reloading(self) -> None:
         """Tell whoever asked for it."""
@@ -216,7 +218,7 @@ class Supervisor:
         # Also while we stop: who hangs finishes nothing, and would take all of `drain` for it.
         if instance.phase in (Phase.SERVING, Phase.GRACE, Phase.DRAINING):
             for other in hanging:
-                log.error("%s (pid %d) is silent: replaced", other.name, other.pid)
+                log.error("%s (pid %d) is unresponsive: replacing it", other.name, other.pid)
                 other.beat_at = now  # The kernel may take its time to end it.
                 other.kill()
         if message["asked"]:
@@ -231,8 +233,9 @@ class Supervisor:
         if message["build"] == BUILD:
             return False
         log.error(
-            "%s is of build %s, this supervisor of %s: the package was replaced on disk; "
-            "refused: run the new one with `lb upgrade`, or kill -USR2 %d",
+            "%s is build %s, but the supervisor is build %s: the process was rejected because the "
+            "package was replaced on disk; switch to the new build with `lb upgrade` or kill "
+            "-USR2 %d",
             child.name,
             message["build"],
             BUILD,
@@ -240,7 +243,9 @@ class Supervisor:
         )
         child.kill()
         if not any(worker.serving for worker in self._instance.workers()):
-            self._upgrading.start("no worker serves, and those of this build are gone from disk")
+            self._upgrading.start(
+                "no worker is serving, and the running build is no longer installed"
+            )
         return True
 
 
@@ -273,7 +278,7 @@ def run(config_path: str, fd: int | None = None, *, stays: bool = False) -> int:
             raise
         return tell(
             StartError(
-                f"this system refuses what no instance can do without: {reason_of(error)}",
-                "see SystemCallFilter of the unit, and seccomp of a container",
+                f"the system denied a required system call: {reason_of(error)}",
+                "check SystemCallFilter in the systemd unit, or the container's seccomp profile",
             )
         )

@@ -130,10 +130,10 @@ class Child:
         status = self._process.returncode
         assert status is not None, "it has ended"
         if status == -signal.SIGKILL and not self._killed:
-            return "was killed by SIGKILL (by the kernel, if memory is short: see `journalctl -k`)"
+            return "was killed by SIGKILL (possibly out of memory: see `journalctl -k`)"
         if status < 0:
             return f"was killed by {signal.Signals(-status).name}"
-        return f"ended with status {status}"
+        return f"exited with status {status}"
 
     def kill(self) -> None:
         if self._process.poll() is None:
@@ -218,10 +218,10 @@ def environment() -> dict[str, str]:
 def say_end(child: Child, wait: float, backoff: Backoff) -> None:
     """Say how a child ended and when another follows."""
     if wait == 0.0:
-        log.warning("%s (pid %d) %s; starting another", child.name, child.pid, child.end_in_words())
+        log.warning("%s (pid %d) %s; restarting it", child.name, child.pid, child.end_in_words())
         return
     log.error(
-        "%s (pid %d) %s, number %d in a row that lived less than %g s; another in %g s",
+        "%s (pid %d) %s; consecutive crash %d within %g s of starting; restarting in %g s",
         child.name,
         child.pid,
         child.end_in_words(),
@@ -233,10 +233,13 @@ def say_end(child: Child, wait: float, backoff: Backoff) -> None:
 
 def no_first_process(error: OSError) -> StartError:
     """Say why an instance cannot start, by what the first of its processes met."""
-    cure = "the machine, or a limit like TasksMax or ulimit -u, has no room for more"
+    cure = "free memory, or raise the process limit (TasksMax or ulimit -u)"
     if isinstance(error, PermissionError):  # It lies in somebody's home, mostly root's.
-        cure = f"this user may not run {sys.executable}: install lb where it may, as below /opt"
-    return StartError(f"no process can be started: {reason_of(error)}", cure)
+        cure = (
+            f"this user may not execute {sys.executable}: install lb in an accessible directory, "
+            "such as /opt"
+        )
+    return StartError(f"cannot start a process: {reason_of(error)}", cure)
 
 
 def say_no_process(
@@ -244,5 +247,5 @@ def say_no_process(
 ) -> None:
     """Go on without a child while the machine has no process or descriptor to spare."""
     why = reason_of(error)
-    log.error("no process can be started: %s; tried again in %g s", why, START_AGAIN)
+    log.error("cannot start a process: %s; retrying in %g s", why, START_AGAIN)
     loop.call_later(START_AGAIN, start)

@@ -139,7 +139,7 @@ class Control:
 
     def _insist(self, controller: Child) -> None:
         if self._on_gone is not None and self._instance.controller is controller:
-            log.error("%s does not let go: killed", controller.name)
+            log.error("%s did not exit in time: killed", controller.name)
             controller.kill()
 
     def dismiss(self) -> None:
@@ -177,7 +177,7 @@ class Control:
             controller.channel.send("reload")
         else:
             self._reload_waits = True
-            log.warning("a reload waits until the controller is back")
+            log.warning("reload postponed until the controller has restarted")
 
     def tell_workers(self) -> None:
         """Tell it who works where."""

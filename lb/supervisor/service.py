@@ -57,7 +57,7 @@ class ServiceManager:
     def stopping(self, seconds: float) -> None:
         """Say that a stop begins, and how long it may take, whatever `TimeoutStopSec` is."""
         time_wanted = f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}"
-        self._say("STOPPING=1", _status("stopping: finishing what runs"), time_wanted)
+        self._say("STOPPING=1", _status("shutting down: finishing in-flight requests"), time_wanted)
 
     def main_process(self, pid: int) -> None:
         """Say who the service is from now on, while we may still say so."""
@@ -81,7 +81,7 @@ class ServiceManager:
                     SAY_AGAIN, functools.partial(self._say, *lines, tries=tries - 1)
                 )
         except OSError as error:
-            log.debug("the service manager was not told %s: %s", lines[0], error)
+            log.debug("cannot send %s to the service manager: %s", lines[0], error)
 
     def _still_alive(self, seconds: float) -> None:
         self._say("WATCHDOG=1", tries=1)
@@ -131,6 +131,8 @@ def given_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, socket.s
         ):
             given.append((name, sock))
         else:
-            log.warning("the socket %s from the service manager does not listen: not used", name)
+            log.warning(
+                "ignoring socket %s from the service manager: it is not a listening socket", name
+            )
             sock.close()
     return given

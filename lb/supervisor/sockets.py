@@ -46,14 +46,14 @@ def parse(address: str) -> SocketAddress:
     try:
         port = int(digits)
         if not host and not colon:
-            raise ValueError("a port alone")
+            raise ValueError("the address has only a port")
         if not host and socket.has_dualstack_ipv6():
             return SocketAddress(socket.AF_INET6, ("::", port), dual=True)
         ip = ip_address(host.strip("[]") or "0.0.0.0")
         return SocketAddress(_FAMILIES[ip.version], (str(ip), port))
     except ValueError:
         raise StartError(
-            f"{address!r} is no address to listen on",
+            f"{address!r} is not a valid listen address",
             'write "127.0.0.1:80", ":80", "[::1]:80" or "unix:/path"',
         ) from None
 
@@ -94,10 +94,12 @@ class Sockets:
             for address in dict.fromkeys(addresses):
                 if address in self.held:
                     if self.held[address].own != own:
-                        raise StartError(f"{address} is both a listener's and our own address")
+                        raise StartError(
+                            f"{address} is used both by a listener and by the admin API or cluster"
+                        )
                     continue
                 if len(self.held) >= ADDRESSES_MAX:
-                    raise StartError(f"more than {ADDRESSES_MAX} addresses to listen on")
+                    raise StartError(f"too many listen addresses (limit {ADDRESSES_MAX})")
                 self.held[address] = await self._bind(address, own, patience)
                 new.append(address)
         except StartError:
@@ -253,7 +255,7 @@ def _remove_stale(path: str) -> None:
     """Remove the file of a socket that nobody listens on: its daemon was killed."""
     try:
         if not stat.S_ISSOCK(os.lstat(path).st_mode):
-            raise FileExistsError(errno.EEXIST, "there is a file that is no socket", path)
+            raise FileExistsError(errno.EEXIST, "the path exists and is not a socket", path)
     except FileNotFoundError:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as caller:
@@ -265,7 +267,7 @@ def _remove_stale(path: str) -> None:
             return
         except BlockingIOError:
             pass  # Somebody listens, whose queue is full.
-    raise OSError(errno.EADDRINUSE, "somebody listens on it", path)
+    raise OSError(errno.EADDRINUSE, "another process is listening on the socket", path)
 
 
 def _remove_file(path: str, device: int, inode: int) -> None:
@@ -283,30 +285,30 @@ def _explained(address: str, error: OSError) -> StartError:
     unix = address.startswith("unix:")
     match error.errno:
         case errno.EADDRINUSE if unix:
-            why = "another program listens there"
+            why = "another program is listening on that socket"
             hint = "find it with `ss -lxp`, or choose another address"
         case errno.EADDRINUSE:  # By who listens, or for a connection of its own, from high ports.
             port = address.rpartition(":")[2]
-            why = "another program uses that port"
+            why = "another program is using that port"
             hint = f"find it with `ss -tanp 'sport = :{port}'`, or choose another address"
         case errno.EACCES | errno.EPERM if not unix:
-            why = "not permitted"
-            hint = "ports below 1024 need CAP_NET_BIND_SERVICE; or choose a higher one"
+            why = "permission denied"
+            hint = "ports below 1024 need CAP_NET_BIND_SERVICE; grant it, or choose a higher port"
         case errno.EADDRNOTAVAIL:
             why = "this machine does not have that address"
             version = 6 if address.startswith("[") else 4
             hint = (
-                "look at `ip address`; for one that comes later, as keepalived's, set"
-                f" net.ipv{version}.ip_nonlocal_bind=1"
+                "check `ip address`; if the address is assigned later, for example by keepalived, "
+                f"set net.ipv{version}.ip_nonlocal_bind=1"
             )
         case errno.EAFNOSUPPORT:
-            why = "IPv6 is off on this machine"
-            hint = "give an IPv4 address"
+            why = "IPv6 is disabled on this machine"
+            hint = "use an IPv4 address"
         case errno.ENOENT if unix:
-            why = "its folder does not exist"
-            hint = "make the folder first"
+            why = "the socket's directory does not exist"
+            hint = "create the directory first"
         case errno.EMFILE | errno.ENFILE:
-            why = "no descriptor is left"
+            why = "out of file descriptors"
             hint = "raise `ulimit -n`"
         case _:
             why = error.strerror or str(error)

@@ -50,7 +50,11 @@ class Stopping:
                 until = instance.loop.time() + drain
                 instance.predecessor_until = min(instance.predecessor_until, until)
         if left := self._predecessor_has():
-            log.info("stopping: clients of the program before the last upgrade have %.0f s", left)
+            log.info(
+                "shutting down: waiting up to %.0f s for clients of the version before the last "
+                "upgrade",
+                left,
+            )
         seconds = instance.grace + instance.drain + left
         self._supervisor.stop_begins(seconds + END_SECONDS_MAX)
         instance.phase = Phase.GRACE
@@ -98,7 +102,10 @@ class Stopping:
         """Give those who look at readiness time to see it fail, if there are any."""
         instance = self._instance
         if instance.loop.time() - instance.asked_at < ASKED_RECENTLY and instance.grace > 0:
-            log.info("stopping: not ready, still accepting for %g s", instance.grace)
+            log.info(
+                "shutting down: failing readiness checks, but still accepting connections for %g s",
+                instance.grace,
+            )
             instance.loop.call_later(instance.grace, self._start_drain)
         else:
             self._start_drain()
@@ -118,7 +125,7 @@ class Stopping:
             instance.loop.call_later(LOOK_AGAIN, self._start_drain)
             return
         instance.phase = Phase.DRAINING
-        log.info("stopping: accepting no more, what runs has %g s", instance.drain)
+        log.info("shutting down: waiting up to %g s for in-flight requests", instance.drain)
         self._drain()
 
     def _drain(self) -> None:
@@ -134,7 +141,7 @@ class Stopping:
 
     def _kill_all(self) -> None:
         for child in self._instance.children():
-            log.warning("%s does not stop: killed", child.name)
+            log.warning("%s did not stop in time: killed", child.name)
             child.kill()
         if self._instance.program is not None:
             self._instance.program.kill()

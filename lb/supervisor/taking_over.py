@@ -180,7 +180,7 @@ class TakingOver:
             self._instance.phase = Phase.SERVING
             self._instance.sockets.theirs = False
             self._instance.predecessor_until = self._instance.loop.time() + self._instance.drain
-            log.info("the instance is ours")
+            log.info("upgrade: this process has taken over the instance")
             self._workers.say_serving()
             self._control.own()
 
@@ -195,7 +195,10 @@ class TakingOver:
         if self._instance.phase is not Phase.TAKING:
             self._drained({}, [])
         elif self._progress is not Progress.ASKING:
-            log.warning("the program that we were to follow has ended: the instance is ours")
+            log.warning(
+                "upgrade: the previous supervisor exited, so this process has taken over the "
+                "instance"
+            )
             self._own({}, [])
             self._drained({}, [])
             self._control.begin()
@@ -218,7 +221,9 @@ class TakingOver:
         self._instance.finish(0)
 
     def _retreat(self) -> None:
-        log.warning("not taking over: what was begun here is finished, and then we end")
+        log.warning(
+            "upgrade aborted: the new version finishes its in-flight requests and then exits"
+        )
         self._stopping.leave(len(self._current))  # Queues past the old program's are ours alone.
         self._control.hand_over(self._released, RETREAT_SECONDS)
 

@@ -87,14 +87,14 @@ class Upgrading:
             self._answer(number, why)
             return
         self._asked.append(number)
-        self.start("asked for by the admin API")
+        self.start("requested through the admin API")
 
     def start(self, why: str) -> None:
         """Upgrade, unless one is under way or impossible now."""
         if unable := self._unable():
-            log.warning("no upgrade (%s): %s", why, unable)
+            log.warning("cannot upgrade (%s): %s", why, unable)
             return
-        log.info("upgrade: trying what is installed (%s)", why)
+        log.info("upgrade: checking the installed version (%s)", why)
         self._step = Step.TRYING
         self._trial = self._instance.loop.create_task(self._try())
 
@@ -102,12 +102,17 @@ class Upgrading:
         if self._instance.phase is not Phase.SERVING:
             return f"this instance is {self._instance.phase.value}"
         if self._step is not Step.NONE:
-            return "an upgrade is under way already"
+            return "an upgrade is already in progress"
         if self._instance.predecessor_until is not None:
             left = max(1, ceil(self._instance.predecessor_until - self._instance.loop.time()))
-            return f"clients of the program before this one have {left} s to leave; try again then"
+            return (
+                f"the previous version is still draining its clients for up to {left} s; try "
+                "again after that"
+            )
         if self._instance.program is not None:
-            return "what the last try began to serve still drains; try again in a moment"
+            return (
+                "the last upgrade attempt is still draining its connections; try again in a moment"
+            )
         return ""
 
     async def _try(self) -> None:
@@ -116,17 +121,20 @@ class Upgrading:
         try:
             done = await asyncio.to_thread(_run, words)
         except subprocess.TimeoutExpired:
-            self._fail(f"what is installed did not start within {TRY_SECONDS:g} s: a busy machine?")
+            self._fail(
+                f"the installed version did not start within {TRY_SECONDS:g} s; the machine may "
+                "be overloaded"
+            )
             return
         except (OSError, RuntimeError) as error:  # A thread that can't be had is the latter.
-            self._fail(f"what is installed cannot be started: {error}")
+            self._fail(f"cannot start the installed version: {error}")
             return
         if self._step is not Step.TRYING:
             return
         # Whoever takes ends that nobody waits for may have taken its status before us.
         if done.returncode or not done.stdout.strip():
             last = done.stderr.strip().splitlines()[-1:] or [f"exit status {done.returncode}"]
-            self._fail(f"what is installed cannot be started: {last[0][:REASON_MAX]}")
+            self._fail(f"cannot start the installed version: {last[0][:REASON_MAX]}")
             return
         try:
             # Plugins run while the config is parsed, and may print lines before the report.
@@ -141,20 +149,22 @@ class Upgrading:
     # The new program
 
     def _start_program(self, build: str) -> None:
-        same = ", the same as ours" if build == BUILD else f", ours is {BUILD}"
+        same = ", the same as the running build" if build == BUILD else f", replacing build {BUILD}"
         log.info("upgrade: starting build %s%s", build, same)
         self._step = Step.STARTING
         try:
             self._instance.program = Child(
-                "the new program",
+                "the new supervisor",
                 ["lb.cli", "run", "--config", self._instance.config_path],
                 self._on_message,
                 self._ended,
             )
         except OSError as error:
-            self._fail(f"no process can be started: {error.strerror}")
+            self._fail(f"cannot start a process: {error.strerror}")
             return
-        self._wait(WORKERS_SECONDS, f"its workers did not serve within {WORKERS_SECONDS:g} s")
+        self._wait(
+            WORKERS_SECONDS, f"the new workers did not start serving within {WORKERS_SECONDS:g} s"
+        )
 
     def _wait(self, seconds: float, otherwise: str) -> None:
         self._stop_waiting()
@@ -183,12 +193,19 @@ class Upgrading:
             case "heir", Step.DONE:
                 self._adopt(child, message["pid"], fds[0])
             case kind, step:
-                log.warning("the new program says %r while we are %s", kind, step.value)
+                log.warning(
+                    "upgrade: unexpected message %r from the new supervisor in state %s",
+                    kind,
+                    step.value,
+                )
 
     def _hand_state(self, child: Child, hello: Message) -> None:
         """Give it all that we hold: sockets, counters, the edition."""
         if hello["protocol"] != PROTOCOL:
-            self._fail(f"it hands over by protocol {hello['protocol']}, we by {PROTOCOL}: restart")
+            self._fail(
+                f"the new version uses upgrade protocol {hello['protocol']}, but the running "
+                f"version uses {PROTOCOL}: restart the instance instead"
+            )
             return
         instance = self._instance
         assert instance.edition is not None, "we serve by one"
@@ -221,7 +238,7 @@ class Upgrading:
 
     def _hand_control(self) -> None:
         """Its workers serve: answer who asked, and let our controller end."""
-        log.info("upgrade: the new workers serve; our controller hands over")
+        log.info("upgrade: the new workers are serving; handing over to the new controller")
         self._step = Step.HANDING
         self._stop_waiting()
         self._answer_all("")
@@ -236,7 +253,7 @@ class Upgrading:
             return
         self._step = Step.WAITING
         program.channel.send("control", disk_failed=self._control.disk_failed)
-        self._wait(READY_SECONDS, f"its controller was not ready within {READY_SECONDS:g} s")
+        self._wait(READY_SECONDS, f"the new controller was not ready within {READY_SECONDS:g} s")
 
     def _leave(self, child: Child) -> None:
         self._stop_waiting()
@@ -248,7 +265,8 @@ class Upgrading:
         if self._control.reload_waits:
             child.channel.send("reload")
         log.info(
-            "upgrade: done, the instance is process %d; what runs here has %g s",
+            "upgrade: done, the new supervisor is process %d; old workers have %g s to finish "
+            "in-flight requests",
             child.pid,
             instance.drain,
         )
@@ -282,7 +300,7 @@ class Upgrading:
     def _insist(self, program: Child) -> None:
         """End a new program that does not let go; its workers drain by themselves then."""
         if self._instance.program is program:
-            log.error("upgrade: the new program does not let go: killed")
+            log.error("upgrade: the new supervisor did not exit in time: killed")
             program.kill()
 
     def _resume(self) -> None:
@@ -309,7 +327,7 @@ class Upgrading:
                     self._finish_as(child if self._last.status is None else self._last)
             return
         instance.program = None
-        self._fail(f"it {child.end_in_words()}; its log says more")
+        self._fail(f"the new supervisor {child.end_in_words()}; see its log for details")
         self._resume()
         self._stopping.go_on()
 
@@ -319,7 +337,7 @@ class Upgrading:
 
     def cancel(self) -> None:
         """Give it up: the instance is to stop."""
-        self._fail("the instance was told to stop")
+        self._fail("the instance is shutting down")
 
     # After it
 
@@ -340,7 +358,7 @@ class Upgrading:
         try:
             adopt_orphans(True)
             self._successor = Child(
-                "the new program", [], self._on_message, self._ended, adopted=(Forked(pid), sock)
+                "the new supervisor", [], self._on_message, self._ended, adopted=(Forked(pid), sock)
             )
         except OSError:  # It has ended: our follower does, too, and says how.
             sock.close()

@@ -91,7 +91,7 @@ class Workers:
                 self._supervisor.tell_workers()
                 self.say_serving()
             case kind:
-                log.error("%s says %r, which is no word of ours", child.name, kind)
+                log.error("%s sent an unknown message type %r", child.name, kind)
 
     def say_serving(self) -> None:
         """Say once that all workers serve the instance."""
@@ -118,7 +118,7 @@ class Workers:
 
     def _welcome(self, slot: Slot, child: Child) -> None:
         instance = self._instance
-        assert instance.edition is not None, "without an edition there is nothing to serve"
+        assert instance.edition is not None, "serving requires a config snapshot"
         child.standing = ChildStage.WELCOMED
         child.channel.send(
             "welcome",
@@ -188,7 +188,9 @@ class Workers:
     def replace(self, slot: Slot) -> None:
         """End a worker that is silent; another follows."""
         if slot.worker is not None:
-            log.error("%s (pid %d) is silent: replaced", slot.worker.name, slot.worker.pid)
+            log.error(
+                "%s (pid %d) is unresponsive: replacing it", slot.worker.name, slot.worker.pid
+            )
             slot.worker.kill()
 
     # Queues
@@ -232,7 +234,11 @@ class Workers:
             return
         taken = [each.borrower for each in slots]
         slot.borrower = min(able, key=lambda number: (taken.count(number), number))
-        log.warning("worker %d accepts for worker %d meanwhile", slot.borrower, slot.number)
+        log.warning(
+            "worker %d is temporarily accepting connections for worker %d",
+            slot.borrower,
+            slot.number,
+        )
         self._deal(slot, slot.borrower, self._own_queues())
         self._supervisor.tell_workers()
 

@@ -52,15 +52,20 @@ def test_no_failure_counts_where_errors_is_0() -> None:
     [
         ("a b", "", 0.5, ""),
         ("a b c d", "b", 0.5, ""),
-        ("a b c d", "b c", 0.5, "outlier.ejected_max: 2 of 4 are out already"),
-        ("a b c", "b", 0.5, "outlier.ejected_max: 1 of 3 are out already"),
+        (
+            "a b c d",
+            "b c",
+            0.5,
+            "outlier.ejected_max is reached: 2 of 4 backends are already ejected",
+        ),
+        ("a b c", "b", 0.5, "outlier.ejected_max is reached: 1 of 3 backends are already ejected"),
         ("a b c d e f g h i j", "", 0.01, ""),  # One always may.
         ("a b", "", 0.0, "outlier.ejected_max is 0%"),
-        ("a", "", 1.0, "it is the last one that is well"),
-        ("a b", "b", 1.0, "it is the last one that is well"),
-        ("a b-", "", 1.0, "it is the last one that is well"),  # b's check says no.
+        ("a", "", 1.0, "it is the last healthy backend"),
+        ("a b", "b", 1.0, "it is the last healthy backend"),
+        ("a b-", "", 1.0, "it is the last healthy backend"),  # b's check says no.
         ("a b- c", "", 0.5, ""),
-        ("b c", "", 0.5, "it takes no traffic"),
+        ("b c", "", 0.5, "it receives no traffic"),
         ("a b c d", "x y z", 0.5, ""),  # Others' ejections are not of this pool any more.
     ],
 )

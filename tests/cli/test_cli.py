@@ -345,13 +345,13 @@ def test_upgrade_waits_for_the_new_process(office: Office) -> None:
 
 
 def test_upgrade_says_why_not(office: Office) -> None:
-    office.instance.upgrade_fails = "what is installed cannot be started: ImportError: no"
+    office.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
 
     result = run("upgrade", office=office)
 
     assert result.exit_code == 5
     assert "ImportError: no" in result.stderr
-    assert "goes on as before" in result.stderr
+    assert "keeps running unchanged" in result.stderr
 
 
 def test_hundreds_of_certificates_that_cannot_be_had_hide_nothing(office: Office) -> None:

@@ -123,7 +123,7 @@ async def test_only_what_an_authority_refuses_keeps_the_others_from_asking(tmp_p
         await asyncio.wait_for(until(lambda: bool(certificates.failed)), PATIENCE)
     finally:
         running.cancel()
-    assert ["cannot be asked" in why for why in certificates.failed.values()] == [True]
+    assert ["cannot reach the CA" in why for why in certificates.failed.values()] == [True]
     assert (await one.told(None, {"name": "a.example"}))["failure"] is None
 
     refused = Failure(directory, 1, wall_time(), "no", refused=True)

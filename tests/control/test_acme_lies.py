@@ -156,14 +156,14 @@ def test_what_was_ordered_is_kept(liar: Liar) -> None:
 def test_a_certificate_for_somebody_else_is_none(liar: Liar) -> None:
     """It would take the place of one that is good."""
     liar.names = ["other.example"]
-    with pytest.raises(Exception, match="for another name"):
+    with pytest.raises(Exception, match="for a different hostname"):
         ordered(liar)
     liar.names, liar.key = [NAME], ec.generate_private_key(ec.SECP256R1()).public_key()
-    with pytest.raises(Exception, match="for another key"):
+    with pytest.raises(Exception, match="for a different key"):
         ordered(liar)
     for chain in (b"", b"hello", b"-----BEGIN PRIVATE KEY-----\nx\n"):
         liar.lies["/cert"] = lambda chain=chain: (200, {}, chain)  # type: ignore[misc]
-        with pytest.raises(Exception, match="no certificate"):
+        with pytest.raises(Exception, match="invalid certificate"):
             ordered(liar)
 
 
@@ -193,7 +193,7 @@ def test_redirects_end(liar: Liar) -> None:
 def test_an_answer_without_end_is_not_read(liar: Liar, path: str) -> None:
     liar.lies[path] = lambda: (200, {}, b" " * (ANSWER_BYTES_MAX + 1))
 
-    with pytest.raises(Exception, match="more than 1048576 bytes"):
+    with pytest.raises(Exception, match="larger than 1048576 bytes"):
         ordered(liar)
 
 

@@ -156,26 +156,28 @@ def test_every_kind_of_write_has_its_words() -> None:
         "patch-backend": "a:1 now has state draining; ",
         "patch-upstream": "a:1 now has weight 2; c:1 now has weight 4; ",
         "remove-backend": "n removed; ",
-        "renew-lease": "c:1 has its lease anew; ",
+        "renew-lease": "lease of c:1 renewed; ",
         "remove-upstream": "forgotten; ",
     }
     for kind, start in starts.items():
         assert lines[kind].startswith(f"audit: app: {start}")
     assert lines["apply-file"].endswith("by file on a")
     assert lines["expire-leases"].startswith(
-        "audit: nobody renewed: app c:1 is suspect, and kept; "
+        "audit: lease expired: app c:1 is suspect (kept after a mass expiry); "
     )
     assert lines["expire-leases"].endswith("by lease")
     assert lines["move-member"].startswith("audit: c is at 10.0.0.4:9901 now; ")
     assert lines["restore"].startswith("audit: restored from a backup: app ")
-    assert lines["end-intents"].startswith("audit: its time is over: app c:1 now has state active")
+    assert lines["end-intents"].startswith(
+        "audit: temporary change expired: app c:1 now has state active"
+    )
     assert lines["set-split"].startswith(
-        "audit: route shop is shared out 99% to api, 1% to canary; "
+        "audit: traffic split of route shop set to 99% to api, 1% to canary; "
     )
     assert lines["block-client"].startswith("audit: client 192.0.2.1 is blocked until ")
-    assert "kept answers are void: tag a or b, path /x, route shop; " in lines["purge-cache"]
-    assert lines["move-registry"].startswith("audit: the registry has moved to etcd://10.0.0.9; ")
-    assert lines["take-lock"].startswith("audit: lock nightly is held by db1, with token ")
+    assert "cache purged: tag a or b, path /x, route shop; " in lines["purge-cache"]
+    assert lines["move-registry"].startswith("audit: registry migrated to etcd://10.0.0.9; ")
+    assert lines["take-lock"].startswith("audit: lock nightly is held by db1 with fencing token ")
     assert lines["release-lock"].startswith("audit: lock nightly is free; ")
     assert lines["end-locks"].startswith("audit: lock nightly is free; ")
 
@@ -204,8 +206,8 @@ def test_members_come_and_go_by_somebody() -> None:
     lines = [log.member(what, context) for what in MemberChange]
 
     assert lines == [
-        f"audit: member c added, as a learner; revision 1 {END}",
-        f"audit: member c votes from now on; revision 2 {END}",
+        f"audit: member c added as a learner; revision 1 {END}",
+        f"audit: member c promoted to voter; revision 2 {END}",
         f"audit: member c removed; revision 3 {END}",
     ]
 
@@ -213,7 +215,7 @@ def test_members_come_and_go_by_somebody() -> None:
 def test_somebody_on_this_machine_is_called_that() -> None:
     line = Log().write(PutBackend(upstream="app", by=By(member="a"), at=AT, key="a:1"))
 
-    assert line.endswith("by this machine's operator on a (api)")
+    assert line.endswith("by local operator on a (api)")
 
 
 def test_a_level_is_raised() -> None:
@@ -267,9 +269,9 @@ def test_many_new_upstreams_of_a_file_share_a_line(caplog: pytest.LogCaptureFixt
 
     assert len(few) == SEVERAL + 1
     assert line == (
-        f"audit: {SEVERAL + 1} new upstreams, with the backends that a file names: "
-        f"{', '.join(each.upstream for each in commands)}; revisions 1 to {SEVERAL + 1} "
-        "at 2025-11-24T16:00:00Z, by file on a"
+        f"audit: {SEVERAL + 1} new upstreams added with their backends from a config file: "
+        f"{', '.join(each.upstream for each in commands)}; revisions 1 to {SEVERAL + 1} at "
+        "2025-11-24T16:00:00Z, by file on a"
     )
 
 

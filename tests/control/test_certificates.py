@@ -270,7 +270,7 @@ async def test_an_expired_one_takes_the_place_of_none_that_is_good(files: Files)
     await store.look()
     assert store.current is before
     assert "expired at 2001-01-01" in store.standing()[0]["error"]
-    assert "what is in use stays, until 3000" in store.standing()[0]["trouble"]
+    assert "the previous version stays in use until 3000" in store.standing()[0]["trouble"]
     await store.prepare(files.config)  # But no reload is refused for it,
     store.follow(files.config)
     assert store.current == before
@@ -330,7 +330,9 @@ async def test_an_expired_one_is_spoken_of_though_a_reload_saw_it_first(
     store.follow(files.config)
     await store.look()
     await store.look()
-    assert caplog.text.count("expired at 2001-01-01 00:00 UTC: what is in use stays") == 1
+    assert (
+        caplog.text.count("expired at 2001-01-01 00:00 UTC: the previous version stays in use") == 1
+    )
 
 
 async def test_the_end_of_a_certificate_is_foretold(
@@ -417,8 +419,8 @@ async def test_a_probe_speaks_tls() -> None:
 async def test_a_probe_believes_no_stranger(cert: trustme.LeafCert, cure: str) -> None:
     answer = await probe(cert, "a.example")
     assert not answer.ok
-    assert "the certificate is not accepted: " in answer.reason
-    assert answer.reason.endswith(f"in the upstream's {cure}")
+    assert "certificate verification failed: " in answer.reason
+    assert f"; set the upstream's {cure} to " in answer.reason
 
 
 async def test_a_probe_of_a_plain_port_says_so() -> None:
@@ -434,8 +436,8 @@ async def test_a_probe_of_a_plain_port_says_so() -> None:
         subject = Subject("app", address, "a", check, ssl.create_default_context(), "a")
         reason = (await asker.ask(subject)).reason
         await asker.close()
-    assert reason.startswith("no TLS: ")
-    assert reason.endswith("leave out https://, or set health.tls = false")
+    assert reason.startswith("TLS handshake failed: ")
+    assert reason.endswith("remove https:// or set health.tls = false")
 
 
 async def test_the_last_config_can_come_back(files: Files) -> None:

@@ -76,7 +76,7 @@ def test_a_change_is_told_with_who_did_it_and_what_undoes_it(group: Group) -> No
     texts = [each["text"] for each in group.told()]
     assert texts[0] == f"app: {KEY} added"
     assert texts[1] == f"app: {KEY} now has state draining"
-    assert texts[2] == "route r is shared out 90% to app, 10% to new"
+    assert texts[2] == "traffic split of route r set to 90% to app, 10% to new"
     assert group.told()[0]["by"]["token"] == "ops"
     undo = [each["undo"] for each in group.told()]
     assert undo[:2] == [None, None], "what came later about the same backend would be lost"
@@ -231,13 +231,13 @@ def test_what_changes_by_itself_is_told() -> None:
     before = WatchedFacts("a", "", {"a.example": 1.0}, {})
     now = replace_in(before, leader="b", unready="stopping", certificates={"a.example": 2.0})
     assert [text for _, text in differences(before, now)] == [
-        "b leads the group; before, a",
+        "the cluster leader is now b; the previous leader was a",
         "not ready: stopping",
-        "another certificate for a.example is in use",
+        "loaded a new certificate for a.example",
     ]
     forced = replace_in(before, forced={"app": {KEY: "down"}})
     [(kind, text)] = differences(before, forced)
-    assert (kind, text) == ("forced", f"app: {KEY} is forced down, on this instance alone")
+    assert (kind, text) == ("forced", f"app: {KEY} is forced down on this instance only")
     assert "no longer forced" in dict(differences(forced, before))["forced"]
 
 

@@ -68,7 +68,7 @@ async def test_a_reload_that_fails_by_our_mistake_is_over_all_the_same() -> None
     with pytest.raises(KeyError):
         await controller.reload(By(), dry_run=False, force=False)
 
-    assert told == ["by a mistake of ours; the log says more"]
+    assert told == ["internal error; see the log for details"]
 
 
 async def test_how_long_it_runs_is_known_though_the_clock_was_set(

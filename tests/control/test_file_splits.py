@@ -35,10 +35,10 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
 @pytest.mark.parametrize(
     ("before", "after", "written", "stays", "says"),
     [
-        (OLD, NEW, 200.0, False, "route r goes by the file again"),
+        (OLD, NEW, 200.0, False, "route r uses the config file again"),
         (OLD, OLD.replace(":1", ":3"), 200.0, True, ""),
-        (OLD, NEW, 50.0, True, "`lb split reset r` ends that"),
-        (NEW, OLD.replace("route.r", "route.s"), 200.0, False, "goes by the file again"),
+        (OLD, NEW, 50.0, True, "`lb split reset r` to use the file"),
+        (NEW, OLD.replace("route.r", "route.s"), 200.0, False, "uses the config file again"),
     ],
 )
 async def test_what_a_reload_does_to_a_split(

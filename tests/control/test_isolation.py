@@ -60,7 +60,10 @@ def test_who_alone_reaches_nothing_steps_aside_after_a_while(member: Member) -> 
     member.look(100.0 + AFTER_S - 1)
     assert not why(member)
     member.look(100.0 + AFTER_S)
-    assert why(member) == "no backend is usable from here, and b reaches some"
+    assert (
+        why(member)
+        == "this instance cannot reach any usable backend, although member b can reach some"
+    )
     member.up = True
     member.look(200.0)
     assert not why(member)
@@ -88,7 +91,7 @@ def test_a_key_asks_for_it_whatever_others_reach(
     member._instance.config = config.model_copy(update={"node": node})  # type: ignore[misc]
     member.look(0.0)
     member.look(AFTER_S)
-    assert why(member) == "no backend is usable from here"
+    assert why(member) == "this instance cannot reach any usable backend"
 
 
 def test_what_counts_as_reached(instance: FakeInstance) -> None:

@@ -184,7 +184,7 @@ def test_a_parser_that_cannot_be_started(folder: Folder, monkeypatch: pytest.Mon
     folder.write(SMALLEST)
     monkeypatch.setattr(sys, "executable", "/no/python")
 
-    with pytest.raises(OperatorError, match="could be started: No such file"):
+    with pytest.raises(OperatorError, match="cannot start the config parser process: No such file"):
         parse_once()
 
 
@@ -192,7 +192,7 @@ def test_another_build(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write(SMALLEST)
     monkeypatch.setattr(module, "BUILD", "another")
 
-    with pytest.raises(OperatorError, match="not the one that runs"):
+    with pytest.raises(OperatorError, match="differs from the running version"):
         parse_once()
 
 
@@ -201,7 +201,7 @@ def test_one_that_does_not_end(folder: Folder, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("PYTHONPATH", str(folder.path))
     monkeypatch.setattr(module, "PARSE_SECONDS_MAX", 0.2)
 
-    with pytest.raises(OperatorError, match="not parsed within"):
+    with pytest.raises(OperatorError, match="timed out after"):
         parse_once()
 
 

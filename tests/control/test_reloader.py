@@ -219,7 +219,7 @@ async def test_listeners_come_and_go_with_their_sockets(tmp_path: Path) -> None:
 
 async def test_a_reload_can_be_undone_whatever_the_file_says(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
-        with pytest.raises(RefusedError, match="no reload has changed anything"):
+        with pytest.raises(RefusedError, match="there is no reload to undo"):
             await house.reloader.reload(BY, undo=True)
         house.write(FILE.replace("8080", "8081").replace("10.0.0.", "10.9.9."))
         await house.reloader.reload(BY)
@@ -233,7 +233,7 @@ async def test_a_reload_can_be_undone_whatever_the_file_says(tmp_path: Path) -> 
         assert kept.undone == (await house.parse()).digest
         assert house.worker.addresses == ["127.0.0.1:8080"]
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
-        with pytest.raises(RefusedError, match="in force again already"):
+        with pytest.raises(RefusedError, match="has already been undone"):
             await house.reloader.reload(BY, undo=True)  # Somebody in a hurry asks twice.
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
         await house.reloader.reload(BY)
@@ -248,7 +248,7 @@ async def test_a_rollout_is_nothing_to_go_back_to(tmp_path: Path) -> None:
         await house.reloader.take(rolled_out)
         house.write(FILE)
         await house.reloader.reload(BY)
-        with pytest.raises(RefusedError, match="or a rollout ended"):
+        with pytest.raises(RefusedError, match="or the last rollout ended"):
             await house.reloader.reload(BY, undo=True)
 
 

@@ -22,9 +22,9 @@ from lb.http1.caching import (
 
 NOW = 1_798_102_800.0  # Thu, 24 Dec 2026 09:00:00 GMT
 DATE = "Date: Thu, 24 Dec 2026 09:00:00 GMT"
-UNSAID = "nothing says for how long it may be kept"
-EACH_ITS_OWN = "Vary names what each client has for itself"
-OVER = "it may be kept for no time"
+UNSAID = "the response has no freshness lifetime, such as max-age or Expires"
+EACH_ITS_OWN = "Vary lists a header that differs for each client"
+OVER = "the response has a freshness lifetime of zero"
 
 
 def lines(*fields: str) -> bytes:

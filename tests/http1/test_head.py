@@ -177,7 +177,7 @@ def test_a_head_may_come_octet_by_octet() -> None:
 @pytest.mark.parametrize(
     ("octets", "advice"),
     [
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "write http://"),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "use http://"),
         (b"PROXY TCP4 192.0.2.1 192.0.2.2 5 80\r\n", "proxy_protocol"),
         (b"\0\r\nQUIT\n\x21\x11", "proxy_protocol"),
         (b"SSH-2.0-x\r\n", "malformed"),
@@ -187,7 +187,7 @@ def test_a_head_may_come_octet_by_octet() -> None:
         (b"GET / HTTP/1.1\n", "malformed"),
         (b"GET / HTTP/1.1\r\nHost: a\n", "bare"),
         (b"GET / HTTP/1.1\r\nHost: a\rX", "bare"),
-        (b"GET / HTTP/3.0\r\n", "only HTTP/1.x"),
+        (b"GET / HTTP/3.0\r\n", "expected HTTP/1.x"),
     ],
 )
 def test_what_can_never_become_a_head(octets: bytes, advice: str) -> None:

@@ -356,11 +356,11 @@ def test_the_choice_is_the_one_of_the_rule(
             ),
         )
         assert name(match) == best.name
-    elif any("its method is" in reason.why for reason in reasons.values()):
+    elif any("the route requires method" in reason.why for reason in reasons.values()):
         fields_fit = [
             route
             for route in routes
-            if "its method is" in reasons[route.name].why
+            if "the route requires method" in reasons[route.name].why
             and all(value in headers(of) for of, value in route.headers)
         ]
         allow = sorted({one for route in fields_fit for one in route.methods})
@@ -391,14 +391,14 @@ def test_explaining_names_the_first_condition_that_fails() -> None:
 
     assert why(k="v") == [
         "api+ host a.com, path /v1, method GET, header k: v",
-        "inner- it is for listener inner, not http",
-        "rest+ it takes everything",
+        "inner- the route requires listener inner, not http",
+        "rest+ the route matches all requests",
     ]
-    assert why(host="b.com")[0] == "api- its host is a.com, not b.com"
-    assert why(path="/v2")[0] == "api- its path is /v1, not /v2"
-    assert why(method="PUT")[0] == "api- its method is GET, not PUT"
-    assert why()[0] == "api- its header k is v, not none"
-    assert why(k="w")[0] == "api- its header k is v, not w"
+    assert why(host="b.com")[0] == "api- the route requires host a.com, not b.com"
+    assert why(path="/v2")[0] == "api- the route requires path /v1, not /v2"
+    assert why(method="PUT")[0] == "api- the route requires method GET, not PUT"
+    assert why()[0] == "api- the route requires header k to be v, not none"
+    assert why(k="w")[0] == "api- the route requires header k to be v, not w"
 
 
 # --- Splits -----------------------------------------------------------------------------------
@@ -489,7 +489,7 @@ def test_conflicts(one: dict[str, object], other: dict[str, object], clash: bool
 def test_an_encoded_slash_that_decides(path: str, expected: str | None) -> None:
     routes = router(to("admin", path="/admin"), to("files", path="/files/"), to("rest"))
     if expected is None:
-        with pytest.raises(ClientError, match="two routes' at once"):
+        with pytest.raises(ClientError, match="matches two routes"):
             ask(routes, path)
     else:
         found = ask(routes, path).route

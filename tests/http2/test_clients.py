@@ -421,7 +421,7 @@ def test_who_agrees_on_http_2_and_speaks_another() -> None:
         reasons = proxy.reading.refresh().by("lb_http2_goaways_total", "reason")
 
     assert last.endswith(
-        bytes(7) + b"\x01this is no HTTP/2"
+        bytes(7) + b"invalid HTTP/2 connection preface"
     )  # No stream was looked at: PROTOCOL_ERROR
     assert reasons == {("protocol_error",): 1.0}
 

@@ -259,13 +259,13 @@ def test_our_own_errors_are_in_its_terms() -> None:
         channel.unary_unary("/echo/One")(b"", timeout=30)
 
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert "no backend that may be used" in caught.value.details()
+    assert "no backend is available" in caught.value.details()
 
 
 @pytest.mark.parametrize(
     ("service", "expected"),
-    [("", "serving"), ("echo", "serving"), ("ill", "it says that it is not serving"),
-     ("gone", "it knows no such service")],
+    [("", "serving"), ("echo", "serving"), ("ill", "the gRPC health status is not SERVING"),
+     ("gone", "the backend does not know this gRPC service")],
 )  # fmt: skip
 def test_a_health_check_asks_the_service(
     echo: tuple[Echo, str], service: str, expected: str
@@ -280,12 +280,12 @@ def test_a_health_check_in_http_2_asks_for_a_path() -> None:
         assert probe(origin.address, {"path": "/up", "body": "ok"}).ok
         assert not probe(origin.address, {"path": "/up", "body": "no"}).ok
     with Origin(speaking(misdirected)) as origin:
-        hint = "; Host was a: if it goes by another, set health.host"
+        hint = "; the Host header was a: if the backend expects another, set health.host"
         assert probe(origin.address, {"path": "/up"}).reason.endswith(hint)
         assert probe(origin.address, {"type": "grpc"}).reason.endswith(hint)
         assert not probe(origin.address, {"path": "/up", "host": "b"}).reason.endswith(hint)
     with Origin(answering(response())) as origin:
-        assert "it speaks HTTP/1.1" in probe(origin.address, {"path": "/up"}).reason
+        assert "the backend uses HTTP/1.1" in probe(origin.address, {"path": "/up"}).reason
 
 
 def misdirected(h2: H2Connection, event: RequestReceived, _: int) -> None:

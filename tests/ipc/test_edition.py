@@ -61,7 +61,7 @@ def test_what_is_packed_comes_out_again() -> None:
 
 @pytest.mark.parametrize("cut", [0, 5, 9, 40, -1])
 def test_an_edition_cut_short_is_refused(cut: int) -> None:
-    with pytest.raises(FormatError, match=r"cut short|damaged"):
+    with pytest.raises(FormatError, match=r"truncated|corrupt"):
         unpack(pack(whole())[:cut])
 
 
@@ -73,7 +73,7 @@ def test_an_edition_of_an_unknown_format_is_refused() -> None:
 
 
 def test_what_is_no_edition_is_refused() -> None:
-    with pytest.raises(FormatError, match="no edition"):
+    with pytest.raises(FormatError, match="not a config snapshot"):
         unpack(b"GET / HTTP/1.1\r\n\r\n")
 
 
@@ -150,7 +150,7 @@ def test_what_a_later_program_has_more_is_passed_over() -> None:
 def test_a_commit_before_everything_came_is_our_bug() -> None:
     assembly = Assembly()
     assembly.put("verdicts", b"{}")
-    with pytest.raises(OurError, match="before it was whole"):
+    with pytest.raises(OurError, match="before it was complete"):
         assembly.commit(1)
 
 

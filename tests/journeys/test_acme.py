@@ -200,7 +200,7 @@ def test_what_was_ordered_is_renewed_in_time(
         file.unlink()
     until(
         lambda: shown(one, "a.example", web.authority.root()) != first,
-        "another: what was taken away is ordered anew",
+        "another: what was taken away requesting a certificate from anew",
     )
 
 
@@ -215,7 +215,9 @@ def test_a_refusal_is_told_in_the_words_of_the_authority(
     serves(one, "a.example", web.authority.root())
     until(lambda: "lost.example" in lb(one, "status").out, "a word in the status")
 
-    assert "lost.example: no certificate from https://127.0.0.1:" in lb(one, "status").out
+    assert (
+        "lost.example: cannot obtain a certificate from https://127.0.0.1:" in lb(one, "status").out
+    )
     assert "could not resolve" in one.log()
     assert 'lb_tls_cert_error{listener="web",names="lost.example.pem"} 1.0' in (
         one.admin("/metrics").text
@@ -224,7 +226,7 @@ def test_a_refusal_is_told_in_the_words_of_the_authority(
     one.ready()
     until(lambda: "lost.example" in lb(one, "status").out, "the same of the next controller")
     most = 1 + (time.monotonic() - began) // PAUSES_S[0]
-    assert one.log().count("lost.example: a certificate is ordered") <= most
+    assert one.log().count("lost.example: requesting a certificate from") <= most
 
 
 def test_one_order_is_enough_for_a_group(
@@ -248,10 +250,15 @@ def test_one_order_is_enough_for_a_group(
         instance.write(instance.config.replace("'c.example'", "'c.example', 'd.example'"))
         assert instance.admin("/v1/config/reload", "POST").status == 200
         if number == 1:
-            until(lambda: "not ordered before b and c can" in three["a"].log(), "it waits")
+            until(
+                lambda: "delaying the certificate request until b and c can" in three["a"].log(),
+                "it waits",
+            )
     for instance in three:
         serves(instance, "d.example", root)
-    assert "no certificate" not in three.log(1000), "nobody was asked who could not answer"
+    assert "cannot obtain a certificate" not in three.log(1000), (
+        "nobody was asked who could not answer"
+    )
 
     web.authority.kill()
     wiped = three.followers()[0]
@@ -260,7 +267,7 @@ def test_one_order_is_enough_for_a_group(
     wiped.launch()
     for name in names:
         serves(wiped, name, root)
-    assert "is ordered" not in wiped.log().rpartition("serving on")[2]
+    assert "requesting a certificate from" not in wiped.log().rpartition("serving on")[2]
 
 
 def test_without_a_quorum_one_is_ordered_when_time_is_short(
@@ -276,7 +283,7 @@ def test_without_a_quorum_one_is_ordered_when_time_is_short(
     one.start()
     serves(one, "short.example", web.authority.root())
     assert shown(one, "long.example", old)
-    assert "short.example: ordered without the group's word" in one.log()
+    assert "short.example: requesting the certificate without the cluster lock" in one.log()
 
 
 # --- Without a file ---------------------------------------------------------------------------
@@ -336,7 +343,10 @@ def test_an_order_that_fails_says_why_and_nothing_self_made_is_shown(
 ) -> None:
     own = tmp_path / "kept/accord-lb/self-signed"
     with runs.started("nowhere.example") as (each, port):
-        until(lambda: "nowhere.example: no certificate from" in each.said, lambda: each.said)
+        until(
+            lambda: "nowhere.example: cannot obtain a certificate from" in each.said,
+            lambda: each.said,
+        )
         with pytest.raises(ssl.SSLError, match="alert"):
             shown_at(port, "nowhere.example", "")
     assert list(own.iterdir()) == []

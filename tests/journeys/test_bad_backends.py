@@ -145,8 +145,8 @@ def test_one_that_flaps_is_damped(backends: list[Backend], shared: Shared) -> No
         bad.status = "200 OK"
         until(lambda: one.ask().status and not is_out(one, bad.address), "back")
         out = [line for line in one.log().splitlines() if "is ejected for" in line]
-    assert "the first time" in out[0]
-    assert int(out[-1].partition(" times of late")[0].rpartition("(")[2]) >= 4
+    assert "first ejection" in out[0]
+    assert int(out[-1].partition(" consecutive ejections")[0].rpartition("(")[2]) >= 4
 
 
 def test_one_that_is_full_has_a_queue_with_an_end(backends: list[Backend], daemon: Make) -> None:

@@ -63,12 +63,12 @@ def test_a_name_is_followed_and_kept(dns: DnsServer, daemon: Make) -> None:
             asked = dns.asked.total()
             until(lambda: dns.asked.total() >= asked + 2, f"more questions: {trouble}")  # noqa: B023
             assert answers(one) == {three, four}
-        assert "its last addresses stay" in one.log()
+        assert "keeping its last known addresses" in one.log()
 
         dns.trouble = ""
         dns.records = {("app.test.", "A"): [two]}
         until(lambda: answers(one) == {two}, "it goes on")
-        assert "app.test is resolved again" in one.log()
+        assert "app.test resolves again" in one.log()
     finally:
         for backend in backends:
             backend.close()

@@ -171,8 +171,8 @@ def test_a_body_octet_by_octet(raw: MakeRaw, backends: list[Backend], shared: Sh
 
 
 REPLIES = {
-    b"": "no answer within 0.3s",
-    b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nsick": "the body lacks 'well'",
+    b"": "no response within 0.3s",
+    b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nsick": "the body does not contain 'well'",
     b"HTTP/1.1 302 Found\r\nLocation: /\r\nContent-Length: 0\r\n\r\n": "status 302",
 }
 

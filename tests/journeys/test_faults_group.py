@@ -293,7 +293,7 @@ def test_members_of_different_versions(
     assert SPOKEN in text
     handshake.write_text(text.replace(SPOKEN, "PROTOCOL: Final = (2, 2)"))
     other.start()
-    until(lambda: "speaks protocol 2" in other.log(), lambda: f"it is told\n{three.log()}")
+    until(lambda: "supports peer protocol 2" in other.log(), lambda: f"it is told\n{three.log()}")
     with in_use(three):
         assert write(three["a"], weight=7) == 200
         assert other.put(UNUSED, state="disabled", weight=8).status == 503

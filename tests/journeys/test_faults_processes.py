@@ -124,7 +124,7 @@ def test_a_low_port_without_the_right(daemon: Make, plain: str) -> None:
     lacks = "-net_bind_service"
     one.launch(within=("setpriv", "--inh-caps", lacks, "--bounding-set", lacks))
     assert one.wait() == 7
-    assert "cannot listen on 127.0.0.1:81: not permitted" in one.log()
+    assert "cannot listen on 127.0.0.1:81: permission denied" in one.log()
     assert "CAP_NET_BIND_SERVICE" in one.log()
     assert "Traceback" not in one.log()
 

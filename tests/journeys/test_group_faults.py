@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import threading
@@ -123,7 +124,7 @@ def test_the_leader_is_stopped_in_order(three: Group) -> None:
     successor = three.leader()
     # Handed over, not waited out: an election by time-out takes a second more at the least. Where
     # the machine is busy anything may, and the log of who has gone names its successor.
-    saw = f"{successor.name} leads" in leader.log().removeprefix(before)
+    saw = f"{successor.name} is the cluster leader" in leader.log().removeprefix(before)
     assert saw or max(took) < 1.0 + usual
     members = successor.standing()["members"]
     voters = {each["name"]: each["id"] for each in members if each["role"] == "voter"}
@@ -289,8 +290,11 @@ def test_a_data_dir_that_was_put_back(three: Group, tmp_path: Path) -> None:
     victim.wipe()
     shutil.copytree(tmp_path / "older", victim.data_dir)
     victim.launch()
-    until(lambda: "gone back" in victim.standing()["detail"], lambda: f"seen\n{three.log()}")
-    said = f"{victim.name} takes no part"
+    until(
+        lambda: re.search("has lost entries|is older than", victim.standing()["detail"]),
+        lambda: f"seen\n{three.log()}",
+    )
+    said = f"{victim.name} is not participating"
     until(lambda: said in leader.standing()["detail"], "the others know")
     assert not leader.admin("/v1/cluster/ok-to-stop").json()["ok"]
     [other] = {*three} - {leader, victim}

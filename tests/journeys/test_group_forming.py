@@ -119,7 +119,7 @@ def test_a_wiped_box_comes_back_under_a_fresh_id(group: MakeGroup, plain: str) -
     three["c"].end()
     three["c"].wipe()
     three["c"].launch()
-    until(lambda: "no vote" in three["c"].admin("/readyz").text, "it says why it is not ready")
+    until(lambda: "not a voter" in three["c"].admin("/readyz").text, "it says why it is not ready")
     # Only when the leader has not heard the old one for ten elections' time.
     three["c"].ready()
     assert is_voter(three["c"], "c"), "who restarts the next one now takes no quorum with it"
@@ -135,7 +135,7 @@ def test_a_name_that_is_taken(group: MakeGroup, alone: Alone, plain: str) -> Non
     other = alone("c")
     other.configure(plain, {}, more=f'join = ["{three["a"].peer_address}"]')
     other.launch()
-    until(lambda: "taken" in other.log(), lambda: f"it is told\n{other.log()}")
+    until(lambda: "already used" in other.log(), lambda: f"it is told\n{other.log()}")
     assert other.routes() == {"a", "b"}  # From its file, as one that waits.
     assert member_id(three["a"], "c") == before
     assert three["c"].put("127.0.0.1:9", state="disabled").status == 201
@@ -158,7 +158,7 @@ def test_members_of_two_groups_refuse_each_other(
     other.launch()
     until(lambda: "a is refused" in other.log(), lambda: f"it is refused\n{other.log()}")
     [line] = [each for each in other.log().splitlines() if "a is refused" in each]
-    assert "belongs to group" in line
+    assert "belongs to cluster" in line
     assert "raft/" in line  # What to remove, to wipe it.
     assert other.routes() == {"a", "b"}
     assert three["a"].voters() == set("abc")
@@ -177,7 +177,7 @@ def test_a_wrong_secret_is_logged_once(tmp_path: Path, alone: Alone, plain: str)
         )
         other.launch()
         until(lambda: proxy.dialled["x", "a"] >= 3, lambda: f"three tries\n{other.log()}")
-        lines = [line for line in three["a"].log().splitlines() if "another secret" in line]
+        lines = [line for line in three["a"].log().splitlines() if "secrets differ" in line]
         assert len(lines) == 1, three["a"].log()
         assert "secret" in other.log()
         assert other.routes() == {"a", "b"}

@@ -63,7 +63,7 @@ def test_a_member_is_removed_and_knows_it(three: Group) -> None:
     assert gone.routes() == {"a", "b"}  # Who still asks it is still served.
     assert gone.put("127.0.0.1:9", state="disabled").status == 503
     assert others[0].put("127.0.0.1:9", state="disabled").status == 201
-    told = f"{gone.name}: it was removed from the group, and runs"
+    told = f"{gone.name}: the instance was removed from the cluster but is still running"
     until(
         lambda: any(told in each for each in others[1].admin("/v1/status").json()["elsewhere"]),
         "whoever asks another hears that it serves on",

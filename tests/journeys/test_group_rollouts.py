@@ -178,7 +178,10 @@ def test_who_dies_before_it_has_voted_is_not_waited_for(three: Group, config: st
     slow.end()
     operator.join(DECIDED_SECONDS)
     assert operator.answer is not None
-    assert f"{slow.name}: {three.leader().name} has not heard it for" in operator.answer.text
+    assert (
+        f"{slow.name}: {three.leader().name} has received no message from this member for"
+        in operator.answer.text
+    )
     put(slow, GOOD, GOOD)
     slow.launch()
     three.formed()

@@ -50,7 +50,7 @@ def test_the_log_tells_of_each_reload_in_one_line(daemon: Make, backends: list[B
 
     one.write(config_of(backends[:1], "wieght = 1\npanick = 2"))
     answer = one.admin("/v1/config/reload", "POST")
-    until(lambda: "the configuration on disk" in one.log(), "the change is seen on disk")
+    until(lambda: "the config on disk" in one.log(), "the change is seen on disk")
     on_disk = one.admin("/v1/status").json()["config"]["on_disk"]
     one.write(config_of(backends[:1]))
     one.admin("/v1/config/reload", "POST")
@@ -61,8 +61,8 @@ def test_the_log_tells_of_each_reload_in_one_line(daemon: Make, backends: list[B
     )
     bad, good = [line for line in one.log().splitlines() if "reload" in line]
     found = on_disk.removeprefix("invalid: ")
-    assert bad.endswith(f": a reload changed nothing (asked by api): {found}")
-    assert ": reloaded (asked by api): generation 2, edition " in good
+    assert bad.endswith(f": reload failed, config unchanged (requested by api): {found}")
+    assert ": reloaded (requested by api): generation 2, config snapshot " in good
     assert good.endswith(f": upstream.app.backends - {backends[1].address}")
 
 
@@ -75,4 +75,4 @@ def test_a_worker_that_hangs_is_replaced(daemon: Make, plain: str) -> None:
 
     assert well in one.workers()
     assert {one.ask().status for _ in range(20)} == {200}
-    assert f"(pid {hanging}) is silent: replaced" in one.log()
+    assert f"(pid {hanging}) is unresponsive: replacing it" in one.log()

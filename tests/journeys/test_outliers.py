@@ -43,8 +43,8 @@ def test_a_failing_backend_is_out_for_all_workers_and_returns(
         before = bad.requests
         load.more(100)
         assert bad.requests > before
-    assert "it answers 502, 503 or 504" in one.log()
-    assert "is no longer ejected: it answers" in one.log()
+    assert "it returns 502, 503 or 504" in one.log()
+    assert "is no longer ejected: it is responding again" in one.log()
     assert counted(one, bad.address) >= 1
     assert f'lb_backend_ejected{{backend="{bad.address}",upstream="app"}} 0.0' in metrics(one)
 
@@ -67,7 +67,7 @@ def test_connect_errors_eject_and_cost_no_request(backends: list[Backend], share
     for _ in range(20):
         assert one.ask(method="POST").text == "b"
     assert until(lambda: ejected(one, REFUSING), "the ejection")
-    assert "it cannot be connected to" in one.log()
+    assert "connections to it fail" in one.log()
 
 
 def test_the_last_one_stays(backends: list[Backend], shared: Shared) -> None:
@@ -80,7 +80,7 @@ def test_the_last_one_stays(backends: list[Backend], shared: Shared) -> None:
     for _ in range(30):
         assert one.ask().status == 503, "its own answer, passed on"
     assert not ejected(one, last.address)
-    assert until(lambda: "it is the last one that is well" in one.log(), "a word about it")
+    assert until(lambda: "it is the last healthy backend" in one.log(), "a word about it")
 
 
 def test_what_is_the_applications_own_never_counts(backends: list[Backend], shared: Shared) -> None:
@@ -123,4 +123,4 @@ def test_a_check_that_turns_to_healthy_ends_it(backends: list[Backend], shared: 
     until(lambda: f"app/{bad.address} is unhealthy" in one.log(), "the verdict")
     bad.healthy, bad.status = True, "200 OK"
     until(lambda: not ejected(one, bad.address), "its return")
-    assert "is no longer ejected: its check turned to healthy" in one.log()
+    assert "is no longer ejected: its health check passes again" in one.log()

@@ -62,7 +62,7 @@ def test_descriptors_used_up(backends: list[Backend], daemon: Make) -> None:
             crowd.append(stack.enter_context(connect(one)))
             crowd[-1].sendall(GET.replace(b" / ", b" /hold "))
         crowd.append(stack.enter_context(connect(one)))
-        until(lambda: "out of descriptors" in one.log(), "a word of it")
+        until(lambda: "out of file descriptors" in one.log(), "a word of it")
         assert "raise LimitNOFILE" in one.log()
         until(
             lambda: "NEW CONNECTIONS ARE WAITING" in lb(one, "status").out,
@@ -96,7 +96,7 @@ def test_descriptors_gone_all_at_once(backends: list[Backend], daemon: Make) -> 
         before = resource.prlimit(worker, resource.RLIMIT_NOFILE)
         few = len(os.listdir(f"/proc/{worker}/fd")) - 10
         resource.prlimit(worker, resource.RLIMIT_NOFILE, (few, before[1]))
-        until(lambda: "out of descriptors" in one.log(), "a word of it")
+        until(lambda: "out of file descriptors" in one.log(), "a word of it")
         waiting = [stack.enter_context(connect(one)) for _ in range(50)]
         for sock in waiting:
             sock.sendall(GET)

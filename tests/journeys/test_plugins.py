@@ -173,7 +173,7 @@ def test_what_a_plugin_does_wrong_costs_its_own_requests_alone(
     assert not load.failures
     assert re.search(r"plugin trouble \(route.bad\) failed in on_request at \S+trouble.py:12, "
                      r"request \S+: LookupError: nothing there", made.log())  # fmt: skip
-    assert "is off" in made.log()
+    assert "is disabled" in made.log()
     (told,) = made.admin("/v1/plugins").json()["plugins"]
     assert told["errors"] >= 5
     assert told["uses"] == [{"at": "route.bad", "on_error": "closed"}]

@@ -77,7 +77,7 @@ def test_a_killed_worker_is_back_at_once(daemon: Make, plain: str) -> None:
     assert one.workers() != [before]
     status = until(lambda: one.admin("/v1/status").json(), "a status")
     assert status["workers"][0]["restarts"] == 1
-    assert "if memory is short" in one.log()
+    assert "possibly out of memory" in one.log()
 
 
 def test_killed_workers_lose_only_what_they_were_doing(daemon: Make, plain: str) -> None:
@@ -130,8 +130,8 @@ def test_a_worker_that_cannot_stay_backs_off_and_its_clients_are_served(
     killer = threading.Thread(target=keep_killing)
     killer.start()
     try:
-        until(lambda: "in a row" in one.log(), "the log tells of the crash loop")
-        until(lambda: "accepts for worker" in one.log(), "its queue is lent")
+        until(lambda: "consecutive crash" in one.log(), "the log tells of the crash loop")
+        until(lambda: "accepting connections for worker" in one.log(), "its queue is lent")
         for _ in range(30):
             assert one.ask(timeout=PATIENCE / 2).status == 200
     finally:

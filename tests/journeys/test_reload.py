@@ -110,8 +110,8 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
     assert answer.json()["code"] == "config-invalid"
     assert 'unknown key "wieght" in a route' in answer.json()["text"]
     one.send(signal.SIGHUP)
-    until(lambda: one.log().count("a reload changed nothing") == 3, "HUP says so in the log")
-    said_so = [line for line in one.log().splitlines() if "a reload changed nothing" in line]
+    until(lambda: one.log().count("reload failed, config unchanged") == 3, "HUP says so in the log")
+    said_so = [line for line in one.log().splitlines() if "reload failed, config unchanged" in line]
     assert all('unknown key "backend" in an upstream' in line for line in said_so)
     config = one.admin("/v1/status").json()["config"]
     assert config["generation"] == 1

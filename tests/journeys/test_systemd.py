@@ -182,8 +182,13 @@ def test_sockets_that_are_given_are_used_and_refuse_nobody(
         activate(one, [web, unused, file], LISTEN_FDNAMES="web:unused:file")
         assert one.ask().status == 200  # It waited in the queue.
         one.ready()
-        assert f"given by the service manager: web, ('127.0.0.1', {one.port})" in one.log()
-        until(lambda: f"{other}), from the service manager, is no address" in one.log(), "so it is")
+        assert (
+            f"received a socket from the service manager: web, ('127.0.0.1', {one.port})"
+            in one.log()
+        )
+        until(
+            lambda: f"{other}) from the service manager matches no address" in one.log(), "so it is"
+        )
         with loaded(one.port, fresh=True) as load:
             assert lb(one, "upgrade").status == 0  # The sockets go along.
             one.upgraded()

@@ -101,7 +101,7 @@ def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> N
         fresh.more(100)
         again = lb(one, "upgrade")
         assert again.status != 0
-        assert re.search(r"clients of the program before .* have [23]\d\d s to leave", again.err)
+        assert re.search(r"still draining its clients for up to [23]\d\d s", again.err)
         for each in backends:
             each.hold.set()
         assert one.wait() == 0  # The old supervisor.
@@ -337,7 +337,7 @@ def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
     with changed(one, "control/controller.py", new="this is no Python\n") as before:
         said = lb(one, "upgrade")
         assert said.status == 5
-        assert "what is installed cannot be started: SyntaxError: invalid syntax" in said.err
+        assert "cannot start the installed version: SyntaxError: invalid syntax" in said.err
         untouched(one, before)
         assert "SyntaxError" in lb(one, "status").out
         answer = one.admin("/v1/upgrade", "POST", body={})
@@ -361,11 +361,11 @@ def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new
     with changed(one, module, old=old, new=new) as before, loaded(one.port, fresh=True) as load:
         said = lb(one, "upgrade")
         assert said.status == 5
-        assert "ended with status 3" in said.err
+        assert "exited with status 3" in said.err
         until(lambda: supervisors(one) == [one.supervisor], "nothing is left of it")
         load.more(50)
     assert load.failures == []
-    assert "the new program says" not in one.log()
+    assert "upgrade: unexpected message" not in one.log()
     untouched(one, before)
 
 
@@ -382,11 +382,11 @@ def test_a_controller_that_is_never_ready(daemon: Make, plain: str, package: Pat
     with loaded(one.port, fresh=True) as load:
         said = lb(one, "upgrade")
         assert said.status == 1
-        assert "its controller was not ready within 10 s" in said.err
+        assert "the new controller was not ready within 10 s" in said.err
         load.more(50)
     assert load.failures == []
     assert one.workers() == workers
-    assert "its controller was not ready" in json.dumps(status(one)["upgrade"])
+    assert "the new controller was not ready" in json.dumps(status(one)["upgrade"])
 
 
 # --- A package replaced on disk -------------------------------------------------------------------
@@ -401,10 +401,13 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     change(package, "model.py")
     first = one.workers()[0]
     os.kill(first, signal.SIGKILL)
-    until(lambda: "refused: run the new one with `lb upgrade`" in one.log(), "it is said")
-    until(lambda: "accepts for worker" in one.log(), "its queue is lent")
+    until(
+        lambda: "switch to the new build with `lb upgrade`" in one.log(),
+        "it is said",
+    )
+    until(lambda: "accepting connections for worker" in one.log(), "its queue is lent")
     os.kill(one.controller(), signal.SIGKILL)
-    until(lambda: "the controller is of build" in one.log(), "so is the controller")
+    until(lambda: "the controller is build" in one.log(), "so is the controller")
     with loaded(one.port, fresh=True) as load:
         said = lb(one, "upgrade")  # Though no controller is there to ask.
         assert said.status == 0, said.err
@@ -426,14 +429,19 @@ def test_where_nobody_would_serve_it_upgrades_by_itself(
         os.kill(pid, signal.SIGKILL)
     assert one.ask(timeout=2 * PATIENCE).status == 200  # It waited in the queue.
     one.upgraded()
-    assert "no worker serves, and those of this build are gone from disk" in one.log()
+    assert "no worker is serving, and the running build is no longer installed" in one.log()
     assert status(one)["build"] != build
     assert {one.ask().text for _ in range(20)} == {"a", "b"}
 
 
 # --- Signals at the wrong time --------------------------------------------------------------------
 
-MOMENTS = ("trying what is installed", "taking over from", "the new workers serve", "upgrade: done")
+MOMENTS = (
+    "checking the installed version",
+    "taking over from",
+    "the new workers are serving",
+    "upgrade: done",
+)
 
 
 @pytest.mark.parametrize("moment", MOMENTS)

@@ -167,7 +167,7 @@ def test_a_path_that_cannot_be_opened_is_tried_again(
     log.append(record())
     log.tick(1.0)
     assert dropped(meters) == 1
-    assert "No such file or directory; lines are lost" in caplog.text
+    assert "No such file or directory; lines are being dropped" in caplog.text
     path.parent.mkdir()
     log.append(record())
     log.tick(2.0)
@@ -175,7 +175,7 @@ def test_a_path_that_cannot_be_opened_is_tried_again(
     log.close()
     assert len(path.read_text().splitlines()) == 1
     assert dropped(meters) == 1
-    assert "is written again" in caplog.text
+    assert "is writable again" in caplog.text
 
 
 def test_dev_full_costs_lines_and_nothing_else(

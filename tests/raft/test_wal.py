@@ -240,7 +240,7 @@ def test_a_sector_missing_with_whole_frames_behind_it_is_damage(which: int) -> N
     data = disk.read(name)
     disk.put(name, data[:offset] + bytes(SECTOR) + data[offset + SECTOR :])
 
-    with pytest.raises(DamagedLog, match=f"byte {offset}: .* yet frame"):
+    with pytest.raises(DamagedLog, match=f"byte {offset}: .* but frame"):
         read_back(disk)
 
 
@@ -249,7 +249,7 @@ def test_a_flipped_length_does_not_pass_for_a_file_that_ends_early() -> None:
     name = segments(disk)[-1]
     disk.flip(name, frames_of(disk)[-1].offset + 6, 0x40)  # 4 MiB more.
 
-    with pytest.raises(DamagedLog, match="header does not fit its checksum"):
+    with pytest.raises(DamagedLog, match="header checksum mismatch"):
         read_back(disk)
 
 
@@ -267,7 +267,7 @@ def test_only_the_last_segment_may_be_torn() -> None:
     segment = read_segment(name, disk.read(name), None, last=True)
     disk.cut(name, segment.frames[-1].offset + SECTOR)
 
-    with pytest.raises(DamagedLog, match="yet segments follow"):
+    with pytest.raises(DamagedLog, match="but later segments exist"):
         read_back(disk)
 
 
@@ -286,7 +286,7 @@ def test_a_segment_that_lost_its_last_frame_whole_is_damage() -> None:
     segment = read_segment(name, disk.read(name), None, last=True)
     disk.cut(name, segment.frames[-1].offset)
 
-    with pytest.raises(DamagedLog, match="goes on from frame"):
+    with pytest.raises(DamagedLog, match="continues from frame"):
         read_back(disk)
 
 
@@ -294,22 +294,25 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
     disk, other = many_segments(), many_segments()
     first, second = segments(disk)[:2]
     disk.put(second, other.read(first))
-    with pytest.raises(DamagedLog, match="it is segment 1 by its header"):
+    with pytest.raises(DamagedLog, match="the header identifies the file as segment 1"):
         read_back(disk)
 
     header = SegmentHeader(Identity(b"another group's!", 7), 2, 8192, 1, Link(0, 0))
     disk.put(second, header.encode())
-    with pytest.raises(DamagedLog, match="another member or group"):
+    with pytest.raises(DamagedLog, match="different member or cluster"):
         read_back(disk)
 
 
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"", "ends within its header"),
-        (b"not a log".ljust(SECTOR), "does not begin as"),
-        (b"accrdwal\x09\x00\x01\x00".ljust(SECTOR, b"\0"), "format is 9.1"),
-        (SegmentHeader(GROUP, 1, SECTOR, 1, Link(0, 0)).encode() + b"more", "goes on beyond"),
+        (b"", "header is truncated"),
+        (b"not a log".ljust(SECTOR), "is not a log segment"),
+        (b"accrdwal\x09\x00\x01\x00".ljust(SECTOR, b"\0"), "has format 9.1"),
+        (
+            SegmentHeader(GROUP, 1, SECTOR, 1, Link(0, 0)).encode() + b"more",
+            "larger than its original size",
+        ),
     ],
 )
 def test_files_that_are_no_segments(data: bytes, why: str) -> None:
@@ -392,7 +395,7 @@ def test_after_a_snapshot_the_log_may_begin_anew() -> None:
         ([mark(5, 1), mark(4, 1)], "snapshot 4 after 5"),
         ([entry(5)], "entries 1 to 4 missing"),
         ([mark(3, 1, True), entry(5)], "entries 4 to 4 missing"),
-        ([entry(1), HardState(1, 0, 2)], "ends at 1, though 2 was committed"),
+        ([entry(1), HardState(1, 0, 2)], "ends at entry 1, but entry 2 was committed"),
     ],
 )
 def test_records_that_cannot_follow_each_other(records: list[Record], why: str) -> None:
@@ -401,7 +404,7 @@ def test_records_that_cannot_follow_each_other(records: list[Record], why: str) 
 
 
 def test_no_vote_and_term_is_never_taken_for_none() -> None:
-    with pytest.raises(ValueError, match="neither vote nor term"):
+    with pytest.raises(ValueError, match="neither a vote nor a term"):
         Replay().finish()
 
 

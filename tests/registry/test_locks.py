@@ -143,9 +143,9 @@ def test_a_request_whose_answer_was_forgotten_is_told_what_it_has() -> None:
 @pytest.mark.parametrize(
     ("more", "says"),
     [
-        ({"lock": "n" * 10_000}, "is not a name of a lock"),
-        ({"lock": ""}, "is not a name of a lock"),
-        ({"lock": "a/b"}, "is not a name of a lock"),
+        ({"lock": "n" * 10_000}, "is not a valid lock name"),
+        ({"lock": ""}, "is not a valid lock name"),
+        ({"lock": "a/b"}, "is not a valid lock name"),
         ({"owner": ""}, "owner"),
         ({"owner": "o" * 256}, "owner"),
         ({"ttl": 0}, "ttl"),
@@ -153,8 +153,8 @@ def test_a_request_whose_answer_was_forgotten_is_told_what_it_has() -> None:
         ({"ttl": 365 * 86_400}, "ttl"),
         ({"ttl": float("nan")}, "ttl"),
         ({"ttl": True}, "ttl"),
-        ({"wait": -1}, "waits"),
-        ({"wait": 3_601}, "waits"),
+        ({"wait": -1}, "the wait for a lock"),
+        ({"wait": 3_601}, "the wait for a lock"),
         ({"idempotency_key": None}, "idempotency key"),
     ],
 )

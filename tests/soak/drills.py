@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import os
 import random
+import re
 import shutil
 import sys
 import tempfile
@@ -91,7 +92,7 @@ class Drills:
         shutil.copytree(image / LOG, victim.data_dir / LOG)
         victim.launch()
         until(
-            lambda: "has gone back" in victim.standing()["detail"],
+            lambda: re.search("has lost entries|is older than", victim.standing()["detail"]),
             lambda: f"{victim.name} notices\n{victim.log()}",
             BACK_SECONDS,
         )

@@ -110,7 +110,7 @@ def test_who_may_not_run_us_is_told_where_we_lie() -> None:
     refused = no_first_process(PermissionError(errno.EACCES, "Permission denied"))
     full = no_first_process(BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable"))
 
-    assert refused.message == "no process can be started: Permission denied"
+    assert refused.message == "cannot start a process: Permission denied"
     assert sys.executable in refused.hint
     assert "TasksMax" in full.hint
 

@@ -14,7 +14,7 @@ from lb.supervisor.instance import Phase
 
 @pytest.mark.parametrize(
     ("phase", "said"),
-    [(Phase.SERVING, ["the controller ended with status 1"]), (Phase.GRACE, [])],
+    [(Phase.SERVING, ["the controller exited with status 1"]), (Phase.GRACE, [])],
 )
 async def test_a_reload_is_over_when_its_controller_is(phase: Phase, said: list[str]) -> None:
     """Else systemd would wait for its end, and begin no other."""
@@ -23,7 +23,7 @@ async def test_a_reload_is_over_when_its_controller_is(phase: Phase, said: list[
     loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
     instance = SimpleNamespace(phase=phase, controller=None, control_elsewhere=False, loop=loop)
     control = Control(*cast(Any, (instance, None, supervisor)))
-    end = "ended with status 1"
+    end = "exited with status 1"
     child: Any = SimpleNamespace(
         name="the controller", pid=1, status=1, started=0.0, end_in_words=lambda: end
     )

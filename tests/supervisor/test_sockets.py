@@ -37,7 +37,7 @@ def test_parse(address: str, place: SocketAddress) -> None:
 
 @pytest.mark.parametrize("address", ["80", "a:b", "localhost:80", "127.0.0.1:", "x:", ":²"])
 def test_parse_refuses(address: str) -> None:
-    with pytest.raises(StartError, match="no address"):
+    with pytest.raises(StartError, match="not a valid listen address"):
         parse(address)
 
 
@@ -109,7 +109,7 @@ def test_a_listener_is_opened_to_all_or_closed_to_them_in_place(order: tuple[str
 
     sockets.forget([before])
     socket.create_connection(("127.0.0.1", port), 10).close()
-    with pytest.raises(StartError, match="another program uses that port"):
+    with pytest.raises(StartError, match="another program is using that port"):
         bound(Sockets(), after, patience=0.0)
     sockets.close()
 
@@ -121,7 +121,7 @@ def test_a_port_that_a_connection_has_is_looked_for_among_connections() -> None:
         socket.create_connection(server.getsockname()) as client,
     ):
         port = client.getsockname()[1]
-        with pytest.raises(StartError, match="another program uses that port") as told:
+        with pytest.raises(StartError, match="another program is using that port") as told:
             bound(Sockets(), f"127.0.0.1:{port}", patience=0)
     assert f"`ss -tanp 'sport = :{port}'`" in told.value.hint
 
@@ -197,9 +197,9 @@ def no_folder(path: Path) -> Callable[[], None]:
 @pytest.mark.parametrize(
     ("obstacle", "told"),
     [
-        (occupied, "another program listens there"),
-        (plain_file, "no socket"),
-        (no_folder, "its folder does not exist"),
+        (occupied, "another program is listening on that socket"),
+        (plain_file, "not a socket"),
+        (no_folder, "the socket's directory does not exist"),
     ],
 )
 def test_what_is_in_the_way_of_a_unix_socket_is_said(

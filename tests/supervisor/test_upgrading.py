@@ -66,7 +66,7 @@ def test_how_the_newest_ended_is_known_where_the_one_before_it_was_killed() -> N
                 child.channel.send("go on")
                 os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # We were not quick.
 
-        between = Child("the new program", [], hear, upgrading._ended, start)
+        between = Child("the new supervisor", [], hear, upgrading._ended, start)
         upgrading._successor = between
         deadline = time.monotonic() + 60.0
         while upgrading._successor is between or upgrading._leaving:
@@ -89,7 +89,7 @@ def test_a_new_program_that_hangs_is_no_end_of_upgrades(step: Step, drains: bool
     instance = SimpleNamespace(program=program, **about)
     upgrading = Upgrading(*cast(Any, (instance, None, None, SimpleNamespace(status=len))))
     upgrading._step = step
-    upgrading._fail("its workers did not serve")
+    upgrading._fail("the new workers did not start serving")
 
     [(seconds, act, *words)] = later
     assert (seconds > 30.0) is drains
@@ -127,7 +127,7 @@ def test_how_the_newest_ended_is_known_where_the_one_before_it_has_not_ended_yet
         upgrading = Upgrading(*cast(Any, (instance, None, None, None)))
         upgrading._step = Step.DONE
         upgrading._successor = Child(
-            "the new program", [], upgrading._on_message, upgrading._ended, start
+            "the new supervisor", [], upgrading._on_message, upgrading._ended, start
         )
         async with asyncio.timeout(60):
             return cast(int, await ended)

@@ -183,19 +183,19 @@ def test_a_stranger_is_refused_whatever_it_says(caplog: pytest.LogCaptureFixture
             assert proxy.talk(octets) == b""
         assert refused(proxy, "proxy_untrusted") == 4
         assert not origin.connections
-    assert caplog.text.count("it is not in trusted_proxies") == 1, "once a minute"
+    assert caplog.text.count("the address is not in trusted_proxies") == 1, "once a minute"
 
 
 @pytest.mark.parametrize(
     ("octets", "reason", "words"),
     [
-        (GET, "proxy_header", "no PROXY header"),
-        (b"\x16\x03\x01\x02\x00\x01", "proxy_header", "no PROXY header"),
+        (GET, "proxy_header", "did not start with a PROXY header"),
+        (b"\x16\x03\x01\x02\x00\x01", "proxy_header", "did not start with a PROXY header"),
         (V2_SIGNATURE + b"\x11\x11\0\0", "proxy_header", "version 1"),
         (V2_SIGNATURE + b"\x31\x11\0\0", "proxy_header", "version 3"),
         (b"PROXY TCP4 192.0.2.1 oops 1 2\r\n", "proxy_header", "malformed PROXY line"),
-        (V1[:20], "proxy_truncated", "ended before its PROXY header"),
-        (V2[:20], "proxy_truncated", "ended before its PROXY header"),
+        (V1[:20], "proxy_truncated", "closed before the PROXY header was complete"),
+        (V2[:20], "proxy_truncated", "closed before the PROXY header was complete"),
     ],
 )
 def test_what_is_no_header_is_refused_counted_and_logged(
@@ -259,7 +259,7 @@ def test_connections_of_one_client_are_bounded() -> None:
             read_response(sock)
         answer = proxy.talk(b"")
         assert answer.startswith(b"HTTP/1.1 429 "), answer
-        assert b"limits.connections_per_client (3) are open from your address" in answer
+        assert b"limits.connections_per_client is 3" in answer
         assert (
             refused(proxy, "connections_per_client")
             == limit_met(proxy, "connections_per_client")

@@ -21,7 +21,7 @@ def test_who_is_blocked_is_told_and_let_in_when_it_is_over() -> None:
         proxy.call(lambda: config.block({HERE: time.time() + 3600, "192.0.2.1": 1.0}))
         answer = proxy.talk(GET_CLOSE)
         assert answer.startswith(b"HTTP/1.1 403 ")
-        assert b"blocked for a while" in answer
+        assert b"temporarily blocked" in answer
         assert proxy.talk(GET_CLOSE.replace(b"/ H", b"/-/ready H")).startswith(b"HTTP/1.1 200 ")
         assert len(origin.requests) == 1
 

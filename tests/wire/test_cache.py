@@ -54,7 +54,7 @@ def test_what_may_be_kept_is_asked_for_once() -> None:
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ([], b"nothing says for how long it may be kept"),
+        ([], b"the response has no freshness lifetime, such as max-age or Expires"),
         ([b"Cache-Control: private, max-age=60"], b"Cache-Control: private"),
         ([MINUTE, b"Set-Cookie: a=b"], b"Set-Cookie"),
     ],
@@ -458,7 +458,7 @@ def test_an_answer_that_names_a_session_is_for_one_client_alone() -> None:
     with caching(counting(*fields)) as (proxy, _):
         install_included(proxy, "sticky", {"secret": ["0123456789abcdef"], "header": "x-visit"})
         assert body(ask(proxy)) != body(ask(proxy))
-        assert b'detail="x-visit names a session"' in ask(proxy)
+        assert b'detail="the x-visit header identifies a session"' in ask(proxy)
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,7 @@ def test_a_visitor_with_a_cookie_leaves_the_others_together() -> None:
     go = threading.Event()
     with caching(answering(response(b"x", MINUTE), go)) as (proxy, origin):
         go.set()
-        assert b'detail="its request says who asks' in ask(proxy, "/", "Cookie: a=b")
+        assert b'detail="the request has credentials' in ask(proxy, "/", "Cookie: a=b")
         go.clear()
         with crowd(proxy) as socks:
             go.set()

@@ -440,9 +440,9 @@ def test_duty_14_fields_of_one_hop_end_here_in_1xx_too() -> None:
 @pytest.mark.parametrize(
     ("octets", "advice"),
     [
-        (b"\x15\x03\x01\x00\x02\x02\x46", b"write https://"),
-        (b"SSH-2.0-OpenSSH_9.2\r\n", b"is that its port"),
-        (b"220 mail ESMTP\r\n", b"is that its port"),
+        (b"\x15\x03\x01\x00\x02\x02\x46", b"prefix its address with https://"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", b"check its port"),
+        (b"220 mail ESMTP\r\n", b"check its port"),
         (b"\0\0\x12\4\0\0\0\0\0" + bytes(18), b"HTTP/2"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 0\n\n", b"bare CR, LF"),
         (b"HTTP/1.1 200 OK\nContent-Length: 0\r\n\n", b"bare CR, LF"),

@@ -230,7 +230,7 @@ def test_a_client_gone_while_its_body_waits_is_noticed(
             sock.sendall(b"x" * 65536)
             return bool(proxy.call(lambda: any(each._held for each in proxy.server.clients)))
 
-        until(held, "more than the backend takes")
+        until(held, "exceed the backend's limit")
         sock.sendall(b"x" * 10_000)
         left = leave(sock, reset)
         until(lambda: proxy.running == 0, "the exchange over")

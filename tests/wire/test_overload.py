@@ -317,12 +317,12 @@ def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
         for sock in inside:
             sock.sendall(GET)
             assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
-        assert any("out of descriptors: " in line for line in caplog.messages)
+        assert any("out of file descriptors: " in line for line in caplog.messages)
         assert any("raise LimitNOFILE" in line for line in caplog.messages)
         proxy.call(lambda: look(100_000))
         for sock in waiting:
             assert read_all(sock).startswith(b"HTTP/1.1 200 ")
-        assert any("new clients are accepted again" in line for line in caplog.messages)
+        assert any("accepting new clients again" in line for line in caplog.messages)
 
 
 def test_a_machine_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
@@ -339,7 +339,7 @@ def test_a_machine_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
         assert not held_back(proxy)
         descriptors.try_one = lambda: errno.ENFILE
         until(lambda: held_back(proxy), "the pause, without a client that comes")
-        assert any("this machine has none left" in line for line in caplog.messages)
+        assert any("the system-wide limit is reached" in line for line in caplog.messages)
         waiting = [stack.enter_context(proxy.connect()) for _ in range(3)]
         for sock in waiting:
             sock.sendall(GET_CLOSE)
@@ -409,7 +409,7 @@ def test_a_drowning_worker_turns_away_but_for_readiness() -> None:
         answer = proxy.talk(GET_CLOSE)
         assert answer.startswith(b"HTTP/1.1 503 ")
         assert b"Retry-After: 1" in answer
-        assert b"this worker has more to do than it can" in answer
+        assert b"this worker is overloaded" in answer
         assert proxy.talk(GET_CLOSE.replace(b"/ H", b"/-/ready H")).startswith(b"HTTP/1.1 200 ")
         assert not origin.requests
 

@@ -152,10 +152,10 @@ def test_enough_failures_switch_it_off_for_a_while(
         assert plugin(proxy).calls == 5
         reading = proxy.reading
         assert reading.refresh().total("lb_plugin_off", plugin="one") == 1
-        until(lambda: proxy.talk(CLOSE)[9:12] == b"200", "it is tried again")
+        until(lambda: proxy.talk(CLOSE)[9:12] == b"200", "retrying with a backoff")
         assert reading.refresh().total("lb_plugin_off", plugin="one") == 0
         assert reading.total("lb_plugin_errors_total", plugin="one") == 10
-    assert sum("is off for" in text for text in caplog.messages) == 2
+    assert sum("is disabled for" in text for text in caplog.messages) == 2
 
 
 @pytest.mark.parametrize("on_error", ["closed", "open"])
@@ -308,7 +308,7 @@ def test_who_cannot_start_is_tried_again_and_said_once(
     said = [text for text in caplog.messages if "cannot be started" in text]
     assert len(said) == 1, said
     assert "the database is away" in said[0]
-    assert sum("has started at last" in text for text in caplog.messages) == 1
+    assert sum("started after a retry" in text for text in caplog.messages) == 1
 
 
 def test_who_could_not_start_and_has_gone_holds_up_no_tick(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -214,7 +214,7 @@ def test_who_waits_too_long_or_finds_the_queue_full_is_told() -> None:
     assert full.startswith(b"HTTP/1.1 503 ")
     assert timed_out.startswith(b"HTTP/1.1 503 ")
     assert b"error=connection_limit_reached" in timed_out
-    assert b"no backend had room in time" in timed_out
+    assert b"timed out in the queue while waiting for an available backend" in timed_out
     assert b"Retry-After: 1" in timed_out
 
 

@@ -451,7 +451,7 @@ def test_a_deadline_that_fails_keeps_no_other_waiting() -> None:
 
         def on_deadline(self, now: float) -> None:
             if self.number == 5:
-                raise ValueError("our own fault")
+                raise ValueError("internal error")
             self.deadline = NEVER
             ended.append(self.number)
 

@@ -139,7 +139,7 @@ def test_no_name_gets_around_a_required_certificate(
 
 @pytest.mark.parametrize(
     ("cert", "why"),
-    [(None, "it showed no certificate"), (STRANGER, "the certificate is not accepted: ")],
+    [(None, "the client sent no certificate"), (STRANGER, "certificate verification failed: ")],
 )
 def test_the_log_says_whose_certificate_would_not_do(
     cert: trustme.LeafCert | None, why: str, caplog: pytest.LogCaptureFixture

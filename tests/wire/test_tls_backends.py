@@ -108,7 +108,7 @@ def test_a_backend_in_plain_text_is_never_spoken_to_so() -> None:
     ):
         answer = proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 502 ")
-    assert b"speaks no TLS: is http:// meant?" in answer
+    assert b"does not use TLS; you may need http:// instead of https://" in answer
     assert heard
     assert not any(b"HTTP" in each for each in heard)
 

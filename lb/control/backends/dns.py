@@ -47,7 +47,7 @@ TTL_MAX: Final = 60.0  # for which a response is reused
 EARLY_S: Final = 0.5  # before its expiry a response is no longer reused: timers may fire early
 UNUSED_S: Final = 600.0  # after which the response to a query that nobody repeats is forgotten
 VERSIONS: Final = {"A": 4, "AAAA": 6}
-NXDOMAIN: Final = "there is no such name (NXDOMAIN)"
+NXDOMAIN: Final = "the name does not exist (NXDOMAIN)"
 EDNS: Final = 0  # the version of it, and dnspython's word for none
 NO_EDNS: Final = -1
 DATAGRAM_BYTES: Final = 1232  # what passes everywhere in one piece
@@ -174,7 +174,7 @@ class DnsClient:
     async def _service(self, name: str) -> DnsAnswer:
         resolver = self._ready()
         if resolver is None:
-            raise LookupFailedError(0, "no DNS server is known to ask for a service")
+            raise LookupFailedError(0, "no DNS server is configured for SRV lookups")
         query = self._query(resolver, name, "SRV", _slots(1))
         await _wait_for([query], lambda: False)
         if not query.current:
@@ -189,7 +189,11 @@ class DnsClient:
             if isinstance(found, DnsAnswer):
                 return replace(found, ttl=min(ttl, found.ttl))
             failures.append(found)
-        raise failures[0] if failures else NoSuchNameError(0, "the service is not offered there")
+        raise (
+            failures[0]
+            if failures
+            else NoSuchNameError(0, "the SRV record marks the service as unavailable")
+        )
 
     async def _targets(
         self,
@@ -293,13 +297,13 @@ class DnsClient:
         except dns.resolver.NoAnswer:
             raise NoSuchNameError(0, f"the name has no {kind} record") from None
         except dns.exception.Timeout:
-            raise LookupFailedError(0, "no DNS server answered in time") from None
+            raise LookupFailedError(0, "the DNS query timed out") from None
         except dns.resolver.NoNameservers as error:
             codes = _faults(error.kwargs.get("errors", ()))
             if "FORMERR" in codes and edns == EDNS:  # They are too old for it.
                 resolver.use_edns(NO_EDNS)
                 return await self._ask_once(resolver, name, kind, tcp=tcp)
-            raise LookupFailedError(0, f"no DNS server could say: {codes}") from None
+            raise LookupFailedError(0, f"all DNS servers failed: {codes}") from None
         except (dns.exception.DNSException, OSError) as error:
             raise LookupFailedError(0, str(error) or type(error).__name__) from None
 
@@ -387,7 +391,7 @@ def _failure(queries: Sequence[_Query]) -> LookupFailedError:
         if not isinstance(error, NoSuchNameError) and each.name not in gone:
             return LookupFailedError(0, error.strerror)
     if not errors:  # Another lookup has restarted a query that it shares with this one.
-        return LookupFailedError(0, "no DNS server has answered yet")
+        return LookupFailedError(0, "no DNS server has responded yet")
     return NoSuchNameError(0, errors[0][1].strerror)
 
 

@@ -30,12 +30,12 @@ log = logging.getLogger(__name__)
 
 SAY_AGAIN_S: Final = 60.0  # that the same endpoint is spared
 CAUSES: Final = {
-    "connect": "it cannot be connected to",
+    "connect": "connections to it fail",
     "reset": "it closes or resets connections",
-    "timeout": "it does not answer in time",
-    "protocol": "what it answers is no HTTP",
-    "tls": "there is no TLS with it",
-    "status": "it answers 502, 503 or 504",
+    "timeout": "its responses time out",
+    "protocol": "its responses are not valid HTTP",
+    "tls": "TLS handshakes with it fail",
+    "status": "it returns 502, 503 or 504",
 }
 
 
@@ -84,7 +84,9 @@ class EjectionDecider:
         )
         where, why = f"{upstream}/{address}", CAUSES.get(cause, cause)
         if isinstance(made, str):
-            self._say_spared((upstream, address), f"{where} stays although {why}: {made}", now)
+            self._say_spared(
+                (upstream, address), f"{where} is not ejected although {why}: {made}", now
+            )
         elif made is not before:
             seconds = made.until - now
             log.warning(
@@ -97,7 +99,7 @@ class EjectionDecider:
 
     def returned(self, upstream: str, address: str) -> None:
         """A worker says that an endpoint answered well in its trial."""
-        self._end(upstream, address, "it answers")
+        self._end(upstream, address, "it is responding again")
 
     def verdicts_changed(self) -> None:
         """An active check's turn to healthy ends an ejection: it asks what the trial would."""
@@ -108,7 +110,7 @@ class EjectionDecider:
             verdict = verdict_on(upstream, address, sources)
             self._seen[upstream, address] = verdict
             if verdict is Health.HEALTHY and before is not Health.HEALTHY:
-                self._end(upstream, address, "its check turned to healthy")
+                self._end(upstream, address, "its health check passes again")
 
     def backends_changed(self) -> None:
         """Forget what is no more, and all where a new config ejects nobody."""
@@ -212,4 +214,4 @@ def verdict_on(upstream: str, address: str, sources: Sources) -> Health:
 
 def nth(times: int) -> str:
     """Say how often in a row."""
-    return "the first time" if times == 1 else f"{times} times of late"
+    return "first ejection" if times == 1 else f"{times} consecutive ejections"

@@ -48,7 +48,7 @@ class ProbeResponse:
             self.body += event.data
         elif isinstance(event, ConnectionClosed | StreamClosed):
             if event.why:
-                raise ProbeError(f"not a valid answer in HTTP/2: {event.why}")
+                raise ProbeError(f"invalid HTTP/2 response: {event.why}")
             if event.error_code and not self.status:
                 raise ProbeError(f"refused the request: {reason(event.error_code)}")
             return True
@@ -71,9 +71,9 @@ async def ask(
     while len(answer.body) < BODY_BYTES_MAX:
         data = await reader.read(BODY_BYTES_MAX)
         if not data:
-            raise ProbeError("closed the connection without an answer")
+            raise ProbeError("the backend closed the connection without a response")
         if data.startswith(b"HTTP/1"):
-            raise ProbeError("it speaks HTTP/1.1: leave out the upstream's protocol")
+            raise ProbeError("the backend uses HTTP/1.1: remove the upstream's `protocol` setting")
         engine.receive_data(data)
         writer.write(engine.data_to_send())
         if any(answer.take(event) for event in engine.events()):
@@ -94,13 +94,13 @@ def grpc_question(service: str) -> bytes:
 def grpc_trouble(answer: ProbeResponse) -> str:
     """Say why a service is not well, "" if it is."""
     if answer.status != 200:
-        return f"status {answer.status}: is that gRPC?"
+        return f"status {answer.status}: the backend may not be a gRPC server"
     match answer.fields.get("grpc-status"):
         case "0":
-            return "" if answer.body[5:] == SERVING else "it says that it is not serving"
+            return "" if answer.body[5:] == SERVING else "the gRPC health status is not SERVING"
         case code if code == NO_SUCH_CALL:
-            return 'it has no health service: check with type = "tcp"'
+            return 'the backend has no gRPC health service: set health.type = "tcp"'
         case code if code == NO_SUCH_SERVICE:
-            return "it knows no such service"
+            return "the backend does not know this gRPC service"
         case code:
             return f"grpc-status {code}: {answer.fields.get('grpc-message', '')}"

@@ -36,8 +36,8 @@ LISTS_EVERY_S: Final = 1.0  # Between two lists, however soon a watch ends.
 LIST_BYTES_MAX: Final = 16 << 20
 FILE_BYTES_MAX: Final = 1 << 20
 REASON_MAX: Final = 300
-UNASKED: Final = "the API server can't be asked"
-NO_API: Final = "what answers as the API server is none"
+UNASKED: Final = "cannot query the Kubernetes API server"
+NO_API: Final = "the server's response is not a valid Kubernetes API response"
 EVENT_BYTES_MAX: Final = 4 << 20  # One changed slice: 100 endpoints are 26 KB, 1,000 may be in one.
 PORT_MAX: Final = 65_535
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
@@ -145,7 +145,9 @@ class KubernetesClient:
             async with self._session() as session:
                 slices, version = await self._list(session, service)
                 if not slices:
-                    raise NoSuchNameError(0, f"{service.namespace} has no service {service.name}")
+                    raise NoSuchNameError(
+                        0, f"namespace {service.namespace} has no service {service.name}"
+                    )
                 news = asyncio.Event()
                 watch = self._watch(session, service, version, slices, news)
                 watching = asyncio.get_running_loop().create_task(watch)
@@ -196,10 +198,14 @@ class KubernetesClient:
                 while piece := await response.content.read(LIST_BYTES_MAX):
                     body += piece
                     if len(body) > LIST_BYTES_MAX:
-                        raise LookupFailedError(0, f"its list has over {LIST_BYTES_MAX >> 20} MiB")
+                        raise LookupFailedError(
+                            0, f"the EndpointSlice list is larger than {LIST_BYTES_MAX >> 20} MiB"
+                        )
                 said = orjson.loads(body) if response.status == HTTPStatus.OK else {}
         except TimeoutError:
-            raise LookupFailedError(0, f"the API server has not answered in {LIST_S:g} s") from None
+            raise LookupFailedError(
+                0, f"the API server did not respond within {LIST_S:g} s"
+            ) from None
         except (aiohttp.ClientError, OSError) as error:
             raise LookupFailedError(0, f"{UNASKED}: {reason_of(error)}") from None
         except orjson.JSONDecodeError:
@@ -232,7 +238,7 @@ class KubernetesClient:
         except ValueError as error:
             if not isinstance(error, orjson.JSONDecodeError):  # Half a line is the end of a line.
                 raise LookupFailedError(
-                    0, f"a change has over {EVENT_BYTES_MAX >> 20} MiB"
+                    0, f"a watch event is larger than {EVENT_BYTES_MAX >> 20} MiB"
                 ) from None
         except (aiohttp.ClientError, OSError):
             pass  # The next list finds out whether that was more than the end of a connection.
@@ -253,7 +259,9 @@ def _url_of(settings: Kubernetes) -> str:
         return settings.server
     host = os.environ.get("KUBERNETES_SERVICE_HOST", "")
     if not host:
-        raise LookupFailedError(0, "this is no pod: kubernetes.server says where to ask")
+        raise LookupFailedError(
+            0, "not running in a Kubernetes pod: set kubernetes.server to the API server's URL"
+        )
     return f"https://{in_brackets(host)}:{os.environ.get('KUBERNETES_SERVICE_PORT', '443')}"
 
 
@@ -283,14 +291,14 @@ def _question(service: Service, more: Mapping[str, str] | None = None) -> dict[s
 def _refusal(status: int, service: Service, body: bytes) -> str:
     """Say why the API server does not tell, and what would mend it."""
     if status == HTTPStatus.UNAUTHORIZED:
-        return "the API server does not take our token (401)"
+        return "the API server rejected the token (401)"
     if status == HTTPStatus.FORBIDDEN:
         return (
-            "the API server does not let us (403): a Role in"
-            f" {service.namespace} has to allow list and watch of endpointslices"
+            f"the API server denied access (403): a Role in namespace {service.namespace} must "
+            "allow list and watch on endpointslices"
         )
     try:
         reason = str(orjson.loads(body)["message"])[:REASON_MAX]
     except (ValueError, KeyError, TypeError):
-        reason = "and gives no reason that we can read"
-    return f"the API server answers {status}: {reason}"
+        reason = "no readable reason was given"
+    return f"the API server returned {status}: {reason}"

@@ -34,7 +34,7 @@ class Overrides:
 
     def force(self, upstream: str, key: str, to: str, why: str) -> None:
         """Have a backend up, down, or as everybody else sees it."""
-        assert to in WORDS, "the admin reads the word"
+        assert to in WORDS, "the admin API validates the value"
         of_upstream = dict(self.forced.get(upstream, {}))
         before = of_upstream.pop(key, AUTO)
         if to == before:
@@ -45,9 +45,9 @@ class Overrides:
         if of_upstream:
             forced[upstream] = of_upstream
         self.forced = forced
-        words = f"forced {to}, on this instance alone"
+        words = f"forced {to} on this instance only"
         if to == AUTO:
-            words = f"as the group sees it again, no longer forced {before}"
+            words = f"no longer forced {before} and follows the cluster state again"
         about = {"upstream": upstream, "backend": key}
         log.warning("%s/%s is %s%s", upstream, key, words, why, extra=about)
         self._on_change()

@@ -50,15 +50,19 @@ OF_THE_HOST = frozenset({400, 403, 404, 421})  # What servers say to a Host that
 
 # By OpenSSL's numbers of what was wrong, and by its words for why there is no TLS.
 _CERTIFICATE_CURES = {
-    **dict.fromkeys((18, 19, 20, 21), "; name who signed it in the upstream's tls.ca"),
-    **dict.fromkeys((62, 64), "; say whom it is for in the upstream's tls.server_name"),
+    **dict.fromkeys(
+        (18, 19, 20, 21), "; set the upstream's tls.ca to the CA that signed the certificate"
+    ),
+    **dict.fromkeys((62, 64), "; set the upstream's tls.server_name to a name in the certificate"),
 }
-_NO_TLS_THERE = "; if that port speaks plain HTTP, leave out https://, or set health.tls = false"
-_NAME_IT = "; if it knows no such name, set the upstream's tls.server_name"
+_NO_TLS_THERE = "; if that port uses plain HTTP, remove https:// or set health.tls = false"
+_NAME_IT = "; if the backend requires a different SNI name, set the upstream's tls.server_name"
 _TLS_CURES = {
     "WRONG_VERSION_NUMBER": _NO_TLS_THERE,
     "RECORD_LAYER_FAILURE": _NO_TLS_THERE,
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "; show it one: the upstream's tls.cert and tls.key",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": (
+        "; configure a client certificate with the upstream's tls.cert and tls.key"
+    ),
     "TLSV1_UNRECOGNIZED_NAME": _NAME_IT,
     "TLSV1_ALERT_INTERNAL_ERROR": _NAME_IT,
 }
@@ -150,13 +154,13 @@ class ProbeClient:
         except aiohttp.ClientConnectorError as error:
             reason, lacking = _words(error.os_error), _is_own_lack(error.os_error, subject)
         except aiohttp.ServerDisconnectedError:
-            reason = "closed the connection without an answer"
+            reason = "the backend closed the connection without a response"
             if subject.tls is None:
-                reason += "; if it speaks TLS, write its address with https://"
+                reason += "; if the backend uses TLS, prefix its address with https://"
         except (aiohttp.ClientResponseError, aiohttp.ClientPayloadError) as error:
-            reason = f"not a valid answer: {error}"
+            reason = f"invalid response: {error}"
             if re.search(TLS_ALERT, reason):
-                reason = "it answers in TLS: write its address with https://"
+                reason = "the backend uses TLS: prefix its address with https://"
         except OSError as error:
             reason, lacking = _words(error), _is_own_lack(error, subject)
         except aiohttp.ClientError as error:
@@ -198,7 +202,7 @@ async def _ask_plugin(subject: Subject, code: Mapping[str, str]) -> ProbeResult:
         return ProbeResult(False, f"plugin check {name}: {error.message}"[:REASON_MAX])
     except FAILURES as error:  # Whatever it raises: that is how it says no.
         return ProbeResult(False, described(error)[:REASON_MAX])
-    return ProbeResult(True, f"{name} is content")
+    return ProbeResult(True, f"{name} passed")
 
 
 def _session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
@@ -248,13 +252,13 @@ async def _judge(
         if not any(first <= status <= last for first, last in check.expected):
             reason = f"status {status}, expected {check.expect}"
             if status == 400 and subject.tls is None and await _holds(response, PLAIN_TO_TLS):
-                reason += "; it wants TLS: write its address with https://"
+                reason += "; the backend requires TLS: prefix its address with https://"
             else:
                 reason += _host_hint(subject, status)
             return ProbeResult(False, reason[:REASON_MAX])
         if check.body is not None and not await _holds(response, re.escape(check.body.encode())):
             return ProbeResult(
-                False, f"status {status}, but the body lacks {check.body!r}"[:REASON_MAX]
+                False, f"status {status}, but the body does not contain {check.body!r}"[:REASON_MAX]
             )
         response.close()  # Unread: the rest is of no interest.
         return ProbeResult(True, f"status {status}{_way(response)}"[:REASON_MAX])
@@ -284,11 +288,11 @@ def _way(response: aiohttp.ClientResponse) -> str:
 def _host_hint(subject: Subject, status: int) -> str:
     host = subject.check.host or subject.host
     if status == 421 and subject.tls is not None and site_in(host.encode()) != subject.name:
-        names = f"TLS asked for {subject.name}, and Host for {host}"
-        return f'; {names}: the upstream\'s tls.server_name = "host" makes them one'
+        names = f"the TLS server name was {subject.name}, but the Host header was {host}"
+        return f'; {names}: set the upstream\'s tls.server_name = "host" to make them match'
     if status not in OF_THE_HOST or subject.check.host:
         return ""
-    return f"; Host was {subject.host}: if it goes by another, set health.host"
+    return f"; the Host header was {subject.host}: if the backend expects another, set health.host"
 
 
 async def _holds(response: aiohttp.ClientResponse, wanted: bytes) -> bool:
@@ -337,7 +341,7 @@ async def _ask_in_http2(subject: Subject, stage: _Stage) -> ProbeResult:
         reason = f"status {answer.status}, expected {check.expect}"
         return ProbeResult(False, (reason + _host_hint(subject, answer.status))[:REASON_MAX])
     if check.body is not None and check.body.encode() not in answer.body:
-        return ProbeResult(False, f"the body lacks {check.body!r}"[:REASON_MAX])
+        return ProbeResult(False, f"the body does not contain {check.body!r}"[:REASON_MAX])
     return ProbeResult(True, f"status {answer.status}")
 
 
@@ -412,11 +416,13 @@ def _is_own_lack(error: OSError, subject: Subject) -> bool:
 def _words(error: Exception) -> str:
     """What the system said, as short as it says it, and what may help where TLS fails."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        words = f"the certificate is not accepted: {error.verify_message.rstrip('.')}"
+        words = f"certificate verification failed: {error.verify_message.rstrip('.')}"
         return words + _CERTIFICATE_CURES.get(error.verify_code, "")
     if isinstance(error, ssl.SSLError):
         reason = error.reason or str(error)
-        return f"no TLS: {reason.replace('_', ' ').lower()}" + _TLS_CURES.get(reason, "")
+        return f"TLS handshake failed: {reason.replace('_', ' ').lower()}" + _TLS_CURES.get(
+            reason, ""
+        )
     if not isinstance(error, OSError) or error.errno is None:
         return str(error)
     if error.errno == errno.ENOENT:

@@ -176,8 +176,8 @@ def _silence(error: TimeoutError, seconds: float) -> str:
     """Say what did not come in time: a connection that is dropped on its way, or an answer."""
     # Its cause would be the same, but Debian 12's Python names none.
     if UNCONNECTED in getattr(error.__context__, "__notes__", ()):
-        return f"no connection within {seconds:g}s: a firewall, or too much to accept?"
-    return f"no answer within {seconds:g}s"
+        return f"no connection within {seconds:g}s: check for a firewall or an overloaded backend"
+    return f"no response within {seconds:g}s"
 
 
 class Prober:
@@ -336,9 +336,12 @@ class Prober:
         if task.cancelled():
             return
         bug = task.exception()
-        assert bug is not None, "a watch goes on until it is cancelled"
+        assert bug is not None, "a watch runs until it is cancelled"
         subject = watch.subject
-        error = OurError(f"the probes of {subject.upstream}/{subject.endpoint} failed")
+        error = OurError(
+            f"the health checks of {subject.upstream}/{subject.endpoint} failed with an internal "
+            "error"
+        )
         error.__cause__ = bug
         self._loop.call_exception_handler({"message": error.message, "exception": error})
         if self._watches.get((subject.upstream, subject.endpoint)) is watch:
@@ -390,15 +393,16 @@ class Prober:
         if self._loop.time() >= self._lacking_at + LACKING_AGAIN:
             self._lacking_at = self._loop.time()
             log.warning(
-                "backends can't be checked from here, and stay as they are: %s/%s: %s",
+                "cannot run health checks from this instance, so backends keep their health "
+                "status: %s/%s: %s",
                 *(subject.upstream, subject.endpoint, reason),
             )
 
     def _warn_of_way(self, subject: Subject, reason: str) -> None:
         """A page that asks for a login, or for patience, is all that some checks see of a fault."""
         log.warning(
-            "%s/%s passes its check by another answer than before: %s; if that is none, set"
-            ' health.expect = "200-299"',
+            "%s/%s still passes its health check, but the response changed: %s; to treat this as "
+            'a failure, set health.expect = "200-299"',
             *(subject.upstream, subject.endpoint, reason),
             extra={"upstream": subject.upstream, "backend": subject.endpoint},
         )

@@ -190,7 +190,7 @@ class Resolver:
         if task.cancelled() or self._tasks.get(host) is not task:
             return
         bug = task.exception()
-        assert bug is not None, "a name is asked for until that is cancelled"
+        assert bug is not None, "lookups run until they are cancelled"
         self._loop.call_exception_handler(
             {"message": f"the lookups of {host} failed; this is a bug", "exception": bug}
         )
@@ -242,7 +242,7 @@ class Resolver:
 
     def _note_answer(self, host: str, found: DnsAnswer) -> None:
         if self.errors.pop(host, None) is not None:
-            log.info("%s is resolved again", host)
+            log.info("%s resolves again", host)
         kept = tuple(
             each
             for each in self._unconfirmed.pop(host, ())
@@ -280,7 +280,7 @@ class Resolver:
             words = ", ".join(unused[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
             self._unused[host] = f"not used: {words}"
             if not before:
-                log.warning("of what %s stands for is %s", host, self._unused[host])
+                log.warning("some addresses of %s are %s", host, self._unused[host])
 
     def _note_failure(self, host: str, error: LookupFailedError) -> None:
         reason = error.strerror or str(error)
@@ -294,9 +294,13 @@ class Resolver:
             self._gone.pop(host, None)
         if over and self._answers.pop(host, ()):
             self._unconfirmed.pop(host, None)
-            log.warning("%s: its last addresses are given up: %s", host, reason)
+            log.warning("%s: discarding its last known addresses: %s", host, reason)
         elif self.errors.get(host) != reason:
-            kept = "its last addresses stay" if self._answers.get(host) else "it has no address"
+            kept = (
+                "keeping its last known addresses"
+                if self._answers.get(host)
+                else "it has no address"
+            )
             log.warning("%s cannot be resolved: %s; %s", host, reason, kept)
         self.errors[host] = reason
 
@@ -321,7 +325,7 @@ class Resolver:
 def _host(address: str) -> str:
     """What to ask for: a host, or the whole address of a service."""
     if not is_name(address):
-        raise OperatorError(f"{address} is no name", "only names are resolved")
+        raise OperatorError(f"{address} is not a hostname", "only hostnames can be resolved")
     if _is_service(address):
         return address
     return address.removeprefix(HTTPS).rpartition(":")[0]

@@ -16,10 +16,10 @@ from lb.renames import public_name
 
 ASK_SECONDS_MAX = 2.0
 MEND_TLS = (
-    "see that the clocks are right, and renew what has ended: "
-    "`lb cluster cert NAME --ca-dir DIR --renew`"
+    "check the system clocks, and renew any expired certificate with `lb cluster cert NAME "
+    "--ca-dir DIR --renew`"
 )
-MEND_NAMES = "mend the name service, or write its address into /etc/hosts"
+MEND_NAMES = "fix DNS resolution, or add the member's address to /etc/hosts"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +50,16 @@ async def look_for(peers: Peers, member: Member, ours: OwnPlace) -> Sign | None:
         said = await peers.call(member.address, "who", {}, ASK_SECONDS_MAX)
     except PeerRefused as error:
         hint = f" ({error.hint})" if error.hint else ""
-        return Sign(f"it refuses us: {error.message}{hint}", votes=error.code != "not-admitted")
+        return Sign(
+            f"the member rejects this instance: {error.message}{hint}",
+            votes=error.code != "not-admitted",
+        )
     except PeerUnreachable as error:
         if error.nameless:
-            return Sign(f"it may run, but {error.message}; {MEND_NAMES}")
-        return Sign(f"it runs, but {error.message}; {MEND_TLS}") if error.there else None
+            return Sign(f"the member may be running, but {error.message}; {MEND_NAMES}")
+        return (
+            Sign(f"the member is running, but {error.message}; {MEND_TLS}") if error.there else None
+        )
     except PeerTimeout:
         return None
     if said["name"] != member.name:
@@ -67,16 +72,22 @@ def sign_in(said: Mapping[str, Any], ours: OwnPlace) -> Sign:
     """Read what a member says of itself."""
     if said.get("store") and said["store"] != ours.store:
         return Sign(
-            f"the registry has moved to {said['store']}: name that in cluster.store here, too, and "
-            "`lb reload`"
+            f"the registry was migrated to {said['store']}: set cluster.store to that value on "
+            "this instance too, and run `lb reload`"
         )
     if trouble := said.get("trouble"):
-        why = f"it takes no part ({public_name(trouble)}), and `lb cluster status` there says why"
+        why = (
+            f"the member is not participating ({public_name(trouble)}); run `lb cluster status` "
+            "on it for details"
+        )
         return Sign(why, votes=False, stuck=True)
     if said.get("group", ours.group) != ours.group:
         if said["group"]:
-            return Sign(f"it is in group {said['group']}", votes=False)
-        return Sign("it has no place in the group, and `lb cluster status` there says why", False)
+            return Sign(f"the member belongs to a different cluster, {said['group']}", votes=False)
+        return Sign(
+            "the instance has not joined the cluster; run `lb cluster status` on it for details",
+            False,
+        )
     return Sign("")
 
 
@@ -93,5 +104,7 @@ def without_quorum(signs: Mapping[str, Sign], voters: Iterable[str]) -> str:
     """Say why nobody leads, as far as members that run tell; `voters` are all others."""
     told = in_words(signs)
     if signs and all(sign.stuck for sign in signs.values()):
-        told += f"; if it can't be mended: `lb cluster recover --lost {','.join(sorted(voters))}`"
+        told += (
+            f"; if this cannot be fixed, run `lb cluster recover --lost {','.join(sorted(voters))}`"
+        )
     return told

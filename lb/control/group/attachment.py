@@ -38,7 +38,7 @@ class Attachment(Formation):
 
     async def _look_around(self) -> None:
         group, config = self._group, self._group.config()
-        assert config is not None, "whoever has a store has a [cluster]"
+        assert config is not None, "a store requires a [cluster] table"
         journal = await asyncio.to_thread(journal_of, config)
         replica: JournalReplica | None = None
         try:
@@ -71,7 +71,9 @@ class Attachment(Formation):
         await journal.save(Replay(registry).frozen().encode(), 0, 0)
         replay = await read_snapshot(journal)
         if replay is None:
-            raise StoreError("the store has lost what was just written", "see its own log")
+            raise StoreError(
+                "the store lost data that was just written to it", "check the store's log"
+            )
         return replay
 
     def _known(self) -> Registry | None:
@@ -83,8 +85,8 @@ class Attachment(Formation):
         if others:
             names = ", ".join(sorted(others))
             raise StoreError(
-                f"the store is empty, and this instance has a group with {names}",
-                "`lb store migrate --to URL` on a running instance of that group comes first",
+                f"the store is empty, but this instance is in a cluster with {names}",
+                "first run `lb store migrate --to URL` on a running instance of that cluster",
             )
         if read is not None and (kept is None or kept.revision < read.revision):
             return read
@@ -97,13 +99,14 @@ class Attachment(Formation):
         if identity is not None and identity.standing is MemberStage.MEMBER:
             if identity.group != registry.id:
                 raise StoreError(
-                    f"the store holds group {registry.id}, and this is one of {identity.group}",
-                    "see cluster.store; if it is right, stop this instance, remove member.json and "
-                    "raft/ in its data_dir, and start it again",
+                    f"the store holds cluster {registry.id}, but this instance belongs to cluster "
+                    f"{identity.group}",
+                    "check cluster.store; if it is correct, stop this instance, remove "
+                    "member.json and raft/ from its data_dir, and start it again",
                 )
             if identity.member in registry.removed:
                 self._group.note_removed()
-                raise StoreError("this instance was removed from the group")
+                raise StoreError("this instance was removed from the cluster")
             return identity
         return MemberIdentity(registry.id, new_member(), MemberStage.MEMBER)
 
@@ -118,7 +121,7 @@ class Attachment(Formation):
             return
         above = registry.revision - routed.kept.revision
         if above < 0 or (above < LEAP and not replica.has_read(routed.place)):
-            raise _gone_back(registry, f"here is {routed.kept.revision}")
+            raise _gone_back(registry, f"this instance has seen revision {routed.kept.revision}")
 
     async def _require_newest(self, replica: JournalReplica) -> None:
         """Nor must one that is older than what others know: we may have been away meanwhile."""
@@ -130,7 +133,7 @@ class Attachment(Formation):
         if newest > replica.registry.revision:
             await replica.confirm()  # Something may have been written since.
             if newest > replica.registry.revision:
-                raise _gone_back(replica.registry, f"others know revision {newest}")
+                raise _gone_back(replica.registry, f"other members have seen revision {newest}")
 
     async def _join_by(self, replica: JournalReplica, identity: MemberIdentity) -> None:
         """Be a member, under a name that nobody else who lives has."""
@@ -153,25 +156,27 @@ class Attachment(Formation):
         if answer is not None and answer.name == before.name:
             self._silent_since = 0.0
             raise StoreError(
-                f"the name {before.name} is taken: an instance at {before.address} has it",
-                "give this instance another node.name",
+                f"the name {before.name} is already used by the instance at {before.address}",
+                "set a different node.name on this instance",
             )
         self._silent_since = self._silent_since or now
         if now < self._silent_since + SILENT_SECONDS:
             raise StoreError(
-                f"the name {before.name} is taken by {before.address}, which does not answer",
-                f"if it is gone, this instance takes its place after {SILENT_SECONDS:.0f} s",
+                f"the name {before.name} is already used by the instance at {before.address}, "
+                "which is not responding",
+                "if that instance stays down, this instance replaces it after "
+                f"{SILENT_SECONDS:.0f} s",
             )
 
 
 def _gone_back(registry: Registry, known: str) -> StoreError:
     return StoreError(
-        f"the store has gone back to revision {registry.revision}, and {known}: it was restored "
-        "from a backup, or has lost writes",
-        "to go on with what an instance has, name another path of the store in cluster.store, "
-        "there first, and `lb reload`; to go by the store, restart one without the "
-        "last-good.json in its "
-        "data_dir, and `lb cluster bump-revision` there: the others follow",
+        f"the store went back to revision {registry.revision}, but {known}: the store was "
+        "restored from a backup or has lost writes",
+        "to keep an instance's data, set cluster.store to a new path in the store and run `lb "
+        "reload`, starting with that instance; to keep the store's data, stop one instance, "
+        "remove last-good.json from its data_dir, start it, and run `lb cluster bump-revision` on "
+        "it (the other instances follow automatically)",
     )
 
 

@@ -21,7 +21,7 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
     """Make what we have a new group of one. Workers go on meanwhile, and after."""
     replica = group.replica
     if replica is None or group.trouble is not None or group.identity is None:
-        raise RefusedError("conflict", "this instance takes no part in a group")
+        raise RefusedError("conflict", "this instance is not participating in a cluster")
     registry = replica.registry
     if group.registry.id == registry.id:
         registry = group.registry  # The log may not know yet that its newest entries count.
@@ -30,7 +30,7 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
     if set(lost) != set(voters):
         raise RefusedError(
             "conflict",
-            f"every other voter must be named as lost: {', '.join(sorted(voters)) or 'none'}",
+            f"--lost must list all other voters: {', '.join(sorted(voters)) or 'none'}",
         )
     peers, ours = group.peers, group.place
     looks = [look_for(peers, each, ours) for each in voters.values()] if peers else []
@@ -40,13 +40,14 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
         names = f"{', '.join(sorted(able))} {'is' if len(able) == 1 else 'are'}"
         raise RefusedError(
             "conflict",
-            f"{names} not lost: {in_words(able) or 'there is an answer, and a vote'}",
-            "mend what stands between them; if too few are left all the same, stop all but one, "
-            "recover that, and have the others join anew, without the raft/ in their data_dir",
+            f"{names} not lost: {in_words(able) or 'still responding and able to vote'}",
+            "fix the connection between the members; if there is still no quorum, stop all "
+            "members but one, recover that one, then remove raft/ from the data_dir of the others "
+            "and start them to rejoin",
         )
     if group.replica is not replica:
-        hint = "`lb cluster status` shows what it came to"
-        raise RefusedError("conflict", "somebody else has just had it recovered", hint)
+        hint = "run `lb cluster status` to see the result"
+        raise RefusedError("conflict", "another request has just recovered the cluster", hint)
     identity = group.identity
     await group.end_replica()
     aside = ""
@@ -58,8 +59,10 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
             await asyncio.to_thread(group.files.put_back, aside, identity)
         await group.begin(identity)
         if isinstance(error, OSError):
-            why = f"{group.files.log_path} can't be put aside: {reason_of(error)}"
-            raise RefusedError("conflict", why, "see to the disk of node.data_dir") from error
+            why = f"cannot move {group.files.log_path} aside: {reason_of(error)}"
+            raise RefusedError(
+                "conflict", why, "check the disk that holds node.data_dir"
+            ) from error
         raise
     alive = {name: sign.why for name, sign in here.items()}
     told = {"cluster": group.registry.id, "revision": group.registry.revision}

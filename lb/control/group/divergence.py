@@ -43,9 +43,10 @@ class Comparison:
         if not self.open:
             return ""
         return (
-            f"the registries of {own} and {', '.join(self.others)} differ as of revision "
-            f"{self.open}, and no majority of voters says which is right: compare `lb cluster "
-            "backup` of each; stop the wrong one, remove raft/ in its data_dir, and start it again"
+            f"the registries of {own} and {', '.join(self.others)} differ at revision "
+            f"{self.open}, and neither version has a majority of voters: compare the output of "
+            "`lb cluster backup` on each member; then stop the incorrect member, remove raft/ "
+            "from its data_dir, and start it again"
         )
 
 

@@ -102,13 +102,13 @@ def went_back(node: Node) -> str:
     """Say by what it shows that a core's log is not the one that it should be; empty: nothing."""
     if node.has_forgotten:
         return (
-            "its log has gone back: its data_dir was restored from an older copy, or its disk "
-            "has lost what it had written"
+            "this member's log has lost entries: its data_dir was restored from an older copy, or "
+            "its disk lost writes"
         )
     if node.is_contradicted:
         return (
-            "it has decided on entries that most voters have otherwise: their disks or its own "
-            "were restored from copies of different times"
+            "this member committed entries that conflict with those of most voters: the members' "
+            "disks were restored from copies taken at different times"
         )
     return ""
 
@@ -118,8 +118,9 @@ def dispute(node: Node) -> str:
     if node.leader != NOBODY or PassedOver.CONTRADICTS not in node.ledger.passed_over:
         return ""
     return (
-        "another member has decided on the same entries otherwise, as after copies of different "
-        "times were put back: start the others, and those with fewer voters stop by themselves"
+        "another member committed conflicting entries, probably because disks were restored from "
+        "copies taken at different times: start the remaining members, and the side with fewer "
+        "voters stops automatically"
     )
 
 

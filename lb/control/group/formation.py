@@ -93,21 +93,24 @@ def decide(
     held = {answer.group for answer in answers.values() if answer.group}
     if len(held) > 1:
         where = ", ".join(
-            f"{answer.name} ({address}) holds {answer.group}"
+            f"{answer.name} ({address}) is in cluster {answer.group}"
             for address, answer in sorted(answers.items())
             if answer.group
         )
         return Wait(
-            why=f"there are two groups: {where}; decide which is right, and on each member of "
-            "the other stop it, remove raft/ in its data_dir, and start it again"
+            why=f"found two separate clusters: {where}; choose one to keep, then stop each member "
+            "of the other, remove raft/ from its data_dir, and start it again"
         )
     if held:
         group = held.pop()
         leaders = sorted({a.leader for a in answers.values() if a.group == group and a.leader})
         if leaders:
             return Join(group, leaders[0])
-        why = "it has none just now, and `lb cluster status` on one of its members says what to do"
-        return Wait(("the group's leader",), why)
+        why = (
+            "the cluster currently has no leader; run `lb cluster status` on one of its members "
+            "for advice"
+        )
+        return Wait(("the cluster leader",), why)
     return _decide_first(own, listed, others, answers, known)
 
 
@@ -121,22 +124,30 @@ def _decide_first(
     """Nobody who answered holds a group."""
     if own not in listed:
         if listed:
-            return Wait(tuple(listed), f'"{own}" is not among cluster.members, so it can only join')
-        return Wait(others, "none of these holds a group yet")
+            return Wait(
+                tuple(listed),
+                f'"{own}" is not listed in cluster.members, so it can only join an existing '
+                "cluster",
+            )
+        return Wait(others, "none of these instances is in a cluster yet")
     missing = []
     for name, address in sorted(listed.items()):
         answer = answers.get(address)
         if name != own and answer is None:
             missing.append(name)
         elif name != own and answer is not None and answer.name != name:
-            why = f'{address} should be "{name}" and says that it is "{answer.name}"'
+            why = f'expected "{name}" at {address}, but that instance is named "{answer.name}"'
             return Wait((name,), why)
     if missing:
         return Wait(tuple(missing))
     # After all logs were lost, who remembers most; else the one whose name sorts first.
     remembers = {name: answers[at].knows[1] for name, at in listed.items() if name != own}
     first = min(listed, key=lambda name: (-(remembers | {own: known})[name], name))
-    return FoundGroup() if first == own else Wait((first,), f'"{first}" is to found the group')
+    return (
+        FoundGroup()
+        if first == own
+        else Wait((first,), f'"{first}" is responsible for bootstrapping the cluster')
+    )
 
 
 log = logging.getLogger(__name__)
@@ -170,7 +181,9 @@ class Formation:
             rule = (config.election if config else None) or ELECTION
             await self.begin_anew(Registry(id=new_group(), level=level or LEVEL, election=rule))
         else:
-            log.warning("the log is gone: founding anew from the last good registry")
+            log.warning(
+                "the cluster log is missing: bootstrapping again from the last good registry"
+            )
             await self.begin_anew(after_disaster(kept, self._group.wall()))
 
     async def found_now(self, seconds: float) -> bool:
@@ -187,8 +200,8 @@ class Formation:
         wanted = config.election if config else None
         if wanted not in (None, registry.election) and registry.members:
             log.warning(
-                'cluster.election is "%s" in the config file, and the group elects by "%s": that '
-                "changes once the files of all members say so",
+                'cluster.election is "%s" in the config file, but the cluster uses "%s": the '
+                "algorithm changes once the config files of all members agree",
                 wanted,
                 registry.election,
             )
@@ -205,7 +218,7 @@ class Formation:
         registry = replace(before, members={member: own}, removed=())
         await group.begin(await asyncio.to_thread(group.files.found, before.id, registry, member))
         if group.config() is not None:
-            log.info("founded group %s", before.id)
+            log.info("bootstrapped cluster %s", before.id)
 
     async def run(self) -> None:
         """Ask the others until it is clear what to do, then found or join."""
@@ -221,7 +234,7 @@ class Formation:
 
     async def _look_around(self) -> None:
         group, config = self._group, self._group.config()
-        assert config is not None, "an instance alone has nobody to ask"
+        assert config is not None, "a standalone instance has no peers"
         answers = await self._ask_who(config)
         self.heard = self.heard or bool(answers)
         self.comes_late = any(answer.group for answer in answers.values())
@@ -248,20 +261,22 @@ class Formation:
             why = f"{decision.why} ({why})"
         elif set(decision.for_) <= set(config.members):
             why += (
-                "; start them, or mend what keeps them away; if one will never come, "
-                "`lb cluster bootstrap` goes on without (first start only)"
+                "; start them or fix the connection to them; if one will never start, run `lb "
+                "cluster bootstrap` to continue without it (first start only)"
             )
         return replace(decision, why=why)
 
     def _require_wanted(self) -> None:
         """Take no place that a reload has left while we asked for it: there is another by now."""
         if self._group.formation is not self:
-            raise OperatorError("the config names another place by now")
+            raise OperatorError(
+                "a reload changed the cluster settings while this instance was joining"
+            )
 
     def _wait(self, decision: Wait) -> None:
         if decision != self.waiting:
             why = f": {decision.why}" if decision.why else ""
-            log.info("forming a group: waiting for %s%s", ", ".join(decision.for_) or "you", why)
+            log.info("forming a cluster: waiting for %s%s", ", ".join(decision.for_) or "you", why)
         self.waiting = decision
 
     async def _ask_who(self, config: GroupConfig) -> dict[str, WhoReply]:
@@ -302,7 +317,7 @@ class Formation:
         await group.begin(await asyncio.to_thread(group.files.join, identity))
         others = [each for each in said["members"] if each[0] != identity.member]
         group.peers.meet({id_: (name, address) for id_, name, address in others})
-        log.info("joined group %s", identity.group)
+        log.info("joined cluster %s", identity.group)
 
     def _applicant(self, *, anew: bool = False) -> MemberIdentity:
         """Return as whom we ask to be taken in: the same one until we are, or are refused."""

@@ -63,12 +63,14 @@ LEAD_SECONDS_MAX = 3.0  # For an instance alone to lead itself, at a start.
 TRANSFER_SECONDS_MAX = 1.0
 
 WENT_BACK = (
-    "the log of this instance has gone back: last-good.json, beside it, knows more of the same "
-    "group; a disk has lost writes, or raft/ was put back from an older copy"
+    "this instance's cluster log is older than its last-good.json: the disk lost writes, or raft/ "
+    "was restored from an older copy"
 )
-JOIN_ANEW = "stop this instance, remove raft/ in its data_dir, and start it: it joins anew"
+JOIN_ANEW = (
+    "to rejoin the cluster, stop this instance, remove raft/ from its data_dir, and start it again"
+)
 
-NO_VOTE: Final = "it has no vote in its group yet"
+NO_VOTE: Final = "this instance is not a voter in its cluster yet"
 FIRST_VOTE_SECONDS: Final = 60.0  # From a start, for which this keeps us unready.
 
 OnApplied = Callable[[Sequence[Applied]], None]
@@ -163,7 +165,7 @@ class Group:
                 return
             elif self.routed.is_of_one(identity.member):
                 aside = await asyncio.to_thread(self.files.set_aside, "older")
-                log.error("%s; it lies in %s", WENT_BACK, aside)
+                log.error("%s; the log was moved to %s", WENT_BACK, aside)
                 await self.formation.found(self.routed.kept)
             else:
                 why = f"{WENT_BACK}; {JOIN_ANEW}"
@@ -195,7 +197,7 @@ class Group:
         except OperatorError as error:
             if not serving:
                 raise
-            log.error("no other member can be met: %s", error.brief)
+            log.error("cannot connect to other cluster members: %s", error.brief)
             self.unmet = f"{error.message}; {error.hint}"
             self._tasks.begin(lambda: self._meet_others_later(sock))
 
@@ -212,7 +214,7 @@ class Group:
 
     async def _meet_others(self, sock: socket.socket) -> None:
         config = self.config()
-        assert config is not None, "an instance alone meets nobody"
+        assert config is not None, "a standalone instance has no peers"
         self._security = await asyncio.to_thread(security_of, config)
         self.peers = Peers(
             self._claim, self._security, self._hear, self._methods, self._admits, self._miss
@@ -233,7 +235,7 @@ class Group:
             security.adopt(security_of(config))
         before, self._store = self._store, _store_of(config)
         if self._store != before and self.trouble is None:
-            log.info("the registry is looked for in %s", config.store or "a log of our own")
+            log.info("registry location changed: now using %s", config.store or "the embedded log")
             self.formation = Attachment(self) if config.store else Formation(self)
             self._look_anew()
 
@@ -304,7 +306,10 @@ class Group:
             return self.files.of_log() if self.files.has_log else None
         if identity.standing is MemberStage.MEMBER:
             if not self.files.has_log:
-                log.warning("the log of member %x is gone: this is a new member", identity.member)
+                log.warning(
+                    "the log of member %x is missing: this instance continues as a new member",
+                    identity.member,
+                )
                 return None
             return identity
         if self.files.has_log:
@@ -367,7 +372,7 @@ class Group:
         """The store has another history than ours: go on by what we have, and look anew."""
         if self.replica is None or (self._leaving is not None and not self._leaving.done()):
             return  # We are only looking, or about to.
-        log.error("the group's store is not what it was: %s", why)
+        log.error("the external store changed unexpectedly: %s", why)
         self._look_anew()
 
     def _look_anew(self) -> None:
@@ -389,13 +394,15 @@ class Group:
     async def _give_up_log(self, why: str) -> None:
         """Go on without the log, by all that can be known from it, which outlives its removal."""
         if not await self.routed.salvage(await asyncio.to_thread(self.files.salvage)):
-            why += "; before that, save what it serves: `lb cluster backup FILE` to another disk"
+            why += (
+                "; before you do, save its registry to another disk with `lb cluster backup FILE`"
+            )
         self._give_up("damaged", why)
 
     def _give_up(self, state: str, detail: str) -> None:
         """Take no part from now on; what is routed by stays."""
         self.trouble = Trouble(state, detail)
-        log.error("this instance takes no part in its group: %s", detail)
+        log.error("this instance is not participating in its cluster: %s", detail)
         self._loop.call_soon(self._changed)
 
     # --- What others see ----------------------------------------------------------------------
@@ -460,7 +467,7 @@ class Group:
         member = self.registry.members.get(leader)
         met = self.peers.connected.get(leader) if self.peers else None
         name = member.name if member else met.name if met else f"member {leader:x}"
-        return f"{name} leads the group (term {self.replica.term})"
+        return f"{name} is the cluster leader (term {self.replica.term})"
 
     @property
     def own_id(self) -> int:
@@ -488,14 +495,14 @@ class Group:
         """Return our replica; NoQuorum if we take no part."""
         if self.trouble is not None:
             raise NoQuorum(
-                f"this instance takes no part in its group: {self.trouble.detail}",
-                "ask another instance, or see docs/how-to/clustering.md",
+                f"this instance is not participating in its cluster: {self.trouble.detail}",
+                "send the request to another instance, or see docs/how-to/clustering.md",
             )
         if self.replica is None:
             waiting = ", ".join(self.formation.waiting.for_)
             raise NoQuorum(
-                f"the group is still forming{f'; waiting for {waiting}' if waiting else ''}",
-                "start the others, or `lb cluster bootstrap`",
+                f"the cluster is still forming{f'; waiting for {waiting}' if waiting else ''}",
+                "start the other members, or run `lb cluster bootstrap`",
             )
         return self.replica
 
@@ -520,12 +527,14 @@ class Group:
         own = self._claim()
         if claim.group and own.group and claim.group != own.group:
             return (
-                f"{self.name} belongs to group {own.group}, {claim.name} to "
-                f"{claim.group}: stop the one that is wrong, remove raft/ in its data_dir, and "
-                "start it again"
+                f"{self.name} belongs to cluster {own.group}, but {claim.name} belongs to cluster "
+                f"{claim.group}: stop the instance that is in the wrong cluster, remove raft/ "
+                "from its data_dir, and start it again"
             )
         if claim.member in self.routed.registry.removed:
-            return f"{REMOVED} {claim.name}, as member {claim.member:x}, is no part of the group"
+            return (
+                f"{REMOVED} {claim.name} (member ID {claim.member:x}) is no longer in the cluster"
+            )
         return ""
 
     def _send(self, to: int, data: bytes) -> bool:
@@ -629,8 +638,8 @@ class Group:
         """We are no member any more: say so, and take no part."""
         if self.trouble is None:
             what = "member.json" if self._has_store else "raft/"
-            hint = f"stop this instance; to let it join again, remove {what} in its data_dir"
-            self._give_up("removed", f"it was removed from the group; {hint}")
+            hint = f"stop this instance; to rejoin, remove {what} from its data_dir"
+            self._give_up("removed", f"this instance was removed from the cluster; {hint}")
             self._leader = NOBODY
             self._leaving = self._loop.create_task(self.end_replica())
 

@@ -159,7 +159,7 @@ class JournalReplica:
     def halt(self, why: str, hint: str) -> None:
         if self.running:
             self._stop()
-            log.critical("this member of the group has stopped: %s; %s", why, hint)
+            log.critical("this cluster member has stopped: %s; %s", why, hint)
             self._outside.halted(why, hint)
 
     # --- What others see ----------------------------------------------------------------------
@@ -288,7 +288,9 @@ class JournalReplica:
     async def _append(self, item: Item) -> Applied:
         require_fits(item.size, self._queue.room, "store")
         if self._calls >= WAITING_MAX:
-            raise NotStored(f"{WAITING_MAX} writes wait already", "try again in a moment")
+            raise NotStored(
+                f"too many writes are queued (limit {WAITING_MAX})", "try again in a moment"
+            )
         if not self.running:
             raise self._no_answer()
         waiting = self._queue.put(item)
@@ -301,7 +303,7 @@ class JournalReplica:
         finally:
             self._calls -= 1
         if applied is None:
-            raise NotStored("another member leads the group by now", "try again in a moment")
+            raise NotStored("the cluster leader has changed", "try again in a moment")
         return applied
 
     def _say(self, item: Item) -> None:
@@ -310,11 +312,13 @@ class JournalReplica:
 
     def _no_answer(self) -> NoQuorum:
         if not self.running:
-            return NoQuorum("this member of the group has stopped", "look at `lb cluster status`")
-        why = self.complaint or "it does not answer in time"
+            return NoQuorum(
+                "this cluster member has stopped", "run `lb cluster status` for details"
+            )
+        why = self.complaint or "its responses time out"
         return NoQuorum(
-            f"the group's store can't decide: {why}",
-            "look at `lb cluster status`; traffic goes on meanwhile",
+            f"the external store is unavailable: {why}",
+            "run `lb cluster status` for details; traffic is still being served",
         )
 
     def _forget_sent(self) -> None:
@@ -432,7 +436,7 @@ class JournalReplica:
                             self._take(page)
                             await asyncio.sleep(0)
             except TimeoutError:
-                log.debug("the store's entries are read anew")
+                log.debug("reading the entries of the external store again")
             except EntriesGone:
                 await self._skip()
             except StoreError as error:
@@ -500,7 +504,7 @@ class JournalReplica:
         try:
             saved = await self._journal.snapshot()
             if saved is None:
-                self._stray("it holds nothing any more")
+                self._stray("the store is now empty")
                 return
             replay = await asyncio.to_thread(Replay.decode, saved.position, saved.data)
         except StoreError as error:
@@ -512,10 +516,13 @@ class JournalReplica:
             return
         ours, theirs = self._replay.registry, replay.registry
         if saved.position <= self._replay.position:
-            self._stray("it has other entries than those that were followed here")
+            self._stray("its entries differ from those that this instance has applied")
             return
         if theirs.id != ours.id or theirs.revision < ours.revision:
-            self._stray(f"it goes on from revision {theirs.revision}, and here is {ours.revision}")
+            self._stray(
+                f"its snapshot is at revision {theirs.revision}, but this instance is at revision "
+                f"{ours.revision}"
+            )
             return
         self._replay = replay
         self._forget_sent()  # A snapshot does not say what became of each.
@@ -531,7 +538,7 @@ class JournalReplica:
 
     def _complain(self, error: StoreError) -> None:
         if not self.complaint:
-            log.warning("the group's store can't be used: %s; %s", error.message, error.hint)
+            log.warning("cannot use the external store: %s; %s", error.message, error.hint)
         self.complaint = error.message
 
     def _look(self) -> None:
@@ -578,7 +585,7 @@ class JournalReplica:
         if self._is_full:
             self._say(Item(ItemKind.HERE, term=self.term))  # Does it take this?
         elif self.complaint:
-            log.info("the group's store answers again")
+            log.info("the external store is available again")
             self.complaint = ""
 
     def _see_to_leader(self) -> None:

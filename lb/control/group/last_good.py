@@ -57,11 +57,11 @@ class LastGood:
                 return None
             form, body = unseal(data)
             if form != LAST_GOOD_FORMAT:
-                raise DamagedError(f"format {form} is not known here")
+                raise DamagedError(f"this version does not support format {form}")
             registry, self.place = registry_from_plain(body["registry"]), tuple(body["place"])
             self.written_at = self._path.stat().st_mtime
         except (OSError, DamagedError, KeyError, TypeError, ValueError, AttributeError) as error:
-            log.warning("%s cannot be used: %s", self._path, reason_of(error))
+            log.warning("cannot load %s: %s", self._path, reason_of(error))
             return None
         self._written = (registry.id, registry.revision)
         return registry
@@ -92,7 +92,7 @@ class LastGood:
             self._disk.replace(self._path, seal(LAST_GOOD_FORMAT, body))
         except (OSError, UnsettledError) as error:
             if not self._failed:
-                log.warning("%s cannot be written: %s", self._path, reason_of(error))
+                log.warning("cannot write %s: %s", self._path, reason_of(error))
             self._failed = True
             return False
         self._failed = False

@@ -53,18 +53,20 @@ def on_leader(method: Call[P]) -> Call[P]:
         if group.member().leads:
             return await method(self, *given, **named)
         if group.peers is None or group.leader in (NOBODY, group.own_id):
-            raise NoQuorum("the group has no leader just now", "try again in a moment")
+            raise NoQuorum("the cluster currently has no leader", "try again in a moment")
         params = {"given": [to_plain(each) if isinstance(each, By) else each for each in given]}
         try:
             return await group.peers.call(group.leader, method.__name__, params, ASK_SECONDS_MAX)
         except PeerRefused as error:
             raise _raised_there(error) from None
         except PeerTimeout as error:
-            raise UnknownOutcome(f"the leader did not answer: {error.message}") from None
+            raise UnknownOutcome(f"the leader did not respond: {error.message}") from None
         except PeerUnreachable as error:
             if error.sent:
-                raise UnknownOutcome(f"the leader was lost: {error.message}") from None
-            raise NoQuorum(f"the leader can't be reached: {error.message}") from None
+                raise UnknownOutcome(
+                    f"lost the connection to the leader: {error.message}"
+                ) from None
+            raise NoQuorum(f"cannot reach the leader: {error.message}") from None
 
     return anywhere
 
@@ -90,7 +92,7 @@ class LeaderCalls:
             await replica.confirm()  # A follower may have answered what is not applied here yet.
             backend = leased()
         gone = RefusedError(
-            "not-found", f"{upstream} has no leased backend {key}", "register it again"
+            "not-found", f"{upstream} has no leased backend {key}", "register the backend again"
         )
         if backend is None:
             raise gone
@@ -127,29 +129,36 @@ class LeaderCalls:
         wanted = member_named(replica.registry, to) if to else leader_tasks.successor()
         if wanted is None:
             raise RefusedError(
-                "not-found", f"there is no member {to}" if to else "no other voter is up"
+                "not-found", f"member {to} does not exist" if to else "no other voter is up"
             )
         if wanted.id == replica.id:
             return {"leader": wanted.name}
         if wanted.id not in replica.status().conf.voters:
-            raise RefusedError("conflict", f"{wanted.name} is a learner and can't lead")
+            raise RefusedError(
+                "conflict", f"{wanted.name} is a learner and cannot become the leader"
+            )
         if not leader_tasks.is_up(wanted.id):
             raise RefusedError(
                 "conflict",
-                f"{wanted.name} is not heard, so it can't lead",
-                "`lb cluster status` shows who is",
+                f"{wanted.name} is unresponsive and cannot become the leader",
+                "run `lb cluster status` to see which members are up",
             )
         replica.transfer(wanted.id)
         patience = TRANSFER_SECONDS_MAX + ELECTION_SECONDS
         if await self._group.until(lambda: self._group.leader == wanted.id, patience):
             return {"leader": wanted.name}
-        raise NoQuorum(f"{wanted.name} has not taken over in time", "look at `lb cluster status`")
+        raise NoQuorum(
+            f"{wanted.name} did not become the leader in time",
+            "run `lb cluster status` for details",
+        )
 
     def leading(self) -> tuple[AnyReplica, LeaderTasks]:
         """Return what a leader works with; NoQuorum if we are none."""
         replica, leader_tasks = self._group.replica, self._group.leader_tasks
         if replica is None or leader_tasks is None or not replica.leads:
-            raise NoQuorum(f"{self._group.name} does not lead the group", "ask the leader")
+            raise NoQuorum(
+                f"{self._group.name} is not the cluster leader", "send the request to the leader"
+            )
         return replica, leader_tasks
 
     def for_leader(self) -> Mapping[str, Method]:
@@ -178,7 +187,9 @@ def refusing(method: Method) -> Method:
         try:
             return await method(claim, params)
         except (KeyError, TypeError, ValueError) as error:
-            raise CallRefused("bad-request", f"it makes no sense: {error!r}", "") from None
+            raise CallRefused(
+                "bad-request", f"malformed request from a peer: {error!r}", ""
+            ) from None
         except AccordError as error:
             code = getattr(error, "code", "conflict")
             raise CallRefused(code, error.message, error.hint) from None

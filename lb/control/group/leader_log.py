@@ -51,7 +51,7 @@ class LeaderLog:
         if not self._takes_part() or self.changes != changes:
             return
         log.warning(
-            "the group has had no leader for %d s, so nothing can be changed; traffic goes on; "
-            "`lb cluster status` says whom it misses",
+            "the cluster has had no leader for %d s: changes are rejected, but traffic is still "
+            "being served; run `lb cluster status` to see which members are unreachable",
             LEADERLESS_S,
         )

@@ -129,7 +129,9 @@ class LeaderTasks:
         self._watch_term()
         term = self._clocks.term
         if not term:
-            raise NoQuorum("the group's leader has only just begun", "try again in a moment")
+            raise NoQuorum(
+                "the cluster leader was just elected and is not ready yet", "try again in a moment"
+            )
         self._clocks.renew_lock(self._replica.registry, name, token, self._loop.time())
         await self._confirm_that_we_lead(term)
         return self._clocks.renew_lock(self._replica.registry, name, token, self._loop.time())
@@ -139,7 +141,7 @@ class LeaderTasks:
         await self._replica.confirm()
         leading = self._replica.term if self._replica.leads else 0
         if not self._clocks.still_leads(term, leading):
-            raise NoQuorum("the group has another leader by now", "try again in a moment")
+            raise NoQuorum("the cluster leader has changed", "try again in a moment")
 
     async def _end_what_is_due(self) -> None:
         """Propose the end of what nobody renews, and of what was said for a while."""
@@ -183,7 +185,7 @@ class LeaderTasks:
         try:
             yield
         except PROPOSAL_ERRORS as error:
-            log.debug("put off: %s", error.message)
+            log.debug("operation postponed: %s", error.message)
 
     def _watch_term(self) -> None:
         """Begin to time leases when we lead and know all that was decided before us; or end."""
@@ -239,7 +241,7 @@ class LeaderTasks:
                 continue
             if (silent := self._silent_for(member.id)) >= VOTER_SECONDS:
                 by = By(member=name, source="rollout")
-                no = f"{self._own} has not heard it for {silent:.0f} s"
+                no = f"{self._own} has received no message from this member for {silent:.0f} s"
                 vote = VoteOnRollout(rollout=rollout.id, by=by, at=self._wall(), no=no)
                 await replica.confirm()
                 await replica.propose(vote, replica.term)
@@ -258,7 +260,7 @@ class LeaderTasks:
 
     async def _give_vote(self, learner: Member) -> None:
         await self._decide(MemberChange.PROMOTE, learner, By(member=self._own, source="group"))
-        log.info("%s has caught up and has a vote now", learner.name)
+        log.info("member %s has caught up and is now a voter", learner.name)
 
     def _next_voter(self, voters: int) -> Member | None:
         """Return a learner that has caught up and wants a vote, where there are so many."""
@@ -286,14 +288,19 @@ class LeaderTasks:
                 return  # It asks again: our answer was lost.
             if member.id in self._replica.registry.removed:
                 raise RefusedError(
-                    "removed", "this id was removed from the group", "join under a fresh one"
+                    "removed",
+                    "this member ID was removed from the cluster",
+                    "join with a new member ID",
                 )
             if before is not None:
                 self._require_silent(before)
                 await self._decide(MemberChange.REMOVE, before, by)
-                log.warning("%s is replaced: its former self was not heard any more", before.name)
+                log.warning(
+                    "member %s joined with a new ID; removed its old, unresponsive entry",
+                    before.name,
+                )
             await self._decide(MemberChange.ADD_LEARNER, member, by)
-        log.info("%s (%s) has joined", member.name, member.address)
+        log.info("member %s (%s) has joined", member.name, member.address)
 
     async def remove(self, name: str, by: By, *, force: bool) -> None:
         """
@@ -304,11 +311,11 @@ class LeaderTasks:
         async with self._changing:
             member = member_named(self._replica.registry, name)
             if member is None:
-                raise RefusedError("not-found", f"the group has no member {name}")
+                raise RefusedError("not-found", f"the cluster has no member {name}")
             voters = self._replica.status().conf.voters
             if voters == {member.id}:
                 raise RefusedError(
-                    "conflict", f"{name} is the only voter", "there is no group then"
+                    "conflict", f"{name} is the only voter", "a cluster needs at least one voter"
                 )
             heir = self._next_voter(len(voters) - 1) if member.voter else None
             if heir is not None:
@@ -318,11 +325,12 @@ class LeaderTasks:
             if not force and member.voter and up * 2 <= len(left):
                 raise RefusedError(
                     "conflict",
-                    f"without {name} only {up} of {len(left)} voters would be up: no quorum",
-                    "bring the others up first, or repeat with force",
+                    f"removing {name} would lose the quorum: only {up} of {len(left)} voters "
+                    "would be up",
+                    "start the other voters first, or repeat with --force",
                 )
             await self._decide(MemberChange.REMOVE, member, by)
-        log.info("%s has been removed", name)
+        log.info("member %s has been removed", name)
 
     def is_up(self, member: int) -> bool:
         """Whether a member was heard within an election timeout."""
@@ -337,9 +345,10 @@ class LeaderTasks:
         if before.id == self._replica.id or silent < patience:
             raise RefusedError(
                 "name-taken",
-                f"the name {before.name} is taken: that member was heard {silent:.0f} s ago",
-                f"if it is gone for good, try again when it was silent for {patience:.0f} s; "
-                "else give this instance another node.name",
+                f"the name {before.name} is already used by a member that was active {silent:.0f} "
+                "s ago",
+                "if that member is permanently gone, try again after it has been unresponsive for "
+                f"{patience:.0f} s; otherwise set a different node.name on this instance",
             )
 
     async def _decide(self, what: MemberChange, member: Member, by: By) -> None:
@@ -404,5 +413,7 @@ class LeaderTasks:
         successor = self.successor(with_room=True)
         if successor is not None and self._replica.status().transferee == NOBODY:
             trouble = self._replica.disk_trouble
-            log.error("the disk %s: %s is to lead the group", trouble, successor.name)
+            log.error(
+                "the leader's disk %s: transferring leadership to %s", trouble, successor.name
+            )
             self._replica.transfer(successor.id)

@@ -106,8 +106,9 @@ class IdentityFiles:
             return MemberIdentity(body["group"], body["member"], standing, stopped)
         except (OSError, DamagedError, KeyError, TypeError, ValueError) as error:
             raise StartError(
-                f"{self._path} cannot be used: {reason_of(error)}",
-                f"remove it and {self.log_path}: this instance then joins under a new id",
+                f"cannot load {self._path}: {reason_of(error)}",
+                f"remove that file and {self.log_path}; this instance then rejoins with a new "
+                "member ID",
             ) from error
 
     def write(self, identity: MemberIdentity) -> None:
@@ -122,8 +123,8 @@ class IdentityFiles:
             self._disk.replace(self._path, seal(SEAT_FORMAT, body))
         except (OSError, UnsettledError) as error:
             raise StartError(
-                f"{self._path} cannot be written: {reason_of(error)}",
-                "see that node.data_dir is on a sound disk with room left, and ours to write",
+                f"cannot write {self._path}: {reason_of(error)}",
+                "check that node.data_dir is writable and on a working disk with free space",
             ) from error
 
     def stop(self, identity: MemberIdentity, why: str) -> MemberIdentity:
@@ -132,7 +133,10 @@ class IdentityFiles:
         try:
             self.write(identity)
         except StartError as error:
-            log.error("a restart will not know that this member has stopped: %s", error.brief)
+            log.error(
+                "cannot record that this member has stopped, so a restart will not detect it: %s",
+                error.brief,
+            )
         return identity
 
     def of_log(self) -> MemberIdentity:
@@ -154,8 +158,9 @@ class IdentityFiles:
             raise DamagedLog(
                 self.log_path,
                 0,
-                f"it is of member {ours.member:x} of group {ours.group}, and by {self._path} "
-                f"this is member {identity.member:x} of group {identity.group}",
+                f"the log belongs to member {ours.member:x} of cluster {ours.group}, but "
+                f"{self._path} identifies this instance as member {identity.member:x} of cluster "
+                f"{identity.group}",
             )
         return storage, recovered
 
@@ -179,7 +184,7 @@ class IdentityFiles:
                 ):
                     machine.apply(entry)
         except (OSError, AccordError) as error:
-            log.warning("nothing can be read back from %s: %s", self.log_path, reason_of(error))
+            log.warning("cannot recover any data from %s: %s", self.log_path, reason_of(error))
             return None
         return machine.registry
 
@@ -212,7 +217,9 @@ class IdentityFiles:
         """Be this member by way of a store. A log of our own is of no more use."""
         self.write(identity)
         if self.has_log:
-            log.info("the log is not used any more, and lies in %s", self.set_aside("moved"))
+            log.info(
+                "the embedded log is no longer used and was moved to %s", self.set_aside("moved")
+            )
 
     def set_aside(self, why: str) -> str:
         """Move a log out of the way, that is not to be used again; return its new name."""
@@ -222,7 +229,10 @@ class IdentityFiles:
                 self._files.rename(self.log_path, aside)
                 self._files.sync_directory(str(self._folder))
                 return aside
-        raise StartError(f"there are too many old logs beside {self.log_path}", "remove them")
+        raise StartError(
+            f"there are too many old log directories next to {self.log_path}",
+            "remove the old directories",
+        )
 
     def put_back(self, aside: str, identity: MemberIdentity) -> None:
         """Undo `set_aside`, and whatever was begun in its place."""

@@ -35,10 +35,10 @@ async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str
     """
     config, moved = group.config(), group.member().registry.moved
     if to == (OWN_LOGS if config is None or config.store is None else config.store):
-        raise RefusedError("conflict", f"the registry is in {to} already")
+        raise RefusedError("conflict", f"the registry is already stored in {to}")
     if moved and to not in ("", moved):  # Some may have gone over to there.
-        hint = "`lb store migrate --undo` comes first"
-        raise RefusedError("conflict", f"the registry has moved to {moved}", hint)
+        hint = "run `lb store migrate --undo` first"
+        raise RefusedError("conflict", f"the registry was migrated to {moved}", hint)
     if to == OWN_LOGS or (not to and moved in ("", OWN_LOGS)):
         return await _stop_writing(group, to, by)
     place = to or moved
@@ -77,7 +77,10 @@ async def _copy(group: Group, journal: Journal, version: int, by: By) -> dict[st
     copied = Replay(for_store(group.registry, group.wall())).frozen()
     try:
         if not await journal.save(await asyncio.to_thread(copied.encode), 0, version):
-            raise StoreError("somebody else has just begun there", "name another path")
+            raise StoreError(
+                "another cluster has just started using that location",
+                "choose a different path in the store",
+            )
     except AccordError:
         await _stop_writing(group, "", by)
         raise
@@ -93,13 +96,14 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
     if replay.registry.id != registry.id or await journal.newest():
         if undo:
             raise StoreError(
-                f"an instance has gone over to {registry.moved} already",
-                "have the others go over too; from there `lb store migrate --to members`"
-                " leads back",
+                f"an instance has already switched to {registry.moved}",
+                "switch the other instances too; you can then migrate back with `lb store migrate "
+                "--to members`",
             )
         raise StoreError(
-            f"there is a group's registry already, at revision {replay.registry.revision}",
-            "name another path after the servers, as in etcd://10.0.0.9/lb/two",
+            "the destination already holds a cluster's registry, at revision "
+            f"{replay.registry.revision}",
+            "specify a different path after the servers, for example etcd://10.0.0.9/lb/two",
         )
     return saved.version
 

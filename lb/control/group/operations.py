@@ -117,11 +117,11 @@ class GroupOperations(LeaderCalls):
             told = without_quorum(group.others.apart, voters - {group.name})
             told = group.unmet or group.others.stranger or told
             told = told or group.replica.dispute or group.others.dispute
-            return "no-quorum", f"there is no leader that could be reached{told and f': {told}'}"
+            return "no-quorum", f"no cluster leader is reachable{told and f': {told}'}"
         copies = group.peers.copies.refused_lately() if group.peers else ""
         others, moved = group.others, ""
         if group.registry.moved and (refusal := refuse_moved(group.registry).refusal):
-            moved = f"{refusal.detail}, so nothing can be changed here: {refusal.hint}"
+            moved = f"{refusal.detail}, so this instance rejects changes: {refusal.hint}"
         details = moved, self._full(), others.dispute, others.clocks, others.stranger, copies
         return "ok", "; ".join(filter(None, details))
 
@@ -149,7 +149,10 @@ class GroupOperations(LeaderCalls):
         known = sorted(self._troubles().items())
         stuck = ("", DISK_SILENT, DISK_FULL)
         names = ", ".join(name for name, it in known if it.get("full", "") not in stuck)
-        why = "the disk of node.data_dir is nearly full; make room, before nothing can be changed"
+        why = (
+            "the disk of node.data_dir is nearly full; free some space, or changes will soon be "
+            "rejected"
+        )
         return f"{names}: {why}" if names else ""
 
     def _troubles(self) -> dict[str, Plain]:
@@ -256,26 +259,28 @@ class GroupOperations(LeaderCalls):
         if known is not None:
             raise RefusedError(
                 "name-taken",
-                f"the group has a member {name} at {known.address}",
-                "remove it first, or give the new one another node.name",
+                f"the cluster already has a member {name} at {known.address}",
+                "remove that member first, or give the new instance a different node.name",
             )
         leader = group.registry.members.get(group.leader)
         if group.peers is None or leader is None:
-            raise NoQuorum("the group has no leader just now", "try again in a moment")
+            raise NoQuorum("the cluster currently has no leader", "try again in a moment")
         try:
             invitation = {"group": group.registry.id, "leader": leader.address}
             said = await group.peers.call(address, "invite", invitation, FOUND_SECONDS_MAX)
         except (PeerUnreachable, PeerTimeout) as error:
             raise RefusedError(
                 "not-found",
-                f"no instance that could join answers at {address}: {error.message}",
-                f'start one there with node.name = "{name}"'
-                f' and cluster.join = ["{leader.address}"]',
+                f"no instance that can join is responding at {address}: {error.message}",
+                f'start an instance at that address with node.name = "{name}" and cluster.join = '
+                f'["{leader.address}"]',
             ) from None
         except PeerRefused as error:
             raise RefusedError(error.code, error.message, error.hint) from None
         if said["name"] != name:
-            raise RefusedError("conflict", f'the instance at {address} is "{said["name"]}"')
+            raise RefusedError(
+                "conflict", f'the instance at {address} has a different name, "{said["name"]}"'
+            )
         return {"revision": group.registry.revision, "member": name, "state": "joining"}
 
     async def remove_member(self, name: str, by: By, *, force: bool) -> Plain:
@@ -299,11 +304,11 @@ class GroupOperations(LeaderCalls):
         group = self._group
         self._require_own_log("bootstrap")
         if group.replica is not None or group.trouble is not None:
-            raise RefusedError("conflict", "this instance belongs to a group already")
+            raise RefusedError("conflict", "this instance already belongs to a cluster")
         if not await group.formation.found_now(FOUND_SECONDS_MAX):
             waiting = group.formation.waiting
             why = waiting.why or f"waiting for {', '.join(waiting.for_)}"
-            raise RefusedError("conflict", f"it could not be founded: {why}")
+            raise RefusedError("conflict", f"cannot bootstrap the cluster: {why}")
         return {"cluster": group.registry.id, "revision": group.registry.revision}
 
     async def recover(self, lost: tuple[str, ...], by: By) -> Plain:
@@ -328,7 +333,8 @@ class GroupOperations(LeaderCalls):
         if config is not None and config.store is not None:
             raise RefusedError(
                 "in-a-store",
-                f"`lb cluster {what}` is for a log of our own, and this group's is in a store",
+                f"`lb cluster {what}` requires the embedded log, but this cluster uses an "
+                "external store",
                 "see docs/how-to/external-stores.md for what to do instead",
             )
 
@@ -390,13 +396,17 @@ class GroupOperations(LeaderCalls):
         replica, leader_tasks = self.leading()
         name, address, id_ = params["name"], params["address"], params["member"]
         if claim.name != name:
-            raise RefusedError("forbidden", f'"{claim.name}" asks to join as "{name}"')
+            raise RefusedError(
+                "forbidden",
+                f'instance "{claim.name}" cannot join under the different name "{name}"',
+            )
         now = replica.registry
         if claim.level < now.level:
             raise RefusedError(
                 "needs-upgrade",
-                f"{name} has feature level {claim.level}, and this group needs {now.level}",
-                f"upgrade {name} to the version that the others run",
+                f"{name} supports feature level {claim.level}, but this cluster requires level "
+                f"{now.level}",
+                f"upgrade {name} to the version that the other members run",
             )
         by = By(member=name, source="group")
         changed = replace(next(iter(now.members.values())).changed, by=by)
@@ -410,7 +420,7 @@ class GroupOperations(LeaderCalls):
     async def _invite(self, _: Claim, params: Plain) -> Plain:
         group = self._group
         if group.replica is not None or group.trouble is not None:
-            raise RefusedError("conflict", f"{group.name} belongs to a group already")
+            raise RefusedError("conflict", f"{group.name} already belongs to a cluster")
         group.formation.invite(params["leader"])
         return {"name": group.name}
 
@@ -425,11 +435,11 @@ def _ails(said: Plain) -> str:
     """Return why a member that lives can't be counted on, by what it says of itself; or nothing."""
     if said.get("trouble"):
         state = public_name(said["trouble"])
-        return f"takes no part ({state}), and `lb cluster status` there says why"
+        return f"is not participating ({state}); run `lb cluster status` on it for details"
     if said.get("full") == DISK_SILENT:
-        return "learns of no change until the disk of its node.data_dir answers again"
+        return "cannot apply changes until the disk of its node.data_dir responds again"
     if said.get("full") == DISK_FULL:
-        return "learns of no change until there is room on the disk of its node.data_dir"
+        return "cannot apply changes until the disk of its node.data_dir has free space"
     return ""
 
 
@@ -438,13 +448,14 @@ def _lost_voters(standing: GroupStanding, apart: Mapping[str, Sign]) -> str:
     silent = [each.name for each in standing.members if each.role == "voter" and each.silent]
     if not standing.quorum:
         silent = []  # Then there is more to say of them than this: see `lb cluster status`.
-    more = f"only {standing.spare} more" if standing.spare else "no other"
+    more = f"only {standing.spare} more" if standing.spare else "no more"
     found = [in_words({name: sign for name, sign in apart.items() if standing.quorum})]
     silent = [name for name in silent if name not in apart]
     if silent:
         found.append(
-            f"{', '.join(silent)}: not heard, and {more} of the voters may be lost; start it "
-            f"again, or, if it is gone for good, `lb cluster remove {silent[0]}`"
+            f"{', '.join(silent)}: unresponsive, and the cluster can lose {more} of its voters; "
+            "restart the member or, if it is permanently gone, run `lb cluster remove "
+            f"{silent[0]}`"
         )
     stuck = (f"{name} {why}" for name, why in standing.stuck.items() if name not in apart)
     return "; ".join(filter(None, [*found, *stuck]))

@@ -33,12 +33,13 @@ LEVEL_SECONDS_MAX = 3.0  # For members that were just upgraded to say so.
 LEVEL_EVERY = 0.1
 REMOVED = "removed:"  # How a refusal begins that is final.
 RUNS_ON = (
-    "it was removed from the group, and runs: it serves an old registry; stop it, or have it join"
-    " again: stop it, remove raft/ in its data_dir, start it"
+    "the instance was removed from the cluster but is still running with an outdated registry; "
+    "stop it, and to rejoin, remove raft/ from its data_dir and start it again"
 )
 ABSENT = (
-    "cluster.members names it, and the group does not have it; if it was removed and still runs, it"
-    " serves an old registry: stop it, or have it join again; if it is gone, take it out there"
+    "the instance is listed in cluster.members but is not in the cluster; if it was removed and "
+    "is still running, its registry is outdated, so stop it or make it rejoin; if it no longer "
+    "exists, remove it from cluster.members"
 )
 
 
@@ -117,16 +118,17 @@ class OtherMembers:
         if found.outvoted:
             names = ", ".join(found.others)
             why = (
-                f"its registry differs from that of most voters ({names}) as of revision "
-                f"{found.outvoted}: a disk went back in time, or this is a bug to report"
+                f"this member's registry differs from that of most voters ({names}) at revision "
+                f"{found.outvoted}: a disk was restored to an older state, or this is a bug that "
+                "you should report"
             )
         if not why:
             return
         hint = (
-            "`lb cluster backup FILE` here keeps what only it knows; to go on, stop it, remove "
-            "raft/ in its data_dir, and start it again"
+            "run `lb cluster backup FILE` on this instance to save its data; then stop it, remove "
+            "raft/ from its data_dir, and start it again"
         )
-        assert group.identity is not None, "who takes part is a member"
+        assert group.identity is not None, "a participating instance must be a member"
         replica.halt(why, hint)
         group.identity = await asyncio.to_thread(group.files.stop, group.identity, f"{why}; {hint}")
 
@@ -147,7 +149,9 @@ class OtherMembers:
         with suppress(*PROPOSAL_ERRORS):  # The next round tries again.
             await replica.confirm()  # Others may have applied what we have not yet.
             if (known := self._newest_known()) > replica.registry.revision:
-                log.error("a member knows revision %d, and the group's log does not", known)
+                log.error(
+                    "a member has seen revision %d, which is missing from the cluster log", known
+                )
                 by = By(member=group.name, source="group")
                 await group.propose(Renumber(by=by, at=group.wall(), told=known))
 
@@ -253,7 +257,7 @@ class OtherMembers:
                 named = f": {', '.join(sorted(old))}" if old else ""
                 raise RefusedError(
                     "needs-upgrade",
-                    f"not every member knows this kind of write yet{named}",
+                    f"some members do not support this kind of change yet{named}",
                     "upgrade all members; start those that are down, or remove them",
                 )
             await asyncio.sleep(LEVEL_EVERY)  # Others are asked by themselves.
@@ -287,8 +291,13 @@ def clocks_apart(news: Mapping[str, Mapping[str, Any]], wall: float) -> str:
     """Name the members whose clock differs from ours: by one of them `until` is shown."""
     apart = {name: said["at"] - wall for name, said in news.items() if "at" in said}
     told = [
-        f"{name}'s is {abs(seconds):.0f} s {'ahead' if seconds > 0 else 'behind'}"
+        f"{name} is {abs(seconds):.0f} s {'ahead' if seconds > 0 else 'behind'}"
         for name, seconds in sorted(apart.items())
         if abs(seconds) >= CLOCKS_APART_MIN
     ]
-    return f"clocks differ from this one: {', '.join(told)}; set them (NTP)" if told else ""
+    return (
+        f"member clocks differ from this instance's clock: {', '.join(told)}; synchronize them "
+        "with NTP"
+        if told
+        else ""
+    )

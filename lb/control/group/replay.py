@@ -109,7 +109,7 @@ def decode_batch(data: bytes) -> Batch:
         form, writer, number = _HEAD.unpack_from(data)
         body = data[_HEAD.size :]
         if form not in (_PLAIN, _PACKED):
-            raise ValueError(f"form {form}")
+            raise ValueError(f"unsupported format {form}")
         if form == _PACKED:
             body = unpack(body, UNPACKED_BYTES_MAX)
         at, items = 0, []
@@ -117,12 +117,12 @@ def decode_batch(data: bytes) -> Batch:
             kind, term, length = _ITEM.unpack_from(body, at)
             at += _ITEM.size + length
             if at > len(body):
-                raise ValueError("it is cut short")
+                raise ValueError("the data is truncated")
             items.append(Item(ItemKind(kind), body[at - length : at], term))
     except (struct.error, ValueError) as error:
         raise CannotApplyError(
-            f"the store holds an entry that this version does not know: {error}",
-            "upgrade this instance, or see whether cluster.store is the right one",
+            f"the store holds an entry that this version does not support: {error}",
+            "upgrade this instance, or check that cluster.store is correct",
         ) from None
     return Batch(writer, number, tuple(items))
 
@@ -219,7 +219,7 @@ class Replay:
             made.doubted = head["doubted"]
             made._writers = dict(head["writers"])
         except (KeyError, ValueError, TypeError) as error:
-            raise BadStateError(f"the store's snapshot can't be read: {error!r}") from None
+            raise BadStateError(f"cannot read the snapshot in the store: {error!r}") from None
         return made
 
 

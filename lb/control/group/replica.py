@@ -186,7 +186,7 @@ class Replica:
         """Stop for good: this member can't go on, and says so."""
         if self._running:
             self._stop()
-            log.critical("this member of the group has stopped: %s; %s", why, hint)
+            log.critical("this cluster member has stopped: %s; %s", why, hint)
             self._outside.halted(why, hint)
 
     # --- What others see ----------------------------------------------------------------------
@@ -271,11 +271,11 @@ class Replica:
         data = encode_command(command)
         require_fits(len(data), self.node.config.max_entry_bytes, "log")
         if self._disk.full and self.leads:
-            raise NotStored("the disk of the group's leader is nearly full", "free disk space")
+            raise NotStored("the disk of the cluster leader is nearly full", "free disk space")
 
         def attempt(ctx: bytes) -> None:
             if term and (not self.leads or self.node.term != term):
-                raise Dropped("this member leads no more")
+                raise Dropped("this member is no longer the leader")
             self.node.propose(data, ctx)
 
         applied = await self._decide(attempt, repeatable=command.idempotency_key is not None)
@@ -340,7 +340,9 @@ class Replica:
 
     async def _try(self, attempt: Callable[[bytes], None], until: float) -> Applied | End:
         if len(self._waiting) >= WAITING_MAX:
-            raise NotStored(f"{WAITING_MAX} writes wait already", "try again in a moment")
+            raise NotStored(
+                f"too many writes are queued (limit {WAITING_MAX})", "try again in a moment"
+            )
         ctx = self._waiting.new_ctx()
         answer = self._waiting.proposed(ctx)
         try:
@@ -376,10 +378,12 @@ class Replica:
 
     def _no_quorum(self) -> NoQuorum:
         if not self._running:
-            return NoQuorum("this member of the group has stopped", "look at `lb cluster status`")
+            return NoQuorum(
+                "this cluster member has stopped", "run `lb cluster status` for details"
+            )
         return NoQuorum(
-            "the group has no leader that could decide: a quorum of voters is not reachable",
-            "look at `lb cluster status`; traffic goes on meanwhile",
+            "the cluster has no leader: a quorum of voters is not reachable",
+            "run `lb cluster status` for details; traffic is still being served",
         )
 
     # --- What comes in ------------------------------------------------------------------------
@@ -391,7 +395,7 @@ class Replica:
         try:
             message = decode(data)
         except BadMessageError as error:
-            log.warning("member %d sent what is no message: %s", frm, error.message)
+            log.warning("member %d sent an invalid message: %s", frm, error.message)
             return
         if message.frm != frm or message.to != self.id or len(self._inbox) >= INBOX_MAX:
             return
@@ -482,14 +486,20 @@ class Replica:
                 self.node.report_unreachable(self._unreachable.pop())
                 driver.drive(self.node, self)
         except AssertionError:
-            log.exception("the group's core is in a state that can't be; this is a bug")
-            self.halt("it is in a state that can't be", "report the traceback above; restart")
+            log.exception("the consensus state is inconsistent; this is a bug")
+            self.halt(
+                "its consensus state is inconsistent",
+                "report the traceback above, and restart this instance",
+            )
         except (NotLeader, Dropped):
             raise  # The answer to a call.
         except Exception:
             # Half done, it must not go on: what comes next would be built on it.
-            log.exception("this member of the group has failed; this is a bug")
-            self.halt("it has failed", "report the traceback above; restart")
+            log.exception("this cluster member has failed; this is a bug")
+            self.halt(
+                "an internal error occurred",
+                "report the traceback above, and restart this instance",
+            )
 
     def _do_if_running(self, work: Callable[[], None]) -> None:
         if self._running:
@@ -527,7 +537,9 @@ class Replica:
             if room:
                 self._disk.submit(persist)
             else:
-                log.error("there is no room for a snapshot of the group's state: free disk space")
+                log.error(
+                    "not enough disk space for a snapshot of the cluster state: free disk space"
+                )
                 self._loop.call_later(NO_ROOM_AGAIN, put)
 
         def put() -> None:
@@ -548,7 +560,10 @@ class Replica:
             {"message": "a snapshot failed; this is a bug", "exception": error}
         )
         # What the core hands out next would be applied to another state.
-        self.halt("it could not take in a snapshot", "report the traceback above; restart")
+        self.halt(
+            "it could not install a snapshot",
+            "report the traceback above, and restart this instance",
+        )
 
     async def _restore(self, snapshot: Snapshot, before: asyncio.Task[None] | None) -> None:
         if before is not None:  # An older one, which may take longer than this.

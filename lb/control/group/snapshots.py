@@ -98,7 +98,7 @@ class Snapshots:
 
         self._disk.save_snapshot(snapshot, done)
         if not await written:
-            log.error("there is no room for a snapshot of the group's state: free disk space")
+            log.error("not enough disk space for a snapshot of the cluster state: free disk space")
             await asyncio.sleep(NO_ROOM_AGAIN)
             self._entries_since += SNAPSHOT_ENTRIES  # The next entry brings the next try.
         elif meta.index > self._log.snapshot_meta().index:

@@ -92,7 +92,7 @@ class StateMachine:
             applied = self._apply(entry)
         except (UnknownCommandError, BadChangeError) as error:
             raise CannotApplyError(
-                f"entry {entry.index} holds what this version does not know: {error}",
+                f"log entry {entry.index} is not supported by this version: {error}",
                 "upgrade this instance",
             ) from error
         if entry.index <= self._replayed_to:
@@ -138,10 +138,11 @@ def decode_state(data: bytes) -> Registry:
     """Read them back; BadStateError if this version can't."""
     if not data or data[0] != STATE_FORM:
         raise BadStateError(
-            f"a snapshot of form {data[0] if data else 'none'}; this version reads {STATE_FORM}",
-            "start the version that wrote it",
+            f"the snapshot has format {data[0] if data else 'none'}, but this version reads "
+            f"format {STATE_FORM}",
+            "run the version of Accord that wrote the snapshot",
         )
     try:
         return registry_from_plain(orjson.loads(unpack(data[1:], STATE_BYTES_MAX)))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise BadStateError(f"a snapshot that holds no registry: {error!r}") from error
+        raise BadStateError(f"the snapshot does not contain a valid registry: {error!r}") from error

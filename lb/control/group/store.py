@@ -32,8 +32,8 @@ class UnknownOutcome(OperatorError):  # noqa: N818  # As above.
 def unknown_outcome() -> UnknownOutcome:
     """Return it of a write that was sent on its way, and nothing was heard of since."""
     return UnknownOutcome(
-        "the write was sent, and it is not known whether the group has decided on it",
-        "repeat it with the same idempotency key: it will not act twice",
+        "the write was sent, but it is unknown whether the cluster committed it",
+        "retry with the same idempotency key; the write will not be applied twice",
     )
 
 
@@ -63,8 +63,9 @@ def require_fits(size: int, bytes_max: int, where: str) -> None:
     if size > bytes_max:
         raise RefusedError(
             "too-large",
-            f"this takes {size} bytes in the {where}, and one entry may have {bytes_max}",
-            "write less at once, as with PATCH /v1/upstreams/NAME for one upstream at a time",
+            f"this change needs {size} bytes in the {where}, but the limit for one entry is "
+            f"{bytes_max}",
+            "split the change, for example with one PATCH /v1/upstreams/NAME per upstream",
         )
 
 

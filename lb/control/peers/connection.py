@@ -168,7 +168,7 @@ class PeerConnection(asyncio.Protocol):
             for kind, body in self._reader.feed(data):
                 act = self._acts.get(kind)
                 if act is None:
-                    raise Refusal("garbage", f"a frame of kind {kind} where none belongs")
+                    raise Refusal("garbage", f"unexpected frame of type {kind}")
                 self.last_heard_at = self.last_byte
                 act(body)
                 if self.is_closed():
@@ -188,7 +188,7 @@ class PeerConnection(asyncio.Protocol):
         """Tell everybody who waits."""
         if isinstance(error, ssl.SSLError):
             # It likes our certificate less than we like its, or what came was changed on its way.
-            self.end(Refusal("lost", f"the connection broke: {told_of_tls(error)}"))
+            self.end(Refusal("lost", f"the connection was lost: {told_of_tls(error)}"))
         self.end(self.reason)
         self._transport = None
         if not self.over.done():
@@ -272,11 +272,11 @@ class PeerConnection(asyncio.Protocol):
         name = method.encode()
         assert len(name) <= METHOD_CHARS_MAX, "methods are named in the program"
         if len(body) > BODY_BYTES_MAX - _CALL.size - METHOD_CHARS_MAX:
-            raise OurError(f"a call of {method} with {len(body)} bytes")
+            raise OurError(f"the {method} call is too large ({len(body)} bytes)")
         if self.state is not State.OPEN:
             raise PeerUnreachable(f"the connection to {self.where} is closed")
         if len(self._calls) >= CALLS_MAX or self.waiting + len(body) > QUEUE_BYTES_MAX:
-            raise PeerUnreachable(f"{self.where} has too much to answer already")
+            raise PeerUnreachable(f"too many calls to {self.where} are pending")
         self._call_number = number = (self._call_number + 1) % _NUMBERS
         answer: asyncio.Future[Plain] = self._loop.create_future()
         self._calls[number] = answer
@@ -289,9 +289,11 @@ class PeerConnection(asyncio.Protocol):
     def answer(self, number: int, result: Plain) -> None:
         body = orjson.dumps(result)
         if len(body) + _NUMBER.size > BODY_BYTES_MAX:
-            self.fail_call(number, CallRefused("too-large", f"an answer of {len(body)} bytes"))
+            self.fail_call(
+                number, CallRefused("too-large", f"the response is too large ({len(body)} bytes)")
+            )
         elif self.waiting + len(body) > QUEUE_BYTES_MAX:
-            self.end(Refusal("slow", "it does not read the answers to its calls"))
+            self.end(Refusal("slow", "the peer is not reading the responses to its calls"))
         elif self.state is State.OPEN:
             self._write(FrameKind.ANSWER, _NUMBER.pack(number) + body)
 
@@ -313,7 +315,9 @@ class PeerConnection(asyncio.Protocol):
         self.state, self.reason, self.ended_at = State.CLOSED, reason, self._loop.time()
         for answer in self._calls.values():
             if not answer.done():
-                answer.set_exception(PeerUnreachable(f"{self.where} is gone", sent=True))
+                answer.set_exception(
+                    PeerUnreachable(f"lost the connection to {self.where}", sent=True)
+                )
         self._calls.clear()
         if self._transport is not None:
             self._let_go()
@@ -372,8 +376,9 @@ class PeerConnection(asyncio.Protocol):
         if self._side.ours.mode is Mode.CERTIFICATES and self.peer.name not in self.names:
             raise Refusal(
                 "wrong-name",
-                f"the certificate is for {', '.join(self.names) or 'nobody'}, not {self.peer.name}",
-                "`lb cluster cert` makes one for each member's name",
+                f"the certificate is for {', '.join(self.names) or 'no name'}, not "
+                f"{self.peer.name}",
+                "create a certificate for each member's name with `lb cluster cert`",
             )
 
     def _get_ready(self) -> None:
@@ -414,7 +419,7 @@ class PeerConnection(asyncio.Protocol):
 
     def _call(self, body: bytes) -> None:
         if len(body) < _CALL.size:
-            raise BadFrameError("a call cut short")
+            raise BadFrameError("truncated call")
         number, size = _CALL.unpack_from(body)
         name = body[_CALL.size : _CALL.size + size]
         params = _mapping(body[_CALL.size + size :])
@@ -435,7 +440,7 @@ class PeerConnection(asyncio.Protocol):
     def _waiting_for(self, body: bytes) -> asyncio.Future[Plain] | None:
         """Find who waits for an answer; nobody does when it comes too late."""
         if len(body) < _NUMBER.size:
-            raise BadFrameError("an answer cut short")
+            raise BadFrameError("truncated response")
         answer = self._calls.pop(_NUMBER.unpack_from(body)[0], None)
         return None if answer is None or answer.done() else answer
 
@@ -464,7 +469,7 @@ def _mapping(text: bytes) -> Plain:
     try:
         plain = orjson.loads(text)
     except orjson.JSONDecodeError:
-        raise BadFrameError("a call or an answer that is not JSON") from None
+        raise BadFrameError("a call or response is not valid JSON") from None
     if not isinstance(plain, dict):
-        raise BadFrameError("a call or an answer that is not an object")
+        raise BadFrameError("a call or response is not a JSON object")
     return plain

@@ -124,7 +124,7 @@ def read_refusal(body: bytes) -> Refusal:
     plain = _mapping(body)
     code, detail, hint = (plain.get(key) for key in ("code", "detail", "hint"))
     if not isinstance(code, str) or not isinstance(detail, str):
-        return Refusal("refused", "without a reason", heard=True)
+        return Refusal("refused", "no reason was given", heard=True)
     hint = hint if isinstance(hint, str) else ""
     return Refusal(code[:64], detail[:DETAIL_CHARS_MAX], hint[:DETAIL_CHARS_MAX], heard=True)
 
@@ -160,11 +160,11 @@ class Greeting:
     def read(cls, body: bytes) -> Greeting:
         """Read one. Refusal: it is none."""
         if body[: len(MAGIC)] != MAGIC[: len(body)] or len(body) < _GREETING.size:
-            raise Refusal("garbage", "no greeting of a member")
+            raise Refusal("garbage", "the peer did not send a cluster handshake")
         _, oldest, newest, mode, purpose, boot, nonce, size = _GREETING.unpack_from(body)
         text = body[_GREETING.size :]
         if len(text) != size or purpose not in tuple(Purpose) or oldest > newest:
-            raise Refusal("garbage", "a greeting that makes no sense")
+            raise Refusal("garbage", "the peer sent a malformed cluster handshake")
         claim = _read_claim(_mapping(text), (oldest, newest))
         return cls(mode, Purpose(purpose), boot, nonce, claim)
 
@@ -200,24 +200,25 @@ class _Side:
         if greeting.mode != ours.mode:
             raise Refusal(
                 "security",
-                f"{_spoken(greeting.mode)} on one side, {_spoken(ours.mode)} on the other",
+                f"authentication mismatch: one side uses {_spoken(greeting.mode)}, and the other "
+                f"uses {_spoken(ours.mode)}",
                 "give all members the same `cluster.tls` or `cluster.secret`",
             )
         if greeting.boot == ours.boot:
-            raise Refusal("ourselves", "that address is this instance's own")
+            raise Refusal("ourselves", "that address belongs to this instance")
         if claim.is_member and (claim.group, claim.member) == (ours.claim.group, ours.claim.member):
             raise Refusal(
                 "same-member",
-                f"{claim.name} has the member id of {ours.claim.name}",
-                "one of the two data_dirs is a copy: wipe it, and let its instance join anew",
+                f"{claim.name} has the same member ID as {ours.claim.name}",
+                "one of the two data_dirs is a copy: empty it, and restart its instance to rejoin",
             )
         newest = min(claim.protocol[1], ours.claim.protocol[1])
         if newest < max(claim.protocol[0], ours.claim.protocol[0]):
             raise Refusal(
                 "protocol",
-                f"{claim.name} speaks protocol {_span(claim)}, {ours.claim.name} "
-                f"{_span(ours.claim)}",
-                "upgrade the older one; a version and the one before it run together",
+                f"{claim.name} supports peer protocol {_span(claim)}, but {ours.claim.name} "
+                f"supports {_span(ours.claim)}",
+                "upgrade the older instance; only consecutive versions are compatible",
             )
         self.protocol = newest
         return greeting
@@ -288,8 +289,8 @@ class Answerer(_Side):
 def _unproved() -> Refusal:
     return Refusal(
         "wrong-secret",
-        "the proof does not fit: another secret, or somebody in between",
-        "give all members the same `cluster.secret`; while it changes, both",
+        "authentication failed: the cluster secrets differ, or the connection was intercepted",
+        "give all members the same `cluster.secret`; during a rotation, list both secrets",
     )
 
 
@@ -305,21 +306,21 @@ def _read_claim(plain: Mapping[str, Any], protocol: tuple[int, int]) -> Claim:
         _number(plain, "level", LEVEL_MAX),
     )
     if not claim.name:
-        raise Refusal("garbage", "a claim without a name")
+        raise Refusal("garbage", "the peer's handshake has no valid name")
     return claim
 
 
 def _text(plain: Mapping[str, Any], key: str, longest: int) -> str:
     value = plain.get(key)
     if not isinstance(value, str) or len(value) > longest or not value.isprintable():
-        raise Refusal("garbage", f"a claim whose {key} makes no sense")
+        raise Refusal("garbage", f"the peer's handshake has an invalid {key}")
     return value
 
 
 def _number(plain: Mapping[str, Any], key: str, largest: int) -> int:
     value = plain.get(key)
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= largest:
-        raise Refusal("garbage", f"a claim whose {key} makes no sense")
+        raise Refusal("garbage", f"the peer's handshake has an invalid {key}")
     return value
 
 
@@ -333,7 +334,7 @@ def _mapping(text: bytes) -> Mapping[str, Any]:
 
 def _spoken(mode: int) -> str:
     words: Sequence[str] = ("neither certificates nor a secret", "a secret", "certificates")
-    return words[mode] if mode < len(words) else "something unknown"
+    return words[mode] if mode < len(words) else "an unknown method"
 
 
 def _span(claim: Claim) -> str:

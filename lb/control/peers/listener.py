@@ -33,7 +33,7 @@ NO_DESCRIPTOR_PAUSE: Final = 1.0
 SEGMENT_BYTES: Final = 1220  # Any path must carry that much: some lose larger packets unsaid.
 
 _FULL: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-COPIED: Final = "one of the two data_dirs is a copy: wipe it, and let its instance join anew"
+COPIED: Final = "one of the two data_dirs is a copy: empty it, and restart its instance to rejoin"
 LATELY: Final = 10.0  # Seconds; who is refused dials again within a second or so.
 
 
@@ -66,7 +66,7 @@ class PeerListener:
         if self._security.mode is Mode.NONE and not is_loopback(sock.getsockname()[0]):
             sock.close()
             raise OperatorError(
-                "the group listens beyond this machine with neither certificates nor a secret",
+                "the cluster listens on a non-loopback address without TLS or a secret",
                 "set `cluster.tls` or `cluster.secret`, or listen on 127.0.0.1",
             )
         sock.setblocking(False)
@@ -94,14 +94,14 @@ class PeerListener:
             except OSError as error:
                 if error.errno not in _FULL:
                     continue  # That one is gone already.
-                self._say("accept", "", f"cannot accept members: {error.strerror}")
+                self._say("accept", "", f"cannot accept cluster connections: {error.strerror}")
                 self._loop.remove_reader(sock.fileno())
                 self._loop.call_later(NO_DESCRIPTOR_PAUSE, self._accept_again, sock)
                 return
             host = place[0]
             if why := self._turned_away(host):
                 arrived.close()
-                self._say(why, host, f"connections from {host} are turned away: {why}")
+                self._say(why, host, f"rejecting cluster connections from {host}: {why}")
                 continue
             arrived.setblocking(False)
             self._let_in(arrived, host)
@@ -122,8 +122,8 @@ class PeerListener:
         gone = self._door.enter(task, network, known=known)
         if gone is not None:
             gone.cancel()
-            why = f"{UNKNOWN_MAX} others have not said who they are yet"
-            self._say("full", "", f"members-to-be that say nothing are turned away: {why}")
+            why = f"{UNKNOWN_MAX} other connections have not completed the handshake yet"
+            self._say("full", "", f"rejecting idle cluster connections: {why}")
 
     def _accept_again(self, sock: socket.socket) -> None:
         if sock in self._sockets:
@@ -132,14 +132,14 @@ class PeerListener:
     def _turned_away(self, host: str) -> str:
         """Say why nobody listens to a new connection, or nothing."""
         if self._security.mode is Mode.NONE and not is_loopback(host):
-            return "they are from beyond this machine"
+            return "only local connections are allowed without TLS or a secret"
         now, network = self._loop.time(), network_of(host)
         left, since = self._rates.pop(network, (float(BURST_MAX), now))
         left = min(float(BURST_MAX), left + (now - since) * RATE)
         self._rates[network] = (max(0.0, left - 1.0), now)  # At the end: the oldest goes first.
         if len(self._rates) > SOURCES_MAX:
             del self._rates[next(iter(self._rates))]
-        return "" if left >= 1.0 else f"there are more than {RATE:g} a second"
+        return "" if left >= 1.0 else f"the rate exceeds {RATE:g} per second"
 
     async def _greet(self, sock: socket.socket, host: str) -> None:
         contexts = self._security.contexts  # Once: a thread may put others in their place.
@@ -154,12 +154,16 @@ class PeerListener:
             if connection.state is State.OPEN:
                 self._known.greet(network_of(host), self._loop.time())
         except TimeoutError:
-            self._say("slow", host, f"{host} did not say who it is within {GREETING_SECONDS:g} s")
+            self._say(
+                "slow",
+                host,
+                f"{host} did not complete the cluster handshake within {GREETING_SECONDS:g} s",
+            )
         except OSError as error:  # TLS that fails is one too.
             # Who goes without a word does not believe our certificate. Where it need not, it only
             # looked whether we listen.
             if isinstance(error, ssl.SSLError) or self._security.mode is Mode.CERTIFICATES:
-                self._say("tls", host, f"no TLS with {host}: {told_of_tls(error)}")
+                self._say("tls", host, f"TLS handshake with {host} failed: {told_of_tls(error)}")
         finally:
             if not connected:
                 connection.give_up()
@@ -184,10 +188,10 @@ class Copies:
     def refuse(self, name: str) -> Refusal:
         """Take down that a second one was here, and return what it is told."""
         self._at[name] = self._now()
-        return Refusal("second", f"{name} runs already, at its own address", COPIED)
+        return Refusal("second", f"{name} is already running at its registered address", COPIED)
 
     def refused_lately(self) -> str:
         """Say for an operator whom we have turned away lately; nothing if nobody."""
         since = self._now() - LATELY
         names = ", ".join(sorted(name for name, at in tuple(self._at.items()) if at > since))
-        return f"a second process that says it is {names} is refused: {COPIED}" if names else ""
+        return f"rejected a second process that claims to be {names}: {COPIED}" if names else ""

@@ -220,7 +220,9 @@ class Peers:
                 return await way.call(method, params)
         except TimeoutError:
             who = to if isinstance(to, str) else self._name_of(to)
-            raise PeerTimeout(f"{who} did not answer {method} within {seconds:g} s") from None
+            raise PeerTimeout(
+                f"{who} did not respond to the {method} call within {seconds:g} s"
+            ) from None
 
     # What connections call
 
@@ -236,11 +238,11 @@ class Peers:
         if expected is not None and (peer.member, peer.name) != expected:
             member, name = expected
             if peer.name == name and not peer.is_member:
-                raise Refusal("no-member", f"{name} is about to join")
+                raise Refusal("no-member", f"{name} has not finished joining")
             raise Refusal(
                 "somebody-else",
-                f"{connection.where} is {peer.name}, id {peer.member:x}, "
-                f"and should be {name}, id {member:x}",
+                f"{connection.where} is member {peer.name} (ID {peer.member:x}), but {name} (ID "
+                f"{member:x}) was expected",
             )
         if why := self._admits(peer):
             raise Refusal("not-admitted", why)
@@ -248,15 +250,17 @@ class Peers:
             if ours.is_member and peer.is_member:
                 raise Refusal(
                     "other-group",
-                    f"{peer.name} is of group {peer.group}, {ours.name} of group {ours.group}",
-                    "to move an instance, stop it, remove raft/ in its data_dir and start it again",
+                    f"{peer.name} belongs to cluster {peer.group}, but {ours.name} belongs to "
+                    f"cluster {ours.group}",
+                    "to move an instance to another cluster, stop it, remove raft/ from its "
+                    "data_dir, and start it again",
                 )
             raise Refusal("no-member", f"{(ours if peer.is_member else peer).name} has not joined")
         if self._is_second(connection):
             raise self.copies.refuse(peer.name)
         callers = sum(each.purpose is Purpose.CALLS and not each.dialled for each in self._all)
         if not connection.dialled and connection.purpose is Purpose.CALLS and callers > CALLERS_MAX:
-            raise Refusal("busy", f"{CALLERS_MAX} others ask already")
+            raise Refusal("busy", f"too many connections from non-members (limit {CALLERS_MAX})")
 
     def _is_second(self, connection: PeerConnection) -> bool:
         """Whether the member that dials us runs where it should be, and is another process."""
@@ -290,20 +294,20 @@ class Peers:
     def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
         """Hand on a message that is from whom the connection is, and for us."""
         if connection.purpose is not Purpose.LINK:
-            raise BadMessageError("a message of Raft's on a connection for calls")
+            raise BadMessageError("received a Raft message on a connection that is only for calls")
         if ends_of(data) != (connection.peer.member, connection.ours.member):
-            raise BadMessageError("a message in another member's name, or for another")
+            raise BadMessageError("received a message with the wrong sender or recipient")
         self._hear(connection.peer.member, data)
 
     def called(self, connection: PeerConnection, number: int, method: str, params: Plain) -> None:
         if method not in OPEN_METHODS and not connection.of_one_group:
-            detail = f"{method} is for members of the group"
+            detail = f"only cluster members may call {method}"
             connection.fail_call(number, CallRefused("not-a-member", detail))
         elif method not in self._methods:
-            detail = f"{connection.ours.name} does not know {method[:64]!r}"
+            detail = f"{connection.ours.name} does not support the call {method[:64]!r}"
             connection.fail_call(number, CallRefused("unknown-method", detail))
         elif self._running >= RUNNING_MAX:
-            detail = f"{RUNNING_MAX} calls are being carried out already"
+            detail = f"too many calls are in progress (limit {RUNNING_MAX})"
             connection.fail_call(number, CallRefused("busy", detail, "try again"))
         else:
             self._running += 1
@@ -324,7 +328,7 @@ class Peers:
         if link is not None and link.connection is connection:
             link.connection = None
             if reason is None:
-                log.info("the connection to %s ended", link.name)
+                log.info("the connection to %s was closed", link.name)
         if self._answered.get(member) is connection:
             del self._answered[member]
         self._choose(member)
@@ -340,13 +344,13 @@ class Peers:
                 async with asyncio.timeout(DIAL_SECONDS):
                     connection = await self._dial(link.address, places, Purpose.LINK, expected)
             except TimeoutError:
-                self._cannot(link, f"{link.address}: no answer")
+                self._cannot(link, f"{link.address}: no response")
             except (PeerUnreachable, OperatorError) as error:
                 self._cannot(link, error.message)
             except PeerRefused:
                 pass  # `ended` has told, or it was none of anybody's business.
             except Exception:  # Given up for that, it would look as if it were away for good.
-                log.exception("dialling %s failed; this is a bug", link.name)
+                log.exception("connecting to %s failed; this is a bug", link.name)
             else:
                 await asyncio.shield(connection.finished)
                 if connection.ended_at - connection.born >= STOOD:
@@ -366,7 +370,7 @@ class Peers:
         expected: tuple[int, str] | None = None,
     ) -> PeerConnection:
         """Connect and shake hands, where an address leads. PeerUnreachable, or PeerRefused."""
-        why = PeerUnreachable(f"{address} has no address")
+        why = PeerUnreachable(f"{address} did not resolve to an address")
         refused = True
         for number, (host, port) in enumerate(places, 1):
             connection = PeerConnection(self, Dialer(self._ourselves()), purpose, address)
@@ -382,7 +386,9 @@ class Peers:
                 why = PeerUnreachable(f"{address}: {told_of_tls(error)}", there=unbelieved)
                 refused = refused and isinstance(error, ConnectionRefusedError)
                 if isinstance(error, ssl.SSLError):  # Nobody waits this out: it is to be seen.
-                    self._say("tls", address, f"no TLS with {address}: {told_of_tls(error)}")
+                    self._say(
+                        "tls", address, f"TLS handshake with {address} failed: {told_of_tls(error)}"
+                    )
                 continue
             if connection.state is State.OPEN:
                 return connection
@@ -391,7 +397,9 @@ class Peers:
                 raise PeerRefused(reason.code, reason.message, reason.hint)
             believed = self._security.mode is Mode.CERTIFICATES
             odd = (
-                "" if believed or connection.greeted else ", without a word: has it `cluster.tls`?"
+                ""
+                if believed or connection.greeted
+                else " without sending data: check whether it uses `cluster.tls`"
             )
             why = PeerUnreachable(f"{address} closed the connection{odd}", there=believed)
             refused = False
@@ -425,7 +433,8 @@ class Peers:
         found = await self._places.of(address)
         if self._security.mode is Mode.NONE and not all(is_loopback(host) for host, _ in found):
             raise OperatorError(
-                f"{address} is beyond this machine, with neither certificates nor a secret",
+                f"{address} is not a loopback address, and the cluster has neither TLS nor a "
+                "secret",
                 "set `cluster.tls` or `cluster.secret`",
             )
         return found
@@ -464,7 +473,7 @@ class Peers:
         except AccordError as error:
             connection.fail_call(number, CallRefused("failed", error.message, error.hint))
         except TimeoutError:
-            connection.fail_call(number, CallRefused("slow", f"{method} took too long"))
+            connection.fail_call(number, CallRefused("slow", f"{method} timed out"))
         else:
             connection.answer(number, result)
 
@@ -473,7 +482,7 @@ class Peers:
     ) -> None:
         self._running -= 1
         if not done.cancelled() and (bug := done.exception()) is not None:
-            log.error("%s of a peer failed; this is a bug", method, exc_info=bug)
+            log.error("handling the peer call %s failed; this is a bug", method, exc_info=bug)
             connection.fail_call(number, CallRefused("bug", f"{method} failed; see the log"))
 
     # Watching
@@ -507,11 +516,13 @@ class Peers:
         ours, name = connection.ours, connection.peer.name
         if now - connection.last_byte > SILENCE:
             self._say(
-                "silent", name, f"{name} has been silent for {now - connection.last_byte:.1f} s"
+                "silent",
+                name,
+                f"{name} has been unresponsive for {now - connection.last_byte:.1f} s",
             )
             connection.abort()
         elif connection.stuck_for(now) > STUCK_SECONDS:
-            self._say("stuck", name, f"{name} does not read what we send")
+            self._say("stuck", name, f"{name} is not reading the data sent to it")
             connection.abort()
         elif (ours.group, ours.member) != (claim.group, claim.member) or (
             connection.secret is not None and connection.secret not in self._security.secrets
@@ -528,11 +539,14 @@ class Peers:
             except OperatorError as error:
                 bad += 1
                 if bad == FILES_LOOKS:  # Somebody may be in the middle of replacing them.
-                    log.warning("the group's TLS stays as it was: %s", error.brief)
+                    log.warning(
+                        "cannot reload the cluster certificates; keeping the previous ones: %s",
+                        error.brief,
+                    )
                 continue
             bad = 0
             if changed:
-                log.info("the group's certificates were read again")
+                log.info("reloaded the cluster certificates")
 
     def _review(self, connection: PeerConnection) -> None:
         """Ask again whether we want to know a peer: members change."""
@@ -586,8 +600,10 @@ class Peers:
         # Names that nobody has proved are not remembered: anybody can make up many.
         said = connection.peer.name if connection.greeted else ""
         who = said if connection.proved else connection.where
-        shown = who if who == said or not said else f"{who}, which says it is {said}"
-        text = f"{shown} {'refuses us' if reason.heard else 'is refused'}: {reason.message}"
+        shown = who if who == said or not said else f"{who}, which claims to be {said}"
+        text = (
+            f"{shown} {'rejects this instance' if reason.heard else 'is refused'}: {reason.message}"
+        )
         self._say(reason.code, who, text + (f" ({reason.hint})" if reason.hint else ""))
 
     def _say(self, cause: str, who: str, text: str) -> None:

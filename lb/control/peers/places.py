@@ -45,7 +45,7 @@ class Places:
             async with asyncio.timeout(LOOKUP_SECONDS_MAX):
                 infos = await asyncio.shield(self._lookup(place.host, place.port))
         except TimeoutError:
-            why = f"no name server answers for {place.host}"
+            why = f"no DNS server responded for {place.host}"
             raise PeerUnreachable(why, nameless=True) from None
         except OSError as error:
             passes = error.errno == socket.EAI_AGAIN  # Else there is no such name.

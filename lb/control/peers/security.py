@@ -25,14 +25,16 @@ from lb.pem import load_pair, new_context
 
 SECRETS_MAX: Final = 2
 _UNVOUCHED: Final = (18, 19)  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT and .._IN_CHAIN.
-_NO_MEMBER: Final = "it does not speak TLS 1.3: it is no member"
+_NO_MEMBER: Final = "the peer does not support TLS 1.3, so it is not a cluster member"
 _WORDS: Final = {  # By OpenSSL's reasons.
-    "UNVOUCHED": "nobody vouches for its certificate: has it the same `cluster.tls`?",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it shows no certificate: has it `cluster.tls`?",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": (
-        "it wants a certificate of its group: it has `cluster.tls`"
+    "UNVOUCHED": "the peer's certificate is from an untrusted CA: check its `cluster.tls`",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": (
+        "the peer sent no certificate: check that it has `cluster.tls` set"
     ),
-    "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "what it sent was changed on the way",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": (
+        "the peer requires a cluster certificate because it has `cluster.tls` set"
+    ),
+    "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "the peer's data was altered in transit",
     "WRONG_VERSION_NUMBER": _NO_MEMBER,
     "UNSUPPORTED_PROTOCOL": _NO_MEMBER,
     "TLSV1_ALERT_PROTOCOL_VERSION": _NO_MEMBER,
@@ -109,7 +111,8 @@ class Security:
         """Go on with another's secrets or files, which a new configuration named."""
         if other.mode is not self.mode:
             raise OperatorError(
-                "what guards the group's connections changes only with a restart",
+                "changing the cluster's authentication method (secret, TLS, none) requires a "
+                "restart",
                 "restart the instances one after another",
             )
         self.secrets, self.files, self._read = other.secrets, other.files, other._read
@@ -135,11 +138,13 @@ def names_of(certificate: dict[str, Any]) -> tuple[str, ...]:
 
 def _judge(secrets: tuple[bytes, ...]) -> None:
     if not secrets or not all(secrets):
-        raise OperatorError("the group's secret is empty", "openssl rand -hex 32 makes a good one")
+        raise OperatorError(
+            "the cluster secret is empty", "generate one with `openssl rand -hex 32`"
+        )
     if len(secrets) > SECRETS_MAX:
         raise OperatorError(
-            f"{len(secrets)} secrets of the group",
-            f"{SECRETS_MAX} at most: the one in use, and the one before or after it",
+            f"too many cluster secrets ({len(secrets)})",
+            f"list at most {SECRETS_MAX}: the current secret, and the previous or next one",
         )
 
 
@@ -177,7 +182,7 @@ def _vouched_for(pair: Pair, authority: Bundle) -> Contexts:
             load_pair(context, pair.pem)
             context.verify_mode = ssl.CERT_REQUIRED
     except ssl.SSLError as error:
-        raise BadCertificateError(f"TLS of the group: {error.reason or error}") from None
+        raise BadCertificateError(f"cluster TLS error: {error.reason or error}") from None
     shown = x509.load_pem_x509_certificate(pair.pem).public_bytes(Encoding.DER)
     return Contexts(server, client, fingerprint_of(shown))
 
@@ -198,7 +203,7 @@ def told_of_tls(error: OSError) -> str:
     reason = getattr(error, "reason", None) or ""
     if getattr(error, "verify_code", 0) in _UNVOUCHED:
         reason = "UNVOUCHED"
-    unsaid = "no answer" if isinstance(error, TimeoutError) else "it broke off"
+    unsaid = "no response" if isinstance(error, TimeoutError) else "the connection was interrupted"
     return _WORDS.get(reason) or error.strerror or str(error) or unsaid
 
 

@@ -98,16 +98,18 @@ def seal(form: int, body: Any) -> bytes:
 def unseal(data: bytes) -> tuple[int, Any]:
     """Return format and body of what `seal` made; DamagedError unless every byte is as it was."""
     if not data:
-        raise DamagedError("it is empty")
+        raise DamagedError("the file is empty")
     parts = _SEALED.fullmatch(data)
     if parts is None:
         ours = data.startswith(b'{"format":')
         raise DamagedError(
-            "it is cut short or added to" if ours else "it is not a file that we wrote"
+            "the file is truncated or has extra data"
+            if ours
+            else "the file was not written by Accord"
         )
     form, checksum, body = int(parts[1]), int(parts[2], 16), parts[3]
     if _checksum(form, body) != checksum:
-        raise DamagedError("its checksum is wrong: it was changed or damaged")
+        raise DamagedError("checksum mismatch: the file was modified or is corrupt")
     return form, orjson.loads(body)
 
 

@@ -82,7 +82,7 @@ def lock_data_dir(
             os.close(descriptor)
             raise StartError(
                 f"data_dir {directory} is in use by process {holder or 'unknown'}",
-                "stop that daemon, or give this one its own node.data_dir",
+                "stop that process, or give this instance its own node.data_dir",
             ) from None
         except OSError as error:
             os.close(descriptor)
@@ -113,8 +113,8 @@ def settle_name(data_dir: str | Path, wanted: str) -> tuple[str, str | None]:
     if kept == wanted:
         return kept, None
     return kept, (
-        f'this instance is "{kept}", as {path} says, not "{wanted}": '
-        f'set node.name = "{kept}", or start with an empty data_dir'
+        f'this instance is named "{kept}" according to {path}, not "{wanted}": set node.name = '
+        f'"{kept}", or start with an empty data_dir'
     )
 
 
@@ -127,8 +127,8 @@ def _kept_name(path: Path, disk: Disk) -> str | None:
         return str(body["name"])
     except (DamagedError, KeyError, TypeError) as error:
         raise StartError(
-            f"{path} cannot be used: {error}",
-            "remove it: the name is taken from node.name then",
+            f"cannot load {path}: {error}",
+            "remove the file; the name is then taken from node.name",
         ) from error
 
 
@@ -144,12 +144,12 @@ def _open_lock(directory: Path, *, serving: bool) -> int:
         raise _unusable(directory, error) from error
     if not os.access(directory, os.W_OK | os.X_OK):
         os.close(descriptor)
-        raise StartError(f"data_dir {directory} cannot be written to", _CURE)
+        raise StartError(f"data_dir {directory} is not writable", _CURE)
     for name in (name for pattern in OURS for name in sorted(directory.glob(pattern))):
         if not os.access(name, os.R_OK | os.W_OK | (os.X_OK if name.is_dir() else 0)):
             os.close(descriptor)
             raise StartError(
-                f"{name} belongs to another user, and this one may not write it",
+                f"{name} belongs to another user and is not writable",
                 f"chown -R {os.geteuid()} {directory}",
             )
     return descriptor

@@ -95,7 +95,7 @@ class RealFile:
         while rest:  # A short write is followed up: that finishes it, or says what is wrong.
             written = os.pwrite(self._descriptor, rest, offset)
             if not written:
-                raise OSError(errno.EIO, "the disk took nothing")
+                raise OSError(errno.EIO, "the disk accepted no data")
             rest, offset = rest[written:], offset + written
 
     def sync(self) -> None:
@@ -134,7 +134,11 @@ def _with_descriptor(take: Callable[[], T]) -> T:
                 raise
             if not told:
                 why = "raise LimitNOFILE, or fs.file-max"
-                log.error("the group's log waits for a descriptor (%s): %s", error.strerror, why)
+                log.error(
+                    "the cluster log is waiting for a free file descriptor (%s): %s",
+                    error.strerror,
+                    why,
+                )
             told = True
         time.sleep(DESCRIPTOR_AGAIN_SECONDS)
 

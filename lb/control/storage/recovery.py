@@ -64,7 +64,7 @@ def read_log(files: FileSystem, path: str, *, condemned: bool = False) -> FoundL
     segments = _read_segments(files, path, names)
     if not segments:
         if left := [name for name in names if snapshot_position(name)]:
-            raise DamagedLog(f"{path}/{left[-1]}", 0, "a snapshot without the log it belongs to")
+            raise DamagedLog(f"{path}/{left[-1]}", 0, "found a snapshot, but its log is missing")
         raise NoLogError(f"there is no log in {path}")
     replay = Replay()
     for segment in segments:
@@ -80,7 +80,8 @@ def read_log(files: FileSystem, path: str, *, condemned: bool = False) -> FoundL
     except ValueError as error:
         raise DamagedLog(last.name, last.end, str(error)) from None
     notes = [
-        f"{segment.name}: cut off a torn write at byte {segment.torn.offset}: {segment.torn.why}"
+        f"{segment.name}: discarded an incomplete write at byte {segment.torn.offset}: "
+        f"{segment.torn.why}"
         for segment in segments
         if segment.torn
     ]
@@ -95,9 +96,9 @@ def read_file(files: FileSystem, path: str) -> bytes:
         return files.read(path)
     except OSError as error:
         if error.errno in (errno.EIO, errno.ENOENT):
-            raise DamagedLog(path, 0, f"it cannot be read: {error.strerror}") from None
+            raise DamagedLog(path, 0, f"cannot read the log: {error.strerror}") from None
         raise StartError(
-            f"{path} cannot be read: {error.strerror}", "make it readable for this user"
+            f"cannot read {path}: {error.strerror}", "make it readable for this user"
         ) from None
 
 

@@ -55,25 +55,29 @@ def encode_head(identity: Identity, snapshot: Snapshot) -> bytes:
 def decode_snapshot(name: str, data: bytes, identity: Identity) -> Snapshot:
     """Read a snapshot's file; DamagedLog unless every byte is as it was."""
     if len(data) < _HEAD.size:
-        raise DamagedLog(name, len(data), "the file ends within its header")
+        raise DamagedLog(name, len(data), "the file header is truncated")
     magic, form, kind, group, member, index, term, voters, learners, length, crc = (
         _HEAD.unpack_from(data)
     )
     start = _HEAD.size + 8 * (voters + learners)
     if magic != SNAPSHOT_MAGIC:
-        raise DamagedLog(name, 0, "it does not begin as a snapshot does")
+        raise DamagedLog(name, 0, "the file is not a snapshot")
     if form != FORMAT or kind != CRC32C:
-        raise DamagedLog(name, 8, f"its format is {form}.{kind}; we read {FORMAT}.{CRC32C}")
+        raise DamagedLog(
+            name, 8, f"the file has format {form}.{kind}, but this version reads {FORMAT}.{CRC32C}"
+        )
     if data[start : start + _CRC.size] != _CRC.pack(checksum(data[:start])):
-        raise DamagedLog(name, 0, "its header does not fit its checksum")
+        raise DamagedLog(name, 0, "header checksum mismatch")
     ids = struct.unpack_from(f"<{voters + learners}Q", data, _HEAD.size)
     meta = SnapMeta(index, term, ConfState(frozenset(ids[:voters]), frozenset(ids[voters:])))
     if Identity(group, member) != identity or snapshot_name(meta) != name.rpartition("/")[2]:
-        raise DamagedLog(name, 0, "it is another snapshot than its name and place say")
+        raise DamagedLog(name, 0, "the snapshot does not match its file name or log position")
     start += _CRC.size
     body = data[start:]
     if len(body) != length:
-        raise DamagedLog(name, len(data), f"it holds {len(body)} bytes of state, not {length}")
+        raise DamagedLog(
+            name, len(data), f"the snapshot holds {len(body)} bytes of state instead of {length}"
+        )
     if checksum(body) != crc:
-        raise DamagedLog(name, start, "its state does not fit its checksum")
+        raise DamagedLog(name, start, "snapshot data checksum mismatch")
     return Snapshot(meta, body)

@@ -316,7 +316,7 @@ class Storage:
             assert persist.hard.term >= self._hard.term, "a term never goes back"
             self._hard = _at_least(persist.hard, self._hard.commit)
         promises = records or (self._hard.term, self._hard.vote) != (before.term, before.vote)
-        assert persist.must_sync or not promises, "a promise must be sure before it is told"
+        assert persist.must_sync or not promises, "a vote must be durable before it is sent"
         return records
 
     def _take_entry(self, entry: Entry) -> None:
@@ -440,7 +440,7 @@ class Storage:
             if file is not None:
                 self._files.unlink(path)
             self.full = True
-            raise DiskFullError(f"there is no room for {path}", "free disk space") from None
+            raise DiskFullError(f"not enough disk space for {path}", "free disk space") from None
         self._sync(file)
         file.close()
 
@@ -464,7 +464,7 @@ class Storage:
             self.close()
             raise StartError(
                 f"the log in {self.path} cannot be used: {reason_of(error)}",
-                "make room, or make the directory writable for this user",
+                "free disk space, or make the directory writable for this user",
             ) from error
         except BaseException:
             self.close()
@@ -475,7 +475,8 @@ class Storage:
             self._lock = self._files.lock(f"{self.path}/{LOCK_FILE}")
         except BlockingIOError:
             raise StartError(
-                f"the log in {self.path} is in use", "stop the other daemon of this data_dir"
+                f"the log in {self.path} is in use",
+                "stop the other instance that uses this data_dir",
             ) from None
 
     def _remove_unfinished(self) -> None:
@@ -546,8 +547,8 @@ class Storage:
             yield
         except OSError as error:
             self.failed = StorageFailedError(
-                f"the disk under {self.path} failed: {error.strerror}",
-                "look at the disk; this process ends, since it can promise nothing any more",
+                f"the disk that holds {self.path} failed: {error.strerror}",
+                "check the disk; this process exits because it can no longer store writes durably",
             )
             raise self.failed from error
 
@@ -567,7 +568,10 @@ class Storage:
 
     def _condemn(self, error: OSError) -> None:
         """Leave word for the next start, as far as that is still possible."""
-        note = f"a sync failed ({error.strerror}): what reads well here may not be on the disk"
+        note = (
+            f"fsync failed ({error.strerror}): data that is still readable may not have reached "
+            "the disk"
+        )
         with contextlib.suppress(OSError):
             file = self._files.open(f"{self.path}/{CONDEMNED_FILE}", create=True)
             file.pwrite(note.encode() + b"\n", 0)

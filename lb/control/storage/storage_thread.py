@@ -101,19 +101,19 @@ class StorageThread:
 
     def watch(self) -> None:
         """Tell the log when the disk takes nothing any more, and when it does again."""
-        why = f"has not answered for {SILENT_SECONDS:.0f} s" if self.silent else ""
+        why = f"has not responded for {SILENT_SECONDS:.0f} s" if self.silent else ""
         why = "is full" if self.waits_for_room else why
         if why == self._told:
             return
         self._told = why
         if why:
             log.error(
-                "the disk of node.data_dir %s: until that ends, this instance learns of no change; "
-                "traffic goes on by what it has",
+                "the disk of node.data_dir %s: this instance cannot apply changes until the disk "
+                "recovers; traffic is still served with the last known registry",
                 why,
             )
         else:
-            log.warning("the disk of node.data_dir takes writes again")
+            log.warning("the disk of node.data_dir accepts writes again")
 
     @property
     def queued(self) -> int:

@@ -57,7 +57,8 @@ class DamagedLog(StartError):  # noqa: N818  # It says what was found, not what 
     def __init__(self, file: str, offset: int, why: str) -> None:
         super().__init__(
             f"{file}, byte {offset}: {why}",
-            "this member's log is damaged: wipe it and let it join again under a new id",
+            "this member's log is corrupt: remove raft/ from its data_dir and restart it to "
+            "rejoin with a new member ID",
         )
         self.file = file
         self.offset = offset
@@ -265,7 +266,9 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
             break
         if isinstance(found, Torn):
             if not last:
-                raise DamagedLog(segment.name, found.offset, f"{found.why}, yet segments follow")
+                raise DamagedLog(
+                    segment.name, found.offset, f"{found.why}, but later segments exist"
+                )
             segment.torn = found
             break
         segment.frames.append(found)
@@ -275,34 +278,40 @@ def read_frames(segment: Segment, data: bytes, last: bool) -> None:
 def _read_header(name: str, data: bytes) -> SegmentHeader:
     sector = data[:SECTOR]
     if len(sector) < SECTOR:
-        raise DamagedLog(name, len(sector), "the file ends within its header")
+        raise DamagedLog(name, len(sector), "the file header is truncated")
     magic, form, kind, size, group, member, number, seq, first, crc = _SEGMENT.unpack_from(sector)
     if magic != SEGMENT_MAGIC:
-        raise DamagedLog(name, 0, "it does not begin as a segment of a log does")
+        raise DamagedLog(name, 0, "the file is not a log segment")
     if form != FORMAT or kind != CRC32C:
-        raise DamagedLog(name, 8, f"its format is {form}.{kind}; we read {FORMAT}.{CRC32C}")
+        raise DamagedLog(
+            name, 8, f"the file has format {form}.{kind}, but this version reads {FORMAT}.{CRC32C}"
+        )
     header = SegmentHeader(Identity(group, member), number, size, first, Link(seq - 1, crc))
     if seq == 0 or header.encode() != sector:
-        raise DamagedLog(name, 0, "its header does not fit its checksum")
+        raise DamagedLog(name, 0, "header checksum mismatch")
     if segment_name(number) != name.rpartition("/")[2]:
-        raise DamagedLog(name, 0, f"it is segment {number} by its header")
+        raise DamagedLog(name, 0, f"the header identifies the file as segment {number}")
     if len(data) > size:
-        raise DamagedLog(name, size, f"the file goes on beyond the {size} bytes it was made with")
+        raise DamagedLog(name, size, f"the file is larger than its original size of {size} bytes")
     return header
 
 
 def _check_follows(segment: Segment, before: Segment) -> None:
     header, name = segment.header, segment.name
     if header.identity != before.header.identity:
-        raise DamagedLog(name, 0, "it belongs to another member or group than the one before it")
+        raise DamagedLog(
+            name,
+            0,
+            "the segment belongs to a different member or cluster than the previous segment",
+        )
     if header.number != before.header.number + 1:
         raise DamagedLog(name, 0, f"segment {before.header.number + 1} is missing")
     if header.before != before.link:
         raise DamagedLog(
             before.name,
             before.end,
-            f"it ends with frame {before.link.seq}, but {name} goes on from "
-            f"frame {header.before.seq}",
+            f"the segment ends with frame {before.link.seq}, but {name} continues from frame "
+            f"{header.before.seq}",
         )
 
 
@@ -316,13 +325,15 @@ def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | Torn | None
             return None
         return _torn(segment, data, salt, offset + SECTOR, "the frame's first sector is missing")
     if len(sector) < FRAME_HEAD:
-        return Torn(offset, len(data), "the file ends within the frame's header")
+        return Torn(offset, len(data), "the frame header is truncated")
     head = _read_frame_head(sector, salt)
     if head is None:
-        raise DamagedLog(segment.name, offset, "a frame's header does not fit its checksum")
+        raise DamagedLog(segment.name, offset, "frame header checksum mismatch")
     if (head.seq, head.before) != (before.seq + 1, before.crc):
         raise DamagedLog(
-            segment.name, offset, f"frame {head.seq} stands where {before.seq + 1} should"
+            segment.name,
+            offset,
+            f"found frame {head.seq} where frame {before.seq + 1} was expected",
         )
     return _read_body(segment, data, salt, head)
 
@@ -334,16 +345,18 @@ def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Fr
     if stop > segment.header.size:
         raise DamagedLog(segment.name, offset, "a frame is longer than its segment")
     if stop > len(data):
-        return Torn(offset, len(data), "the file ends within the frame")
+        return Torn(offset, len(data), "the frame is truncated")
     body = data[offset + FRAME_HEAD : stop]
     if checksum(body, salt) != head.body_crc:
         if _zero_sectors(data[offset:stop]) <= head.zero_sectors:
-            raise DamagedLog(segment.name, offset, "a frame does not fit its checksum")
+            raise DamagedLog(segment.name, offset, "frame checksum mismatch")
         return _torn(segment, data, salt, stop, "a sector of the frame is missing")
     try:
         records = tuple(decode_records(body[: head.length]))
     except (ValueError, struct.error) as error:
-        raise DamagedLog(segment.name, offset, f"a whole frame makes no sense: {error}") from None
+        raise DamagedLog(
+            segment.name, offset, f"a complete frame has invalid contents: {error}"
+        ) from None
     return Frame(head.seq, offset, stop - offset, head.crc, records)
 
 
@@ -352,7 +365,7 @@ def _torn(segment: Segment, data: bytes, salt: int, stop: int, why: str) -> Torn
     for at in range(stop, len(data), SECTOR):
         head = _read_frame_head(data[at : at + SECTOR], salt)
         if head is not None and head.seq > segment.link.seq:
-            raise DamagedLog(segment.name, segment.end, f"{why}, yet frame {head.seq} follows")
+            raise DamagedLog(segment.name, segment.end, f"{why}, but frame {head.seq} follows")
     return Torn(segment.end, stop, why)
 
 
@@ -400,7 +413,7 @@ def decode_records(body: bytes) -> Iterable[Record]:
             conf = ConfState(frozenset(ids[:voters]), frozenset(ids[voters:]))
             yield Mark(SnapMeta(index, term, conf), bool(restart))
         else:
-            raise ValueError(f"there is no record of kind {kind}")
+            raise ValueError(f"unknown record type {kind}")
 
 
 # --- From records to what a member knew -------------------------------------------------------
@@ -445,13 +458,15 @@ class Replay:
     def finish(self) -> tuple[HardState, SnapMeta]:
         """What is certain now; ValueError if what must be there is not."""
         if self.hard is None or self.mark is None:
-            raise ValueError("it holds neither vote nor term")
+            raise ValueError("the log holds neither a vote nor a term")
         mark, last = self.mark, self.mark.index
         if self.entries:
             if self.entries[0].index > mark.index + 1:
                 raise ValueError(f"entries {mark.index + 1} to {self.entries[0].index - 1} missing")
             last = max(last, self.entries[-1].index)
         if self.hard.commit > last:
-            raise ValueError(f"it ends at {last}, though {self.hard.commit} was committed")
+            raise ValueError(
+                f"the log ends at entry {last}, but entry {self.hard.commit} was committed"
+            )
         commit = max(self.hard.commit, mark.index)
         return HardState(self.hard.term, self.hard.vote, commit), mark

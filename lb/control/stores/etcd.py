@@ -168,7 +168,9 @@ class EtcdJournal:
             if len(parts) == said["chunks"]:
                 return Saved(said["position"], b"".join(parts), int(kvs[0]["mod_revision"]))
             if said["name"] == seen:  # Else it was replaced meanwhile.
-                raise StoreError("parts of its snapshot are missing", "restore it from a backup")
+                raise StoreError(
+                    "parts of the snapshot in etcd are missing", "restore etcd from a backup"
+                )
             seen = said["name"]
         return None
 
@@ -227,7 +229,7 @@ class EtcdJournal:
                     raise StoreAway(error.message, error.hint) from None
                 raise
         raise StoreAway(
-            why, "see that etcd runs, has a leader, and can be reached", perhaps=perhaps
+            why, "check that etcd is running, has a leader, and is reachable", perhaps=perhaps
         )
 
     async def _call_one(self, path: str, body: Plain) -> Plain:
@@ -259,15 +261,16 @@ class EtcdJournal:
         if code == EXHAUSTED and "space" in said:
             return StoreFull(
                 f"etcd is full: {said}",
-                "compact and defragment it, raise its quota, then `etcdctl alarm disarm`; "
-                "docs/how-to/external-stores.md has the commands",
+                "compact and defragment etcd, raise its quota, then run `etcdctl alarm disarm`; "
+                "see docs/how-to/external-stores.md for the commands",
             )
         if code in PASSING or code == EXHAUSTED:
             return StoreAway(f"{at}: {said}", perhaps=code in PASSING)
         if code in (INVALID, DENIED, UNAUTHENTICATED):
             return StoreError(
-                f"{at} refuses us: {said}",
-                f"see cluster.store, cluster.store_password, and that it may write {self._prefix}*",
+                f"{at} denied access: {said}",
+                "check cluster.store and cluster.store_password, and that the user may write "
+                f"{self._prefix}*",
             )
         return StoreError(f"{at}: {said}", "see docs/how-to/external-stores.md")
 
@@ -279,9 +282,11 @@ class EtcdJournal:
                 data = await response.read()
                 return response.status, orjson.loads(data)
         except aiohttp.ClientConnectorError as error:
-            raise StoreAway(f"{at} can't be reached: {error.os_error}", perhaps=False) from None
+            raise StoreAway(f"cannot reach {at}: {error.os_error}", perhaps=False) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise StoreAway(f"{at} does not answer: {str(error) or type(error).__name__}") from None
+            raise StoreAway(
+                f"{at} is not responding: {str(error) or type(error).__name__}"
+            ) from None
 
     def _post(
         self, path: str, body: Plain, timeout: aiohttp.ClientTimeout

@@ -147,16 +147,18 @@ class RedisJournal:
         said = f"{self._server}: {str(error) or type(error).__name__}"
         match error:
             case OutOfMemoryError():
-                return StoreFull(f"Redis is full: {error}", "raise its maxmemory")
+                return StoreFull(f"Redis is full: {error}", "raise maxmemory in the Redis config")
             case AuthenticationError() | NoPermissionError():
-                return StoreError(said, "see cluster.store, and cluster.store_password")
+                return StoreError(said, "check cluster.store and cluster.store_password")
             case BusyLoadingError():
                 return StoreAway(said, perhaps=False)
             case ConnectionError() | TimeoutError() | OSError():
                 self._is_sound = False  # It may come back as another.
-                return StoreAway(said, "see that Redis runs, and can be reached")
+                return StoreAway(said, "check that Redis is running and reachable")
             case ResponseError() if "MISCONF" in str(error):
-                return StoreFull(f"Redis can't write to its disk: {error}", "see its own log")
+                return StoreFull(
+                    f"Redis cannot write to its disk: {error}", "check the store's log"
+                )
             case _:
                 return StoreError(said, "see docs/how-to/external-stores.md")
 
@@ -170,7 +172,7 @@ class RedisJournal:
                 (f"it is version {info['redis_version']}", _major(info) < VERSION_LEAST),
                 ("it is a replica", info["role"] != "master"),
                 ("it has replicas, which may take over", info["connected_slaves"] > 0),
-                ("it is one of a cluster", info.get("cluster_enabled", 0) > 0),
+                ("Redis Cluster mode is enabled", info.get("cluster_enabled", 0) > 0),
                 ("appendonly is not yes", not info["aof_enabled"]),
                 ("appendfsync is not always", always.get("appendfsync") != "always"),
                 ("maxmemory-policy is not noeviction", info["maxmemory_policy"] != "noeviction"),
@@ -179,9 +181,9 @@ class RedisJournal:
         ]
         if wrong:
             raise StoreError(
-                f"{self._server} may lose what it has answered: {', '.join(wrong)}",
-                f"one server of Redis {VERSION_LEAST} or newer can keep a group, with appendonly "
-                "yes, appendfsync always and maxmemory-policy noeviction",
+                f"{self._server} could lose acknowledged writes: {', '.join(wrong)}",
+                f"use a single server of Redis {VERSION_LEAST} or newer, with appendonly yes, "
+                "appendfsync always and maxmemory-policy noeviction",
             )
         self._is_sound = True
 

@@ -280,23 +280,27 @@ class ZooKeeperJournal:
                 await done
             return result.get(block=False)
         except TimeoutError:
-            raise StoreAway(f"{self._servers}: no answer", "see that ZooKeeper runs") from None
+            raise StoreAway(
+                f"{self._servers}: no response", "check that ZooKeeper is running"
+            ) from None
         except (zk.NoNodeError, zk.NodeExistsError, zk.BadVersionError):
             raise
         except (*AWAY, zk.KazooException) as error:
             raise self._error(error) from None
 
     def _unreachable(self) -> StoreAway:
-        hint = "see that ZooKeeper runs, and has a quorum"
-        hint += ", and who is known to whom by cluster.store_tls" * self._client.use_ssl
-        return StoreAway(f"{self._servers} can't be reached", hint, perhaps=False)
+        hint = "check that ZooKeeper is running and has a quorum"
+        hint += ", and check the certificates in cluster.store_tls" * self._client.use_ssl
+        return StoreAway(f"cannot reach {self._servers}", hint, perhaps=False)
 
     def _error(self, error: Exception) -> StoreError:
         said = f"{self._servers}: {str(error) or type(error).__name__}"
         if isinstance(error, AWAY):
-            return StoreAway(said, "see that ZooKeeper runs, and has a quorum")
+            return StoreAway(said, "check that ZooKeeper is running and has a quorum")
         return StoreError(
-            said, "see cluster.store, cluster.store_password and docs/how-to/external-stores.md"
+            said,
+            "check cluster.store and cluster.store_password, and see "
+            "docs/how-to/external-stores.md",
         )
 
 

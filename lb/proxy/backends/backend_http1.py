@@ -179,11 +179,15 @@ class BackendConnection(Backend):
         if phase is _BODY and self._body is not None and self._body.open_ended and not error:
             exchange.response_ended(monotonic(), reusable=False)
         elif stale:
-            exchange.backend_failed(Failure.STALE, "a kept connection was closed by the backend")
+            exchange.backend_failed(
+                Failure.STALE, "the backend closed an idle keep-alive connection"
+            )
         elif error is not None:
             exchange.backend_failed(Failure.RESET, "the backend reset the connection")
         else:
-            exchange.backend_failed(Failure.CLOSED, "the backend closed before its response ended")
+            exchange.backend_failed(
+                Failure.CLOSED, "the backend closed the connection before the response was complete"
+            )
 
     def _has_worked(self) -> bool:
         """Whether the backend has had a whole request for longer than an idle close takes."""
@@ -267,7 +271,7 @@ class BackendConnection(Backend):
         self.close()
         if exchange is not None:
             what = "response_header" if phase is _HEAD else "stall"
-            exchange.backend_failed(Failure.TIMEOUT, f"timeouts.{what} of the upstream passed")
+            exchange.backend_failed(Failure.TIMEOUT, f"the upstream's timeouts.{what} expired")
 
     def _be_patient(self, head: ResponseHead | None) -> float:
         """Let the response pause for longer if it brings news; return by how much."""
@@ -418,7 +422,7 @@ class BackendConnection(Backend):
                 return b""
         self._buffer = b""
         exchange = self._exchange
-        assert exchange is not None, "a head is due only while somebody asked"
+        assert exchange is not None, "response headers require a request"
         size = len(head.octets)
         if head.status < 200:
             return self._take_interim(exchange, head, data[size:])
@@ -433,7 +437,9 @@ class BackendConnection(Backend):
             seen = len(self._buffer)
             end = data.find(END_OF_HEAD, max(seen - 3, 0))
             if end > REPLY_HEAD_BYTES_MAX or (end < 0 and len(data) > REPLY_HEAD_BYTES_MAX):
-                raise BackendError(f"the response head is over {REPLY_HEAD_BYTES_MAX} bytes")
+                raise BackendError(
+                    f"the response headers are larger than {REPLY_HEAD_BYTES_MAX} bytes"
+                )
             if end < 0:
                 judge_response_begun(data, seen)
                 return None
@@ -450,7 +456,7 @@ class BackendConnection(Backend):
             self.expires = 0.0
             if head.status == 408 and self.kept and exchange.repeatable:
                 # It was tired of waiting before the request came (RFC 9110 15.5.9).
-                self._fail("the backend gave up a kept connection", Failure.STALE)
+                self._fail("the backend timed out an idle keep-alive connection", Failure.STALE)
                 return
         now = monotonic()
         self._body = body = response_body(exchange.method, head.status, fields)
@@ -499,7 +505,7 @@ class BackendConnection(Backend):
             exchange.switched(head, rest, monotonic())
             return b""
         if head.status == 101:
-            self._fail("an upgrade that nobody asked for")
+            self._fail("the backend switched protocols without an Upgrade request")
             return b""
         self._set_response_clock()  # It lives, and works on the request.
         exchange.interim(head)
@@ -507,7 +513,7 @@ class BackendConnection(Backend):
 
     def _take_body(self, data: bytes) -> None:
         exchange, body = self._exchange, self._body
-        assert exchange is not None, "a body is due only while somebody asked"
+        assert exchange is not None, "a response body requires a request"
         assert body is not None, "a body is due only where there is one"
         try:
             payload, rest = body.take(data)

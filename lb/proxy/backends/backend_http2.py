@@ -106,7 +106,9 @@ class Http2BackendConnection(Http2Socket):
         if tls is not None:
             self._scheme = b"https"
             if tls.protocol != HTTP2:
-                self._lose("the backend offers no HTTP/2: leave out `protocol`")
+                self._lose(
+                    "the backend does not offer HTTP/2: remove the upstream's `protocol` setting"
+                )
                 return
         self._began = monotonic()
         self.write()
@@ -115,7 +117,10 @@ class Http2BackendConnection(Http2Socket):
         if self.end_reason:
             return
         if self._streams_max < 0 and data.startswith((b"HTTP/1", b"\x15\x03")):
-            self._lose("the backend speaks no HTTP/2 there: leave out `protocol`, or the port")
+            self._lose(
+                "the backend does not support HTTP/2 on this port: remove `protocol`, or check "
+                "the port"
+            )
             return
         self.engine.receive_data(data)
         now, events = monotonic(), self.engine.events()
@@ -131,7 +136,9 @@ class Http2BackendConnection(Http2Socket):
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._transport is not None:  # Else it never stood, and who dials knows why.
-            self._lose("the backend reset the connection" if error else "the backend closed")
+            self._lose(
+                "the backend reset the connection" if error else "the backend closed the connection"
+            )
 
     def pause_writing(self) -> None:
         self.clogged = True
@@ -148,7 +155,7 @@ class Http2BackendConnection(Http2Socket):
             self.deadline = NEVER
             self.close()
         elif self._asked:
-            self._lose("the backend answers no more")
+            self._lose("the backend stopped responding")
         elif now >= self._heard + SILENT_S:
             self._asked = True
             self.deadline = now + ANSWER_S
@@ -196,7 +203,7 @@ class Http2BackendConnection(Http2Socket):
                 self._transport.write(self.engine.data_to_send())
             except EngineError:
                 pass  # It has said so already.
-            self._end("closed by us")
+            self._end("Accord closed the connection")
 
     # Called by streams.
 
@@ -232,11 +239,13 @@ class Http2BackendConnection(Http2Socket):
 
     def fail_soon(self, stream: Http2BackendStream) -> None:
         """Tell an exchange, once it has begun, that nobody takes its request."""
-        self._loop.call_soon(stream.fail, Failure.UNPROCESSED, "the backend is leaving")
+        self._loop.call_soon(
+            stream.fail, Failure.UNPROCESSED, "the backend is closing the connection (GOAWAY)"
+        )
 
     def refuse_soon(self, exchange: RunningExchange) -> None:
         """Answer a request that would end the connection, or at least its stream."""
-        detail = f"the head is more than the backend takes ({self.head_max} bytes)"
+        detail = f"the request headers exceed the backend's limit ({self.head_max} bytes)"
         self._loop.call_soon(exchange.end_early, Reply(431, "too_large", detail))
 
     def sent_long_head(self, size: int, stream: Http2BackendStream) -> None:
@@ -290,8 +299,8 @@ class Http2BackendConnection(Http2Socket):
             elif isinstance(event, happened.GoAwayReceived):
                 self._take_goaway(event.error_code, now)
             elif isinstance(event, happened.ConnectionClosed):
-                broken = f"the backend breaks HTTP/2: {event.why}"
-                self._lose(broken if event.why else "the backend ended the connection")
+                broken = f"HTTP/2 protocol error from the backend: {event.why}"
+                self._lose(broken if event.why else "the backend closed the connection")
                 return
             elif isinstance(event, happened.StreamEvent):
                 if (stream := self.streams.get(event.stream_id)) is not None:
@@ -664,7 +673,7 @@ class Http2BackendStream(Backend):
         self.close()
         self.deadline = NEVER
         if exchange is not None:
-            exchange.backend_failed(Failure.TIMEOUT, f"timeouts.{what} of the upstream passed")
+            exchange.backend_failed(Failure.TIMEOUT, f"the upstream's timeouts.{what} expired")
 
     def refuse(self, why: str) -> None:
         """Give up a stream whose answer is none."""

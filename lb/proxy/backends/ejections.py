@@ -65,7 +65,8 @@ class EjectionReporter:
         )
         if isinstance(made, Ejection) and made is not before:
             log.warning(
-                "%s/%s is ejected for %.0f s, its last failure: %s (no controller: by this worker)",
+                "%s/%s is ejected for %.0f s, last failure: %s (by this worker only, because the "
+                "controller is down)",
                 *(upstream.name, address, made.until - now, cause),
                 extra={"upstream": upstream.name, "backend": address},
             )
@@ -79,7 +80,12 @@ class EjectionReporter:
         ejections = self._ejections(upstream)
         if ejections.end(address, monotonic()) is not None:
             about = {"upstream": upstream.name, "backend": address}
-            log.info("%s/%s is back: it answers", upstream.name, address, extra=about)
+            log.info(
+                "%s/%s is no longer ejected: it is responding again",
+                upstream.name,
+                address,
+                extra=about,
+            )
             self._note(upstream, address, ejections, kind="returned")
 
     def _ejections(self, upstream: LiveUpstream) -> Ejections:

@@ -63,7 +63,7 @@ class Connecting(Awaited):
                 self._pool.lost(self._connection)
             if exchange is not None:
                 exchange.connect_failed(
-                    Failure.CONNECT_TIMEOUT, "timeouts.connect of the upstream passed"
+                    Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired"
                 )
             return
         error = task.exception()
@@ -74,8 +74,8 @@ class Connecting(Awaited):
             elif connection.closed:
                 exchange.connect_failed(
                     Failure.CLOSED,
-                    "the backend closed the connection at once, or spoke before it was asked:"
-                    " is that its port?",
+                    "the backend closed the connection immediately or sent data before the "
+                    "request; check its port",
                 )
             else:
                 exchange.connected(connection, monotonic() - self._started)
@@ -84,7 +84,7 @@ class Connecting(Awaited):
             if exchange is not None:
                 exchange.connect_failed(failure, detail)
             if not isinstance(error, OSError):
-                raise OurError(f"connecting failed by our own fault: {error!r}") from error
+                raise OurError(f"internal error while connecting: {error!r}") from error
 
 
 class Http1Pool(Pool):

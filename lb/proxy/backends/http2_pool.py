@@ -35,7 +35,7 @@ class StreamWaiter(Awaited):
 
     def on_deadline(self, now: float) -> None:
         """Give up waiting."""
-        detail = "timeouts.connect of the upstream passed"
+        detail = "the upstream's timeouts.connect expired"
         self._pool.turn_away(self, Failure.CONNECT_TIMEOUT, detail)
 
 
@@ -67,7 +67,7 @@ class Dial:
         if task.cancelled() or error is not None:
             self._pool.dial_failed(self, error)
         if error is not None and not isinstance(error, OSError):
-            raise OurError(f"connecting failed by our own fault: {error!r}") from error
+            raise OurError(f"internal error while connecting: {error!r}") from error
 
 
 class Http2Pool(Pool):
@@ -175,7 +175,7 @@ class Http2Pool(Pool):
             return
         self._end(dial)
         if error is None:
-            self._refuse(Failure.CONNECT_TIMEOUT, "timeouts.connect of the upstream passed")
+            self._refuse(Failure.CONNECT_TIMEOUT, "the upstream's timeouts.connect expired")
         else:
             self._refuse(self.blame(error), in_words(error))
 

@@ -39,7 +39,9 @@ class Logins:
         now: float,
     ) -> None:
         """Keep a connection for the next request to its upstream."""
-        assert isinstance(connection, BackendConnection), "a stream logs nobody in"
+        assert isinstance(connection, BackendConnection), (
+            "an HTTP/2 stream has no connection-level authentication"
+        )
         self._drop(upstream.name)
         if len(self._kept) >= LOGINS_MAX:
             self._drop(next(iter(self._kept)))

@@ -179,12 +179,14 @@ class Pool(ABC):
     def blame(self, error: BaseException) -> Failure:
         """Say whose fault it is that there is no connection; log what only an operator can mend."""
         if isinstance(error, tls.TlsError):
-            expected = "whom Host names" if self.by_host else self._name
+            expected = "the name in the Host header" if self.by_host else self._name
             self._warn(f"{self._address} (expected: {expected})", in_words(error))
             return Failure.TLS
         ip = self._address.removeprefix(HTTPS).rpartition(":")[0].strip("[]")
         if isinstance(error, OSError) and is_own_lack(error, ip):
-            self._warn(self._address, f"no connection can be made from here: {in_words(error)}")
+            self._warn(
+                self._address, f"cannot open a connection from this instance: {in_words(error)}"
+            )
             return Failure.LIMITED
         return Failure.REFUSED
 
@@ -203,11 +205,11 @@ class Pool(ABC):
 def in_words(error: BaseException) -> str:
     """Say why there is no connection."""
     if isinstance(error, tls.TlsError):
-        return f"no TLS with the backend: {error}"
+        return f"TLS handshake with the backend failed: {error}"
     if isinstance(error, ConnectionRefusedError):
         return "the backend refused the connection"
     if isinstance(error, socket.gaierror):
-        return "the backend's name has no address"
+        return "the backend's hostname did not resolve to an address"
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
         return "all local ports to this backend are in use (net.ipv4.ip_local_port_range)"
     return f"cannot connect to the backend: {getattr(error, 'strerror', None) or error}"

@@ -56,7 +56,7 @@ def open_store(
     """Return room for one body."""
 
     def lost() -> None:
-        detail = "the disk lost what upstream.buffer held there"
+        detail = "cannot read the buffered data (upstream.buffer) back from disk"
         exchange.end_early(Reply(500, "our_error", detail))
 
     return BufferStore(exchange.worker.buffers, Amount(memory, limits.disk), go_on, lost, kept=kept)

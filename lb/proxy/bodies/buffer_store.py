@@ -87,7 +87,7 @@ class _File:
     def read(self, size: int, offset: int) -> bytes:
         data = os.pread(self._fd, size, offset)
         if not data:
-            raise OSError(errno.EIO, "octets are missing")
+            raise OSError(errno.EIO, "the buffer file is truncated")
         return data
 
     def close(self) -> bytes:
@@ -112,8 +112,8 @@ class BufferSpace:
         if not self._told:
             self._told = True
             log.warning(
-                "upstream.buffer: no disk for slow clients (%s), so they are held in memory alone;"
-                " free some of it, or set TMPDIR to another folder",
+                "upstream.buffer: cannot buffer to disk (%s), so data for slow clients is "
+                "buffered in memory only; free disk space, or set TMPDIR to another directory",
                 error,
             )
 

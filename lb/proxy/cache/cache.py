@@ -165,7 +165,7 @@ class CacheView:
         self.limits = Limits(settings.default_ttl, settings.stale)
         self.body_max = settings.body_max
         self.sessions: list[bytes] = []  # fields of answers that are for one client
-        self.too_long = f"its body is over route.{route}.cache.body_max"
+        self.too_long = f"the response body exceeds route.{route}.cache.body_max"
         self._route = route
         self._upstream = upstream
 

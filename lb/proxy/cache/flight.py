@@ -96,6 +96,6 @@ class Waiter(LocalOrigin):
             exchange.look_again(monotonic())
 
     def _leave(self) -> None:
-        assert self._exchange is not None, "it is asked first"
+        assert self._exchange is not None, "the request must be sent first"
         self._flight.waiting.pop(self, None)
         self._exchange.worker.deadlines.forget(self)

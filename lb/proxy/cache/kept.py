@@ -30,7 +30,7 @@ TAG_BYTES: Final = 128  # and each of its tags
 # unpinned. The end of a body is therefore copied: as much as such a buffer can hold.
 COPIED_TAIL: Final = 3 * PIECE
 
-_ABORTED: Final = Reply(503, "resource_limited", "the client stalled, and cache.memory was needed")
+_ABORTED: Final = Reply(503, "resource_limited", "the client stalled while cache.memory was full")
 _ALL_THERE: Final = LengthBody(0)
 # What a backend is told of who asks: None for somebody whom nobody else is, else the fields that
 # plugins write.
@@ -252,7 +252,7 @@ class KeptPart(LocalOrigin):
         now: float,
     ) -> None:
         kept, self._kept = self._kept, None
-        assert kept is not None, "it serves one exchange"
+        assert kept is not None, "it serves a single request"
         answer, at, end = kept.part(exchange, head, now)
         if head.method != b"GET" or at == end:
             exchange.response_started(answer, None, b"", now)

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
 PARTIAL: Final = frozenset({206, 304, 412, 416})  # what only some get of an answer
-NO_ROOM: Final = "there is no room in cache.memory"
-TOO_SLOW: Final = "its client was slow, and slow clients have used their share of cache.memory"
+NO_ROOM: Final = "cache.memory is full"
+TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
 THROTTLED_S_MAX: Final = 0.5  # for which a recording may follow the pace of its client
 ALONE_S: Final = 120.0  # for which nobody waits for an answer that was for one client
 FAILED_S: Final = 1.0  # the same after a failure
@@ -310,7 +310,11 @@ class Recorder(ResponseStage):
     def _judge(self, head: ResponseHead, now: float, *, open_ended: bool) -> None:
         """Find out whether it is kept, and let those go who wait for what is not for them."""
         place, exchange, lines = self._place, self._exchange, head.fields.kept
-        terms = "nothing says where its body ends" if open_ended else self._terms(head, now)
+        terms = (
+            "the response has neither Content-Length nor chunked encoding"
+            if open_ended
+            else self._terms(head, now)
+        )
         if self._old is not None and head.status < 500:
             self._cache.all.store.drop(self._old)
         if isinstance(terms, str):
@@ -341,7 +345,7 @@ class Recorder(ResponseStage):
         """Return on which terms it is kept, or why it is not."""
         cache = self._cache
         if brings_messages(head):
-            return "it tells what happens, as it happens"
+            return "the response is an event stream"
         if head.fields.length > cache.body_max:
             return cache.too_long
         return self._terms_of(head.status, head.fields.kept, now)
@@ -350,7 +354,7 @@ class Recorder(ResponseStage):
         cache = self._cache
         for name in cache.sessions:
             if field_values(lines, name):
-                return f"{name.decode()} names a session"
+                return f"the {name.decode()} header identifies a session"
         wall = self._exchange.worker.wall_offset + now
         return judge(status, lines, cache.limits, told=self._teller is None, now=wall)
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
 BLOCKED: Final = "denied"  # How the access log has it.
-SAID: Final = "this address is blocked for a while"
+SAID: Final = "this client address is temporarily blocked"
 
 
 class Client(Protocol):

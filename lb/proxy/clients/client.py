@@ -230,10 +230,12 @@ class Client(ABC):
         """End an exchange whose client is behind with its body: too slow, or silent."""
         if now >= self._due:
             self.met_limit("body_rate")
-            detail = f"the body comes slower than {self.setting('limits.body_rate')}"
+            detail = (
+                f"the request body is arriving more slowly than {self.setting('limits.body_rate')}"
+            )
             exchange.client_stalled("client_slow", detail)
         else:
-            detail = f"{self.setting('timeouts.stall')} passed without more of the body"
+            detail = f"{self.setting('timeouts.stall')} expired while waiting for the request body"
             exchange.client_stalled("client_timeout", detail)
 
     def setting(self, key: str) -> str:

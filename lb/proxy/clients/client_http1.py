@@ -291,7 +291,7 @@ class ClientConnection(Client):
         if self.clogged or phase in (_LINGER, _CLOSED):
             self._cut_unless_it_reads(now)
         elif phase is _HEAD:
-            self._refuse(Reply(408, "client_timeout", self.setting("timeouts.header") + " passed"))
+            self._refuse(Reply(408, "client_timeout", self.setting("timeouts.header") + " expired"))
         elif phase is _IDLE:
             self.deadline = now + LOOK_S
             self.leave()
@@ -635,11 +635,11 @@ class ClientConnection(Client):
         if len(buffer) > limits.request_line and buffer.find(b"\r\n", 0, limits.request_line) < 0:
             setting = self.setting("limits.request_line")
             self.met_limit("request_line")
-            self._refuse(Reply(414, "too_large", f"the request line is over {setting}"), buffer)
+            self._refuse(Reply(414, "too_large", f"the request line exceeds {setting}"), buffer)
         elif len(buffer) > limits.header_size:
             setting = self.setting("limits.header_size")
             self.met_limit("header_size")
-            self._refuse(Reply(431, "too_large", f"the head is over {setting}"), buffer)
+            self._refuse(Reply(431, "too_large", f"the request headers exceed {setting}"), buffer)
         elif buffer:
             if self._phase is _IDLE:
                 self._phase = _HEAD

@@ -362,7 +362,7 @@ class Http2Connection(Http2Socket):
         self.worker.view[self.connection_limits.streams] += 1
         if fields is None:
             self._bear(LONG_HEAD_COST, now)  # Reading it was work, too.
-            error = ClientError(431, "the head is too long", "limits.header_size")
+            error = ClientError(431, "the request headers are too large", "limits.header_size")
             stream.refuse((), stream.reply_to(error), now)
         elif self.refusal is not None:
             stream.refuse(fields, self.refusal, now)
@@ -459,7 +459,7 @@ class Http2Connection(Http2Socket):
             limits = self.listener.limits
             head = read_request(fields, head, limits.request_line, limits.headers, whole=whole)
             if len(head.octets) > limits.header_size:
-                raise ClientError(431, "the head is too long", "limits.header_size")
+                raise ClientError(431, "the request headers are too large", "limits.header_size")
             if head.fields.host != self._host:
                 self._judge_host(head.fields.host or b"")
             if len(head.octets) <= HEAD_REMEMBERED_MAX:  # Else each idle connection holds it.
@@ -474,7 +474,9 @@ class Http2Connection(Http2Socket):
         tls = self.server.tls_of(self.listener)
         name = host.decode("ascii").lower().partition(":")[0]
         if transport is not None and tls is not None and tls.misdirects(transport, name):
-            raise ClientError(421, "this connection was made for another name")  # RFC 9110 15.5.20
+            raise ClientError(
+                421, "this connection was established for a different hostname"
+            )  # RFC 9110 15.5.20
         self._host = host
 
     def response_fields(self, head: ResponseHead) -> tuple[Fields, int]:

@@ -368,7 +368,7 @@ class Http2Stream(Client):
         return len(data)
 
     def send_switch(self, head: ResponseHead) -> int:
-        raise OurError("a request in HTTP/2 asks for no other protocol")
+        raise OurError("an HTTP/2 request cannot switch protocols")
 
     def keep_alive(self) -> None:
         """The connection asks by itself."""
@@ -397,7 +397,7 @@ class Http2Stream(Client):
             self._answered = True
             fields = [
                 (b"grpc-status", b"%d" % grpc.UNAVAILABLE),
-                (b"grpc-message", b"the response was cut short"),
+                (b"grpc-message", b"the response was truncated"),
             ]
             try:
                 self._connection.engine.send_trailers(self.id, fields)
@@ -441,7 +441,7 @@ class Http2Stream(Client):
             self.deadline = self._stall_deadline()
 
     def switch(self) -> None:
-        raise OurError("a request in HTTP/2 asks for no other protocol")
+        raise OurError("an HTTP/2 request cannot switch protocols")
 
     def proxy_header(self, version: str, address: str) -> bytes:
         return self._connection.proxy_header(version, address)

@@ -144,5 +144,5 @@ class ConnectionLimits:
             self._listener,
             address,
             detail,
-            f" ({more} more like it before)" if more else "",
+            f" ({more} similar messages suppressed)" if more else "",
         )

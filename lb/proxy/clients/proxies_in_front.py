@@ -52,7 +52,7 @@ class ProxiesInFront:
         if unknown and self._now - self._said.get(listener, -SAY_AGAIN_S) >= SAY_AGAIN_S:
             self._said[listener] = self._now
             log.warning(
-                "listener %s: %s says X-Forwarded-Proto: https, and is not believed: if it is a"
-                " proxy of yours, add it to listener.%s.trusted_proxies",
+                "listener %s: ignoring X-Forwarded-Proto: https from untrusted address %s; if "
+                "this is your proxy, add it to listener.%s.trusted_proxies",
                 *(listener, client.address, listener),
             )

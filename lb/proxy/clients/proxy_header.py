@@ -61,7 +61,7 @@ class ProxyHeaderReader:
             # A proxy's connections are many clients', and it says of each request whose.
             self._pass(None, UNIX if address in self._trust else address)
         elif address not in self._trust:
-            self._refuse("proxy_untrusted", "it is not in trusted_proxies")
+            self._refuse("proxy_untrusted", "the address is not in trusted_proxies")
         else:
             self.deadline = monotonic() + client.listener.timeouts.header
             client.watch(self)
@@ -83,7 +83,9 @@ class ProxyHeaderReader:
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._buffer and self.deadline != NEVER:
-            self._refuse("proxy_truncated", "it ended before its PROXY header")
+            self._refuse(
+                "proxy_truncated", "the connection closed before the PROXY header was complete"
+            )
         elif self.deadline != NEVER:
             self._settle()  # Who said nothing only looked whether the port is open.
         self._client.connection_lost(error)
@@ -96,7 +98,7 @@ class ProxyHeaderReader:
 
     def on_deadline(self, now: float) -> None:
         key = f"listener.{self._client.listener.name}.timeouts.header"
-        self._refuse("proxy_timeout", f"{key} passed without a PROXY header")
+        self._refuse("proxy_timeout", f"{key} expired while waiting for the PROXY header")
 
     # Within.
 
@@ -128,7 +130,7 @@ class ProxyHeaderReader:
         client.connection_limits.turn_away("connections_per_client")
         setting = f"listener.{client.listener.name}.limits.connections_per_client"
         limit = client.listener.limits.connections_per_client
-        detail = f"{setting} ({limit}) are open from your address"
+        detail = f"too many connections from your address: {setting} is {limit}"
         client.refusal = Reply(429, "client_limited", detail)
 
     def _settle(self) -> None:

@@ -72,7 +72,7 @@ class DiskThreads:
                 result = error
             except Exception:  # Ours: whoever waits has to hear of it, and so has the log.
                 log.exception("thread %r failed", self._name)
-                result = OSError(errno.EIO, "a thread of ours failed")
+                result = OSError(errno.EIO, "a file I/O thread failed")
             try:
                 self.loop.call_soon_threadsafe(self._done, then, result)
             except RuntimeError:  # The loop has ended.

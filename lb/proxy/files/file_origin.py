@@ -240,4 +240,4 @@ class FileOrigin(LocalOrigin):
             exchange.response_ended(monotonic(), reusable=True)
 
     def _fail(self, exchange: RunningExchange) -> None:
-        exchange.end_early(Reply(500, "our_error", "the file can't be read, or has become shorter"))
+        exchange.end_early(Reply(500, "our_error", "the file is unreadable or was truncated"))

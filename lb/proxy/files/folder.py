@@ -409,7 +409,7 @@ class Folder:
             place = self._path("/".join(parts[:at]))
             mark = mark_at(place)
             if mark is None and not at:
-                raise FileNotFoundError(errno.ENOENT, "there is no such folder")
+                raise FileNotFoundError(errno.ENOENT, "the directory does not exist")
             if mark is None:
                 break
             part = "/".join(parts[: at + 1])

@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 
 _ALLOW: Final = (("Allow", "GET, HEAD"),)
 _NOT_THERE: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
-_BUSY: Final = Reply(503, "resource_limited", "too many requests wait for this folder's disk")
+_BUSY: Final = Reply(
+    503, "resource_limited", "too many requests are waiting for disk I/O in this directory"
+)
 TARGET_KEPT_MAX: Final = 256  # octets of one whose name is remembered
 _GIVEN: Final = LengthBody(0)  # all of it comes with its head
 
@@ -75,7 +77,7 @@ class ServedFiles:
             if exchange.goes_out:
                 return False
             self._answer(
-                exchange, Reply(405, "no_route", "files are read, and nothing else", _ALLOW)
+                exchange, Reply(405, "no_route", "static files support only GET and HEAD", _ALLOW)
             )
             return True
         exchange.backend_key = self._folder.plan.folder
@@ -128,13 +130,16 @@ class ServedFiles:
                 )
             case PermissionError():
                 self._answer(
-                    exchange, Reply(403, "denied", "the user that runs lb may not read it")
+                    exchange,
+                    Reply(
+                        403, "denied", "the user that runs lb has no permission to read the file"
+                    ),
                 )
             case FileNotFoundError() if exchange.goes_out:
                 return False  # A deploy makes the folder anew: pages go on meanwhile.
             case OSError():
                 self._answer(
-                    exchange, Reply(503, "our_error", "the folder, or its disk, can't be read")
+                    exchange, Reply(503, "our_error", "cannot read the directory or its disk")
                 )
             case _ if page:
                 self._answer(exchange, _NOT_THERE)

@@ -124,7 +124,7 @@ class LivePlugin:
         if outcome is None or isinstance(outcome, Reply) or isawaitable(outcome):
             return outcome
         what = type(outcome).__name__
-        return self.failed(hook, TypeError(f"it returned {what}, not reply(...)"), req)
+        return self.failed(hook, TypeError(f"the hook returned {what} instead of reply(...)"), req)
 
     def refusal(self) -> Reply:
         """The answer where it ought to have been asked, and could not be."""
@@ -147,7 +147,8 @@ class LivePlugin:
         if again and now - self._slow_logged_at >= SLOW_LOGGED_EVERY_S:
             self._slow_logged_at = now
             self._log.warning(
-                "plugin %s (%s) took %.1f ms in %s, request %s: nobody else was served meanwhile",
+                "plugin %s (%s) took %.1f ms in %s, request %s: the worker was blocked for that "
+                "time",
                 *(self.name, self.place, seconds * 1000, hook, request_id),
             )
 

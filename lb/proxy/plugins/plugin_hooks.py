@@ -457,7 +457,7 @@ class PluginHooks(ResponseStage):
             self._wait_ends = None
         error: BaseException | None
         if done.cancelled():
-            error = TimeoutError(f"it did not come back within {HOOK_SECONDS_MAX:g} s")
+            error = TimeoutError(f"the hook did not return within {HOOK_SECONDS_MAX:g} s")
         else:
             error = done.exception()
         if error is not None:
@@ -493,7 +493,7 @@ class PluginHooks(ResponseStage):
         """A body that is changed in part can neither be passed on nor be passed over."""
         reply = self._blame(hook, error)
         self._exchange.end_early(
-            reply or Reply(500, "plugin_error", "a plugin failed within a body")
+            reply or Reply(500, "plugin_error", "a plugin failed while processing a body")
         )
 
     def _stop_waiting(self) -> None:

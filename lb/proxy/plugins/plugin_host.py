@@ -87,7 +87,7 @@ class LiveContext:
     def count(self, event: str) -> Count:
         """Return a counter of a plugin's own."""
         if event not in self._counts and len(self._counts) >= EVENTS_MAX:
-            raise ValueError(f"a plugin has at most {EVENTS_MAX} counters")
+            raise ValueError(f"a plugin can have at most {EVENTS_MAX} counters")
         slot, view = self._counts[event], self._host.meters.view
 
         def add(by: int = 1) -> None:
@@ -108,7 +108,9 @@ class LiveContext:
         if self._stopped or len(self._tasks) >= TASKS_MAX:
             work.close()
             if not self._stopped:
-                raise RuntimeError(f"{TASKS_MAX} tasks of this plugin are under way already")
+                raise RuntimeError(
+                    f"this plugin already has the maximum of {TASKS_MAX} running tasks"
+                )
             return
         task = self._host.loop.create_task(work)
         self._tasks.add(task)
@@ -299,7 +301,7 @@ class PluginHost:
                     chain.arrange(now)
         for live in due:
             live.well_at = -ERRORS_WITHIN_S  # What answered for it meanwhile was not it.
-            live.plugin.ctx.log.warning("plugin %s (%s) is tried again", live.name, live.place)
+            live.plugin.ctx.log.warning("plugin %s (%s) is enabled again", live.name, live.place)
         self._off -= due
         for name in {live.name for live in due}:
             self._show_off(name)
@@ -346,9 +348,12 @@ class PluginHost:
     def _make(self, use: PluginUse) -> LivePlugin:
         plugin = self._start(use)
         if isinstance(plugin, _Broken):
-            again = "it is tried again, once a minute at last"
+            again = "retrying with a backoff of up to one minute"
             if plugin.due == NEVER:
-                again = f"it took over {START_S_MAX:g} s, so only new settings try it again"
+                again = (
+                    f"starting took more than {START_S_MAX:g} s, so it is retried only when its "
+                    "settings change"
+                )
             log.error(
                 "plugin %s (%s) cannot be started: %s; %s",
                 *(use.plugin, use.place, plugin.reason, again),
@@ -380,7 +385,7 @@ class PluginHost:
                     guarded(plugin.stop, f"plugin {use.plugin}", code.file)
             return broken
         if before is not None:
-            log.warning("plugin %s (%s) has started at last", use.plugin, use.place)
+            log.warning("plugin %s (%s) started after a retry", use.plugin, use.place)
         return plugin
 
     def _live(self, use: PluginUse, plugin: Plugin[Any]) -> LivePlugin:
@@ -408,10 +413,10 @@ class PluginHost:
         for chain in self._chains.values():
             if chain is not None and live in chain.lives:
                 chain.arrange(now)
-        meanwhile = "passed over" if live.open else "answered with 500"
+        meanwhile = "processed without the plugin" if live.open else "rejected with status 500"
         live.plugin.ctx.log.error(
-            "plugin %s (%s) is off for %g s: it failed %d times within %g s, at last by %s;"
-            " its requests are %s meanwhile",
+            "plugin %s (%s) is disabled for %g s: it failed %d times within %g s, most recently "
+            "with %s; until then, requests are %s",
             *(live.name, live.place, OFF_S, ERRORS_MAX, ERRORS_WITHIN_S, reason, meanwhile),
         )
 
@@ -454,7 +459,7 @@ class _Broken(Plugin[None]):
         self.due = NEVER if took > START_S_MAX else now + max(self._pause, took / START_SHARE_MAX)
 
     def on_request(self, req: object) -> None:
-        raise RuntimeError(f"it could not be started: {self.reason}")
+        raise RuntimeError(f"the plugin could not be started: {self.reason}")
 
 
 def _cookies_of(lives: Iterable[LivePlugin]) -> frozenset[str]:

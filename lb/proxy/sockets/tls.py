@@ -141,7 +141,7 @@ class TlsTransport(asyncio.Transport):
             return True  # The connection inside has known, and wanted to go on.
         if not self._tls.server_side:
             # Anybody on the way could have cut it there (RFC 9112 9.8).
-            self._error = ConnectionResetError("ended without close_notify")
+            self._error = ConnectionResetError("the connection closed without a TLS close_notify")
             return False
         self._ended = True
         return self._app.eof_received()
@@ -165,7 +165,7 @@ class TlsTransport(asyncio.Transport):
 
     def on_deadline(self, now: float) -> None:
         self.deadline = NEVER
-        self._settle(TimeoutError("the handshake took too long"))
+        self._settle(TimeoutError("the TLS handshake timed out"))
         self._raw.abort()
 
     # Called by the connection inside.
@@ -410,9 +410,9 @@ def in_words(error: Exception | None) -> str:
         case None:
             return "the connection was closed during the handshake"
         case ssl.SSLCertVerificationError():
-            return f"the certificate is not accepted: {error.verify_message.rstrip('.')}"
+            return f"certificate verification failed: {error.verify_message.rstrip('.')}"
         case ssl.SSLError(reason="WRONG_VERSION_NUMBER"):
-            return "the other side speaks no TLS: is http:// meant?"
+            return "the peer does not use TLS; you may need http:// instead of https://"
         case ssl.SSLError():
             return f"TLS: {(error.reason or str(error)).replace('_', ' ').lower()}"
         case _:

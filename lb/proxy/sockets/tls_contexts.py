@@ -113,7 +113,7 @@ class ServerTls:
         self._worker.view[self._counts[result, ""]] += 1
         if isinstance(error, ssl.SSLError) and error.reason == PLAIN_HTTP:
             return self._worker.render(
-                Reply(400, "client_error", "this port speaks TLS: write https://"),
+                Reply(400, "client_error", "this port requires TLS: use https://"),
                 close=True,
                 method=b"",
             )
@@ -126,7 +126,7 @@ class ServerTls:
         if isinstance(error, ssl.SSLCertVerificationError):
             why = in_words(error)
         elif isinstance(error, ssl.SSLError) and error.reason == NO_CERTIFICATE:
-            why = 'it showed no certificate, and client_auth is "require"'
+            why = 'the client sent no certificate, but client_auth is "require"'
         else:
             return
         now = monotonic()

@@ -72,7 +72,7 @@ def test_an_upgrade_is_answered_with_the_new_process_or_the_reason(office: Offic
 
     assert office.ask("POST", "/v1/upgrade", {"now": True}).code == "bad-request"
 
-    office.instance.upgrade_fails = "what is installed cannot be started: ImportError: no"
+    office.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
     answer = office.ask("POST", "/v1/upgrade", {})
     assert (answer.status, answer.code) == (503, "not-applied")
     assert answer.plain["detail"] == office.instance.upgrade_fails

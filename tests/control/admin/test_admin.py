@@ -528,7 +528,7 @@ def test_metrics_tell_of_backends_and_config(office: Office) -> None:
 
 @pytest.mark.parametrize(
     "on_disk",
-    ["same", "changed", "invalid: lb.toml: no such file", "unknown: lb.toml was not parsed"],
+    ["same", "changed", "invalid: lb.toml: no such file", "unknown: parsing lb.toml timed out"],
 )
 def test_the_file_on_disk_is_always_in_one_state(office: Office, on_disk: str) -> None:
     office.instance.on_disk = on_disk

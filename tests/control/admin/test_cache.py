@@ -54,7 +54,7 @@ def test_workers_are_told(office: Office, words: list[str], rows: list[list[str]
         (["--path", "/shop?page=1"], "must not have a query"),
         (["--path", "~^/shop"], "must not be a regular expression"),
         (["--host", "https://shop.example/"], "shop.example"),
-        (["--tag", "é"], "of ASCII"),
+        (["--tag", "é"], "ASCII characters"),
     ],
 )
 def test_what_would_purge_nothing_is_refused(office: Office, words: list[str], says: str) -> None:

@@ -68,7 +68,7 @@ def test_what_an_address_stands_for(office: Office, said: str, meant: str) -> No
     [
         (["block", "nobody"], "is not a valid IP address or network"),
         (["block", "0.0.0.0/0"], "would block every client"),
-        (["block", "203.0.113.7", "--for", "31d"], "at most 30 days"),
+        (["block", "203.0.113.7", "--for", "31d"], "not last longer than 30 days"),
         (["block", "203.0.113.7", "--for", "0s"], "must be greater than zero"),
     ],
 )

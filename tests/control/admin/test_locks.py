@@ -230,14 +230,14 @@ def test_a_repeated_request_is_answered_by_what_it_has_now(office: Office) -> No
 @pytest.mark.parametrize(
     ("path", "body", "says"),
     [
-        ("/v1/locks/" + "n" * 10_000, {"owner": "a"}, "name of a lock"),
+        ("/v1/locks/" + "n" * 10_000, {"owner": "a"}, "valid lock name"),
         (LOCK, {"ttl": "30s"}, "owner"),
         (LOCK, {"owner": "a", "ttl": "0"}, "ttl"),
         (LOCK, {"owner": "a", "ttl": "365d"}, "ttl"),
         (LOCK, {"owner": "a", "ttl": 30}, "no unit"),
         (LOCK, {"owner": "a", "tll": "30s"}, "tll"),
         (LOCK, {"token": "x"}, "token"),
-        (LOCK + "?wait=1d", {"owner": "a"}, "waits"),
+        (LOCK + "?wait=1d", {"owner": "a"}, "the wait for a lock"),
         (LOCK + "?wait=soon", {"owner": "a"}, "wait"),
     ],
 )

@@ -290,12 +290,14 @@ def test_a_lease_is_renewed_without_a_revision(office: Office) -> None:
 
 
 def test_a_lease_that_has_ended_must_be_registered_again(office: Office) -> None:
-    office.instance.group.error = RefusedError("not-found", "it has ended", "register it again")
+    office.instance.group.error = RefusedError(
+        "not-found", "it has ended", "register the backend again"
+    )
 
     answer = office.ask("POST", f"{FIRST}/renew", {})
 
     assert (answer.status, answer.code) == (404, "not-found")
-    assert answer.plain["hint"] == "register it again"
+    assert answer.plain["hint"] == "register the backend again"
     assert office.ask("POST", "/v1/upstreams/nope/backends/x/renew").status == 404
     assert office.ask("POST", FIRST).status in (404, 405)
 

@@ -50,7 +50,7 @@ def is_forced_up(office: Office) -> None:
     ("happens", "usable", "why"),
     [
         (fails_its_checks, False, "status 503"),
-        (is_ejected, False, "ejected: it does not answer in time"),
+        (is_ejected, False, "ejected: its responses time out"),
         (is_forced_down, False, "forced down on this instance only"),
         (is_drained, False, "new kernel"),
         (has_no_weight, False, "its weight is 0"),

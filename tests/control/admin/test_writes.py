@@ -223,7 +223,12 @@ def test_a_weight_may_come_from_a_language_without_whole_numbers(office: Office)
         (FIRST, {"name": "other"}, "bad-request", "the path"),
         (FIRST, {"address": 3}, "bad-request", "string"),
         (f"{APP}/backends/no%20address", {}, "bad-request", "port"),
-        (f"{APP}/backends/%2E%2E", {"address": "127.0.0.1:1"}, "invalid", "not an address"),
+        (
+            f"{APP}/backends/%2E%2E",
+            {"address": "127.0.0.1:1"},
+            "invalid",
+            "not a valid backend address",
+        ),
         (f"{APP}/backends/10.0.0.1:99999", {}, "bad-request", "99999"),
         (f"{APP}/backends/srv:%2F%2Fa", {}, "bad-request", "not a valid SRV address"),
         ("/v1/upstreams/nope/backends/127.0.0.1:1", {}, "not-found", "nope"),

@@ -62,7 +62,7 @@ def test_a_firewall_that_lets_no_tcp_through_is_named(monkeypatch: pytest.Monkey
         server.records = {("many.test.", "A"): [f"10.0.1.{n}" for n in range(99)]}
         with pytest.raises(LookupFailedError) as caught:
             ask(server, "many.test")
-        assert caught.value.strerror == "no DNS server could say: Connection refused (TCP)"
+        assert caught.value.strerror == "all DNS servers failed: Connection refused (TCP)"
         server.serve_tcp()
         assert len(ask(server, "many.test").answers) == 99
 
@@ -113,10 +113,10 @@ def test_no_aaaa_where_there_is_no_way_to_it(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize(
     ("trouble", "kind", "words"),
     [
-        ("NXDOMAIN", NoSuchNameError, "there is no such name (NXDOMAIN)"),
-        ("SERVFAIL", LookupFailedError, "no DNS server could say: "),
-        ("REFUSED", LookupFailedError, "no DNS server could say: "),
-        ("silence", LookupFailedError, "no DNS server answered in time"),
+        ("NXDOMAIN", NoSuchNameError, "the name does not exist (NXDOMAIN)"),
+        ("SERVFAIL", LookupFailedError, "all DNS servers failed: "),
+        ("REFUSED", LookupFailedError, "all DNS servers failed: "),
+        ("silence", LookupFailedError, "the DNS query timed out"),
     ],
 )
 def test_trouble(

@@ -67,10 +67,10 @@ def test_one_goes_and_the_cap_holds(instance: Instance, caplog: pytest.LogCaptur
     assert instance.changes == 1
     first, second = caplog.messages
     assert first.startswith(f"app/{ONE} is ejected for 1")
-    assert first.endswith("(the first time): it cannot be connected to")
+    assert first.endswith("(first ejection): connections to it fail")
     assert second == (
-        f"app/{TWO} stays although it does not answer in time: "
-        "outlier.ejected_max: 1 of 3 are out already"
+        f"app/{TWO} is not ejected although its responses time out: outlier.ejected_max is "
+        "reached: 1 of 3 backends are already ejected"
     )
 
 

@@ -174,18 +174,18 @@ async def test_a_service_that_is_not_there_and_a_server_that_is_not(
             await anext(answers)
     async with cluster(monkeypatch, tmp_path) as (api, answers):
         api.is_another = True
-        with pytest.raises(LookupFailedError, match="API server is none"):
+        with pytest.raises(LookupFailedError, match="not a valid Kubernetes API response"):
             await anext(answers)
     client = KubernetesClient()
     client.use(Kubernetes(server="http://127.0.0.1:1"))
-    with pytest.raises(LookupFailedError, match="can't be asked"):
+    with pytest.raises(LookupFailedError, match="cannot query the Kubernetes API server"):
         await anext(client.follow(WEB))
     client.use(Kubernetes(server="https://127.0.0.1:1", token_file=str(tmp_path / "none")))
     with pytest.raises(LookupFailedError, match="none: no such file"):
         await anext(client.follow(WEB))
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     client.use(Kubernetes())
-    with pytest.raises(LookupFailedError, match="this is no pod"):
+    with pytest.raises(LookupFailedError, match="not running in a Kubernetes pod"):
         await anext(client.follow(WEB))
 
 

@@ -83,7 +83,10 @@ async def test_who_is_silent_has_taken_the_connection_or_not() -> None:
                 one = stack.enter_context(socket.socket())
                 one.setblocking(False)
                 one.connect_ex(where)
-            addresses = {busy.address: "no answer within", f"127.0.0.1:{where[1]}": "no connection"}
+            addresses = {
+                busy.address: "no response within",
+                f"127.0.0.1:{where[1]}": "no connection",
+            }
             client, news = ProbeClient(), asyncio.Event()
             prober = Prober(client.ask, news.set, lambda: 0.0, random.Random(7))
             check = check_of(timeout="200ms", fall=1)
@@ -135,14 +138,34 @@ async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> 
         (reply(503), {}, False, "status 503, expected 200-399"),
         (reply(503), {"expect": "200,503"}, True, "status 503"),
         (reply(200, b"all is well"), {"body": "is well"}, True, "status 200"),
-        (reply(200, b"ill"), {"body": "well"}, False, "status 200, but the body lacks 'well'"),
-        (reply(200, b"x" * 70_000 + b"well"), {"body": "well"}, False, "the body lacks"),
-        (b"SSH-2.0-OpenSSH_9.2\r\n", {}, False, "not a valid answer"),
-        (b"\x15\x03\x01\x00\x02\x02\x46\r\n\r\n", {}, False, "write its address with https://"),
-        (reply(400), {}, False, "; Host was app.example:80: if it goes by another, set"),
+        (
+            reply(200, b"ill"),
+            {"body": "well"},
+            False,
+            "status 200, but the body does not contain 'well'",
+        ),
+        (reply(200, b"x" * 70_000 + b"well"), {"body": "well"}, False, "the body does not contain"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", {}, False, "invalid response"),
+        (b"\x15\x03\x01\x00\x02\x02\x46\r\n\r\n", {}, False, "prefix its address with https://"),
+        (
+            reply(400),
+            {},
+            False,
+            "; the Host header was app.example:80: if the backend expects another, set",
+        ),
         (reply(400), {"host": "a"}, False, "status 400, expected 200-399"),
-        (reply(400, PLAIN), {}, False, "it wants TLS: write its address with https://"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe", {"body": "well"}, False, "not a valid"),
+        (
+            reply(400, PLAIN),
+            {},
+            False,
+            "the backend requires TLS: prefix its address with https://",
+        ),
+        (
+            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe",
+            {"body": "well"},
+            False,
+            "invalid response",
+        ),
     ],
 )
 async def test_what_counts_as_an_answer(
@@ -209,8 +232,16 @@ async def test_which_host_is_named(host: str, check: str | None, sent: bytes) ->
 @pytest.mark.parametrize(
     ("host", "name", "hint"),
     [
-        ("a.example:443", "10.0.0.1", "; TLS asked for 10.0.0.1, and Host for a.example:443: the"),
-        ("a.example", "a.example", "; Host was a.example: if it goes by another, set health.host"),
+        (
+            "a.example:443",
+            "10.0.0.1",
+            "; the TLS server name was 10.0.0.1, but the Host header was a.example:443: set the",
+        ),
+        (
+            "a.example",
+            "a.example",
+            "; the Host header was a.example: if the backend expects another, set health.host",
+        ),
     ],
 )
 async def test_who_is_misdirected_is_told_by_which_name(host: str, name: str, hint: str) -> None:

@@ -202,7 +202,9 @@ async def test_what_we_lack_ourselves_changes_no_verdict(caplog: pytest.LogCaptu
     await prober.close()
     assert known is not None
     assert (known.verdict, known.passed, known.failed) == (Health.HEALTHY, 1, 0)
-    assert sum("can't be checked from here" in each for each in caplog.messages) == 1
+    assert (
+        sum("cannot run health checks from this instance" in each for each in caplog.messages) == 1
+    )
 
 
 async def test_a_verdict_that_stays_is_told_to_nobody() -> None:
@@ -296,8 +298,10 @@ async def test_a_check_that_begins_to_lead_elsewhere_is_told_of_once(
     prober.update([subject()])
     await over.wait()
     await prober.close()
-    [said] = [each.getMessage() for each in caplog.records if "another answer" in each.message]
-    assert "app/10.0.0.1:80 passes its check" in said
+    [said] = [
+        each.getMessage() for each in caplog.records if "the response changed" in each.message
+    ]
+    assert "app/10.0.0.1:80 still passes its health check" in said
     assert "status 302, to /login;" in said
 
 
@@ -311,7 +315,7 @@ async def test_a_probe_that_takes_too_long_has_failed() -> None:
         await scene.until(lambda: scene.state() is Health.STARTING)
         last = scene.known().last_check
         assert last is not None
-        assert last["reason"] == "no answer within 0.05s"
+        assert last["reason"] == "no response within 0.05s"
         assert scene.script.most == 1
 
 

@@ -281,7 +281,7 @@ async def test_no_names_no_waiting() -> None:
     resolver = Resolver(Changes(), Names())
     resolver.watch([])
     assert await resolver.first_answers(0.01)
-    with pytest.raises(OperatorError, match="no name"):
+    with pytest.raises(OperatorError, match="not a hostname"):
         resolver.watch(["10.0.0.1:80"])
     await resolver.close()
 

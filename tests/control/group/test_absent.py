@@ -28,13 +28,13 @@ def test_who_has_decided_otherwise_than_its_leader_says_so_and_stops_if_most_hav
     assert (dispute(node), went_back(node)) == ("", "")
 
     node.step(message(MessageType.APPEND, 1, 2, Entry(2, 2, EntryKind.NORMAL)))
-    assert "has decided on the same entries otherwise" in dispute(node)
+    assert "committed conflicting entries" in dispute(node)
     assert not went_back(node), "the other may be the one who is wrong"
 
     for _ in range(4 * node.config.election_ticks):
         node.tick()
         node.step(message(MessageType.HEARTBEAT, 1, 2))
-    assert "most voters have otherwise" in went_back(node)
+    assert "conflict with those of most voters" in went_back(node)
 
 
 B = Member(2, "b", "10.0.0.2:9901", voter=True, changed=Changed(By(), 1, 1.0))
@@ -59,13 +59,17 @@ def asking(answer: Any) -> Peers:
     ("answer", "why", "votes"),
     [
         ({}, "", True),
-        ({"trouble": "damaged"}, "takes no part (damaged)", False),
-        ({"store": "etcd://10.0.0.9"}, "has moved to etcd://10.0.0.9: name that in", True),
-        ({"group": "k"}, "it is in group k", False),
+        ({"trouble": "damaged"}, "not participating (damaged)", False),
+        ({"store": "etcd://10.0.0.9"}, "was migrated to etcd://10.0.0.9: set cluster.store", True),
+        ({"group": "k"}, "the member belongs to a different cluster, k", False),
         (PeerRefused("not-admitted", "b belongs to group k"), "b belongs to group k", False),
         (PeerRefused("secret", "the secret is another"), "the secret is another", True),
-        (PeerUnreachable("certificate has expired", there=True), "it runs, but certificate", True),
-        (PeerUnreachable("no name server answers", nameless=True), "it may run, but no", True),
+        (
+            PeerUnreachable("certificate has expired", there=True),
+            "is running, but certificate",
+            True,
+        ),
+        (PeerUnreachable("no name server answers", nameless=True), "may be running, but no", True),
     ],
 )
 async def test_who_runs_says_why_it_is_not_with_us(answer: Any, why: str, votes: bool) -> None:

@@ -45,9 +45,9 @@ async def test_a_damaged_log_leaves_traffic_alone_and_decides_nothing(tmp_path: 
         assert standing.state == standing.role == "damaged"
         assert 100 <= standing.age_s < 200  # Not since the start: since it was written.
         assert "wal-0000000001, byte " in standing.detail
-        assert "wipe it" in standing.detail
+        assert "remove raft/ from its data_dir" in standing.detail
         assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
-        with pytest.raises(NoQuorum, match="takes no part"):
+        with pytest.raises(NoQuorum, match="not participating"):
             await group.propose(put("10.0.0.3:80"))
 
 
@@ -207,7 +207,7 @@ async def test_a_member_whose_log_went_back_does_not_vote(tmp_path: Path) -> Non
         async with alone(tmp_path / "d") as group:
             standing = GroupOperations(group).standing()
             assert standing.state == "stopped-apply"
-            assert "has gone back" in standing.detail
+            assert "is older than its last-good.json" in standing.detail
             assert "remove raft/" in standing.detail
             assert group.files.read() == identity
             assert group.registry == kept

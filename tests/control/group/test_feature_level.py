@@ -53,7 +53,7 @@ def test_who_has_just_joined_does_not_take_the_group_for_its_own() -> None:
         replica = Newcomer()
         others = others_of(replica)
         others.news = {"a": {"level": LEVEL}, "b": {"level": LEVEL}}
-        with pytest.raises(RefusedError, match=r"not every member knows this .*: a, b"):
+        with pytest.raises(RefusedError, match=r"some members do not support this .*: a, b"):
             await others.require_level(NEXT, BY)
         assert not replica.proposed
 

@@ -57,7 +57,7 @@ async def test_no_group_is_forced_beside_one_that_has_no_leader_just_now(tmp_pat
         formation._now = True
         await formation._look_around()
         assert group.replica is None
-        assert formation.waiting.for_ == ("the group's leader",)
+        assert formation.waiting.for_ == ("the cluster leader",)
 
 
 def test_an_order_to_found_outlasts_a_round_of_questions() -> None:
@@ -71,7 +71,7 @@ async def test_an_order_to_found_that_was_refused_is_not_done_later(
     answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
     async with forming(tmp_path / "d", answers) as (group, formation):
         monkeypatch.setattr("lb.control.group.operations.FOUND_SECONDS_MAX", 0.05)
-        with pytest.raises(RefusedError, match="could not be founded"):
+        with pytest.raises(RefusedError, match="cannot bootstrap the cluster"):
             await GroupOperations(group).found(BY)
         answers.clear()
         await formation._look_around()
@@ -114,7 +114,7 @@ async def test_a_recovery_that_fails_leaves_the_member_as_it_was(
 async def test_nobody_recovers_from_a_member_that_has_stopped(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         group.trouble = Trouble("stopped-apply", "an entry is not known")
-        with pytest.raises(RefusedError, match="takes no part"):
+        with pytest.raises(RefusedError, match="not participating"):
             await GroupOperations(group).recover((), BY)
 
 
@@ -191,4 +191,4 @@ async def test_a_group_keeps_the_rule_of_election_that_it_was_founded_with(
     assert await rule_with(None) == founded
     assert "cluster.election" not in caplog.text
     assert await rule_with("raft" if founded == "paxos" else "paxos") == founded
-    assert f'elects by "{founded}": that changes once' in caplog.text
+    assert f'the cluster uses "{founded}": the algorithm changes once' in caplog.text

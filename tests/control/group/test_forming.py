@@ -92,14 +92,14 @@ def test_an_address_where_somebody_else_answers_is_not_taken_for_a_member() -> N
     decision = decide("a", LISTED, (), answers)
 
     assert isinstance(decision, Wait)
-    assert 'should be "c" and says that it is "d"' in decision.why
+    assert 'but that instance is named "d"' in decision.why
 
 
 def test_who_is_not_listed_founds_nothing() -> None:
     decision = decide("z", LISTED, (), EMPTY)
 
     assert isinstance(decision, Wait)
-    assert '"z" is not among cluster.members' in decision.why
+    assert '"z" is not listed in cluster.members' in decision.why
 
 
 def test_an_instance_that_lists_itself_alone_founds() -> None:

@@ -240,7 +240,7 @@ async def test_the_rule_of_election_changes_once_the_files_of_all_members_name_a
 
 async def test_nobody_is_declared_lost_by_mistake(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
-        with pytest.raises(RefusedError, match="every other voter must be named"):
+        with pytest.raises(RefusedError, match="--lost must list all other voters"):
             await GroupOperations(group).recover(("b",), BY)
         await group.propose(file("10.0.0.1:80"))
 
@@ -266,7 +266,7 @@ async def test_a_member_file_that_cannot_be_read_says_what_to_do(tmp_path: Path)
     with pytest.raises(AccordError) as caught:
         async with alone(tmp_path / "d"):
             pass
-    assert "joins under a new id" in caught.value.hint
+    assert "rejoins with a new member ID" in caught.value.hint
 
 
 CHILD = """
@@ -308,7 +308,7 @@ async def test_who_stopped_for_a_registry_that_differs_stays_stopped_after_a_res
         standing = GroupOperations(group).standing()
         assert (standing.state, standing.detail) == ("stopped-apply", why)
         assert backends(group) == {"10.0.0.1:80"}  # Traffic goes on by the last good one.
-        with pytest.raises(NoQuorum, match="takes no part"):
+        with pytest.raises(NoQuorum, match="not participating"):
             await group.propose(put("10.0.0.3:80"))
     shutil.rmtree(tmp_path / "d" / "raft")  # As it was told to.
     async with alone(tmp_path / "d") as group:
@@ -371,13 +371,13 @@ async def test_a_member_that_is_outvoted_stops_for_good_though_it_leads(tmp_path
         assert group.replica.running  # Perhaps b is wrong.
         said = GroupOperations(group).standing().detail
         assert "registries of a and b differ" in said
-        assert "no majority of voters says which" in said
+        assert "neither version has a majority of voters" in said
 
         group.others.news["c"] = {"hashes": [[index, "another"]]}
         await group.others.compare_states()
         assert not group.replica.leads
         assert group.identity is not None
-        assert "differs from that of most voters (b, c) as of rev" in group.identity.stopped
+        assert "differs from that of most voters (b, c) at rev" in group.identity.stopped
         again = group.files.read()
         assert again is not None
         assert again.stopped == group.identity.stopped
@@ -433,7 +433,7 @@ async def test_what_is_too_much_for_the_log_is_refused_as_such(tmp_path: Path) -
     upstreams = {"app": {"noise": noise}}
     restore = Restore(upstream="", by=BY, at=1.0, content={"upstreams": upstreams})
     async with alone(tmp_path / "d") as group:
-        with pytest.raises(RefusedError, match="one entry may have 1048576") as refused:
+        with pytest.raises(RefusedError, match="the limit for one entry is 1048576") as refused:
             await group.propose(restore)
         assert as_problem(refused.value).status == 413
 

@@ -280,7 +280,7 @@ async def test_a_write_of_which_nothing_is_heard_has_an_unknown_outcome(
     store = Store()
     async with boxes(store) as (a, b):
         store.deaf = store.silent = True
-        with pytest.raises(UnknownOutcome, match="not known"):
+        with pytest.raises(UnknownOutcome, match="it is unknown whether"):
             await a.write("one")
         store.deaf = store.silent = False
         store.tell()
@@ -310,7 +310,7 @@ async def test_whoever_leads_no_more_is_replaced_and_does_nothing_late() -> None
         await old.replica.close()
         await until(lambda: new.replica.leads)
         assert new.replica.term == term + 1
-        with pytest.raises(NotStored, match="another member leads"):
+        with pytest.raises(NotStored, match="leader has changed"):
             await new.write("late", term)
 
 
@@ -339,7 +339,7 @@ async def test_another_history_is_not_followed() -> None:
         await b.replica.confirm()
         store.restore(2)
         await until(lambda: bool(a.strayed and b.strayed))
-        assert "other entries" in a.strayed[0]
+        assert "its entries differ" in a.strayed[0]
         assert a.upstreams == b.upstreams == {"one"}
         with pytest.raises(NoQuorum):
             await a.write("two")

@@ -251,10 +251,10 @@ async def test_a_renewal_that_the_next_leader_confirmed_is_not_one(*, leads_agai
             stage.leads = stage.up_to_date = leads_again
 
         stage.on_confirm = depose
-        with pytest.raises(NoQuorum, match="another leader"):
+        with pytest.raises(NoQuorum, match="leader has changed"):
             await made.renew("app", "10.0.0.1:80")
         stage.leads = stage.up_to_date = True
-        with pytest.raises(NoQuorum, match="another leader"):
+        with pytest.raises(NoQuorum, match="leader has changed"):
             await made.renew_lock("nightly", 7)
 
 

@@ -32,7 +32,7 @@ def test_a_change_of_members_that_is_not_known_ends_the_applying() -> None:
     machine = StateMachine(Registry(id="g"))
     data = ConfChange(MemberChange.ADD_LEARNER, 5, b"of a version to come").encode()
 
-    with pytest.raises(CannotApplyError, match="entry 9 holds what this version does not know"):
+    with pytest.raises(CannotApplyError, match="entry 9 is not supported by this version"):
         machine.apply(Entry(9, 2, EntryKind.CONF, data))
 
     assert machine.registry == Registry(id="g")
@@ -50,7 +50,7 @@ async def test_a_member_with_a_change_of_members_that_it_does_not_know_stops(
 
     assert not replica.running
     [why] = wires.halted
-    assert "does not know" in why
+    assert "not supported" in why
     await box.stop()
 
 
@@ -87,7 +87,7 @@ async def test_what_may_have_been_done_is_never_said_not_to_be(
     def propose(_: bytes, ctx: bytes) -> None:
         tries.append(ctx)
         if len(tries) > 1:
-            raise Dropped("too many calls wait for an answer")
+            raise Dropped("too many calls are waiting for a response")
         replica.fail(Failed(ctx, CallOutcome.UNKNOWN, "the leader is none any more"))
 
     monkeypatch.setattr(replica.node, "propose", propose)
@@ -123,7 +123,7 @@ async def test_a_snapshot_that_fails_or_finds_no_room_is_told_and_tried_again(
 
         patch.setattr(Storage, "put_snapshot", full)
         await replica.propose(put("10.0.0.2:80"))
-        await until(lambda: "no room for a snapshot" in caplog.text)
+        await until(lambda: "not enough disk space for a snapshot" in caplog.text)
 
     await until(lambda: replica._snapshots.task is None)
     await replica.propose(put("10.0.0.3:80"))

@@ -50,7 +50,7 @@ WHOLE = seal(1, to_plain(Registry(id="g", revision=7)))
 def test_a_file_cut_anywhere_is_refused() -> None:
     assert unseal(WHOLE)[0] == 1
     for length in range(len(WHOLE)):
-        with pytest.raises(DamagedError, match=r"cut short|empty|not a"):
+        with pytest.raises(DamagedError, match=r"truncated|empty|not written by"):
             unseal(WHOLE[:length])
 
 
@@ -66,9 +66,9 @@ def test_a_file_changed_anywhere_is_refused() -> None:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"", "it is empty"),
-        (b"\0" * 512, "not a file that we wrote"),
-        (b"{}", "not a file that we wrote"),
+        (b"", "the file is empty"),
+        (b"\0" * 512, "not written by Accord"),
+        (b"{}", "not written by Accord"),
     ],
 )
 def test_the_reason_is_said(data: bytes, reason: str) -> None:
@@ -81,7 +81,7 @@ def test_seals() -> None:
     data = seal(3, body)
 
     assert unseal(data) == (3, body)
-    with pytest.raises(DamagedError, match="added to"):
+    with pytest.raises(DamagedError, match="extra data"):
         unseal(data + b"\n")
     with pytest.raises(DamagedError, match="checksum"):
         unseal(data.replace(b'"format":3', b'"format":4'))
@@ -165,7 +165,7 @@ def test_a_data_dir_that_cannot_be_is_said(tmp_path: Path, place: str) -> None:
 def test_a_read_only_data_dir_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "access", lambda *_: False)  # Root may write anywhere.
 
-    with pytest.raises(StartError, match="cannot be written to"):
+    with pytest.raises(StartError, match="is not writable"):
         lock_data_dir(tmp_path, wait=0)
 
 

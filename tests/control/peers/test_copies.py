@@ -29,9 +29,9 @@ async def test_a_copy_of_a_member_that_runs_is_let_in_nowhere(
         await until(lambda: 2 in copy.peers.refusals)
         await until(lambda: not copy.reaches(b))
         assert copy.peers.refusals[2].code == "second"
-        assert "is a copy: wipe it" in caplog.text
-        assert "is a copy: wipe it" in copy.peers.refusals[2].hint
-        assert "a second process that says it is a is refused" in b.peers.copies.refused_lately()
+        assert "is a copy: empty it" in caplog.text
+        assert "is a copy: empty it" in copy.peers.refusals[2].hint
+        assert "rejected a second process that claims to be a" in b.peers.copies.refused_lately()
         assert a.peers.copies.refused_lately() == ""
         assert not copy.peers.send(2, message(1, 2))
         assert a.peers.send(2, message(1, 2, 7))
@@ -43,7 +43,7 @@ def test_a_copy_that_is_gone_is_told_of_no_more() -> None:
     copies = Copies(lambda: now[0])
 
     assert copies.refuse("a").code == "second"
-    assert copies.refused_lately().startswith("a second process that says it is a is refused: ")
+    assert copies.refused_lately().startswith("rejected a second process that claims to be a: ")
     now[0] += LATELY
     assert copies.refused_lately() == ""
 
@@ -71,10 +71,10 @@ async def test_a_stranger_behind_a_member_s_address_is_told_of_once(
         a.meet(b)
         b.meet(a)
         stranger.meet(a)
-        await until(lambda: a.reaches(b) and "which says it is x" in caplog.text)
+        await until(lambda: a.reaches(b) and "which claims to be x" in caplog.text)
         began = asyncio.get_running_loop().time()
         await until(lambda: asyncio.get_running_loop().time() > began + 2.0)
-        told = [each for each in caplog.messages if "which says it is x" in each]
+        told = [each for each in caplog.messages if "which claims to be x" in each]
         assert len(told) == 1
 
 

@@ -265,6 +265,6 @@ def test_any_refusal_can_be_read(data: bytes) -> None:
 
 
 def test_a_refusal_keeps_its_words() -> None:
-    refusal = read_refusal(Refusal("removed", "b was removed", "wipe it").to_bytes())
+    refusal = read_refusal(Refusal("removed", "b was removed", "empty it").to_bytes())
 
-    assert (refusal.code, refusal.message, refusal.hint) == ("removed", "b was removed", "wipe it")
+    assert (refusal.code, refusal.message, refusal.hint) == ("removed", "b was removed", "empty it")

@@ -146,7 +146,7 @@ async def test_a_mistake_in_dialling_is_told_and_not_the_end_of_it(
         with monkeypatch.context() as patched:
             patched.setattr(a.peers, "_resolve", None)
             a.meet(b)
-            await until(lambda: "dialling b failed; this is a bug" in caplog.text)
+            await until(lambda: "connecting to b failed; this is a bug" in caplog.text)
         await until(lambda: a.reaches(b))
 
 
@@ -204,7 +204,7 @@ async def test_a_call_that_takes_too_long_and_one_whose_peer_dies() -> None:
     async with instances(a, b):
         a.meet(b)
         await until(lambda: a.reaches(b))
-        with pytest.raises(PeerTimeout, match="b did not answer slow"):
+        with pytest.raises(PeerTimeout, match="b did not respond to the slow call"):
             await a.peers.call(2, "slow", {}, 0.05)
         released.set()  # The answer that comes now is nobody's.
         assert await a.peers.call(2, "who", {}, PATIENCE)

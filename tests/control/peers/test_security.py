@@ -109,8 +109,12 @@ async def test_a_certificate_that_does_not_fit(
     if why:
         assert sum("127.0.0.1" in text and why in text for text in said(caplog)) >= 1
     else:
-        assert sum("no TLS with 127.0.0.1: " in text for text in said(caplog)) == 2  # One on each.
-        assert any("no TLS with 127.0.0.1:" in text and "issuer" in text for text in said(caplog))
+        assert (
+            sum("TLS handshake with 127.0.0.1 failed: " in text for text in said(caplog)) == 2
+        )  # One on each.
+        assert any(
+            "TLS handshake with 127.0.0.1:" in text and "issuer" in text for text in said(caplog)
+        )
 
 
 def said(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -167,14 +171,14 @@ async def test_a_new_certificate_and_a_new_authority_are_taken_up(
         await until(lambda: said(caplog))
         assert await a.peers.call(b.address, "who", {}, PATIENCE), "the old pair serves"
         files.put("a", OTHER_CA)
-        await until(lambda: "read again" in caplog.text)
+        await until(lambda: "reloaded the cluster certificates" in caplog.text)
         with pytest.raises((PeerRefused, PeerUnreachable)):
             await a.peers.call(b.address, "who", {}, PATIENCE)
         others.trust(CA, OTHER_CA)
-        await until(lambda: caplog.text.count("read again") == 2)
+        await until(lambda: caplog.text.count("reloaded the cluster certificates") == 2)
         assert await a.peers.call(b.address, "who", {}, PATIENCE)
         assert before <= a.peers._all, "who is connected stays"
-    assert sum("stays as it was" in text for text in said(caplog)) == 1
+    assert sum("keeping the previous ones" in text for text in said(caplog)) == 1
 
 
 async def test_a_member_that_never_reads_tls(

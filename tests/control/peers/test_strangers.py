@@ -170,7 +170,7 @@ async def test_the_unknown_are_bounded_and_members_come_in_all_the_same(
             each.sock.close()
         await until(lambda: not a.peers._listener._unknown)
 
-    assert ["are turned away" in text for text in warnings_in(caplog)] == [True]
+    assert ["rejecting idle cluster connections" in text for text in warnings_in(caplog)] == [True]
 
 
 async def test_new_connections_have_a_rate(
@@ -190,7 +190,7 @@ async def test_new_connections_have_a_rate(
         await other.shake_hands()
         other.sock.close()
 
-    assert ["a second" in text for text in warnings_in(caplog)] == [True]
+    assert ["per second" in text for text in warnings_in(caplog)] == [True]
 
 
 async def test_another_secret(caplog: pytest.LogCaptureFixture) -> None:
@@ -210,7 +210,7 @@ async def test_another_secret(caplog: pytest.LogCaptureFixture) -> None:
 
     # Each side: it refused 127.0.0.1, and the address that it dialled refused it.
     assert len(said) == 4
-    assert sum("127.0.0.1, which says it is b is refused" in text for text in said) == 1
+    assert sum("127.0.0.1, which claims to be b is refused" in text for text in said) == 1
 
 
 @pytest.mark.parametrize("theirs", [Security.none, lambda: Security.secret((b"x",))])
@@ -258,7 +258,7 @@ async def test_somebody_in_between_has_another_certificate(
         assert not a.peers.connected
         assert not b.peers.connected
 
-    assert any("somebody in between" in text for text in warnings_in(caplog))
+    assert any("the connection was intercepted" in text for text in warnings_in(caplog))
 
 
 @pytest.mark.parametrize("place", [8, 10, 12, 13], ids=["oldest", "newest", "guard", "purpose"])
@@ -525,10 +525,10 @@ async def test_another_group_and_ids_that_are_not_who_they_were(
         assert not a.peers.connected
 
     said = "\n".join(warnings_in(caplog))
-    assert f"b is of group {'beef' * 8}, a of group {GROUP}" in said or (
-        f"a is of group {GROUP}, b of group {'beef' * 8}" in said
+    assert f"b belongs to cluster {'beef' * 8}, but a belongs to cluster {GROUP}" in said or (
+        f"a belongs to cluster {GROUP}, but b belongs to cluster {'beef' * 8}" in said
     )
-    assert "is c, id 4, and should be c, id 3" in said
+    assert "is member c (ID 4), but c (ID 3) was expected" in said
 
 
 async def test_a_removed_member_is_told_so() -> None:
@@ -545,10 +545,10 @@ async def test_a_removed_member_is_told_so() -> None:
 async def test_without_tls_or_secret_nobody_goes_beyond_this_machine() -> None:
     (a,) = some(1, Security.none)
     async with instances(a):
-        with pytest.raises(OperatorError, match="neither certificates nor a secret"):
+        with pytest.raises(OperatorError, match="without TLS or a secret"):
             await a.peers.open(listening("0.0.0.0"))
         for address in ("192.0.2.1:7000", "[2001:db8::1]:7000"):
-            with pytest.raises(OperatorError, match="beyond this machine"):
+            with pytest.raises(OperatorError, match="loopback address"):
                 await a.peers.call(address, "who", {}, PATIENCE)
         a.peers.meet({2: ("b", "192.0.2.1:7000")})
         await until(lambda: a.peers._logged)

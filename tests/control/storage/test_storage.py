@@ -288,7 +288,7 @@ def test_snapshots_without_a_log_are_damage_not_a_first_start() -> None:
     for name in segments(disk):
         disk.unlink(name)
 
-    with pytest.raises(DamagedLog, match="without the log"):
+    with pytest.raises(DamagedLog, match="its log is missing"):
         Storage.open(disk, PATH, SMALL)
 
 
@@ -353,7 +353,7 @@ def test_an_error_of_any_call_is_final(number: int) -> None:
     disk.kill()
 
     if "sync" in CALLS[number]:  # What reads well may be in the page cache only.
-        with pytest.raises(DamagedLog, match="a sync failed"):
+        with pytest.raises(DamagedLog, match="fsync failed"):
             Storage.open(disk, PATH, SMALL)
     else:
         reopened(disk)
@@ -364,7 +364,7 @@ def test_an_unreadable_file_is_damage() -> None:
     new_log(disk, persist(entry(1))).close()
     disk.fault = lambda call, path: errno.EIO if call == "read" and "wal" in path else 0
 
-    with pytest.raises(DamagedLog, match="cannot be read") as caught:
+    with pytest.raises(DamagedLog, match="cannot read") as caught:
         Storage.open(disk, PATH, SMALL)
 
     assert caught.value.file == segments(disk)[0]

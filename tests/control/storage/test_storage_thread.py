@@ -136,7 +136,7 @@ def test_a_disk_that_hangs_is_told_of_once_and_so_is_its_return(
         thread.watch()
 
     said = [record.getMessage() for record in caplog.records]
-    assert ["has not answered" in each for each in said] == [True, False]
+    assert ["has not responded" in each for each in said] == [True, False]
 
 
 def test_a_log_outlives_a_time_without_descriptors(
@@ -167,7 +167,7 @@ def test_a_log_outlives_a_time_without_descriptors(
 
     assert path in refused, "directories are synced, too"
     assert not loop.failed
-    assert "waits for a descriptor" in caplog.text
+    assert "waiting for a free file descriptor" in caplog.text
     assert len(read_log(files, path).recovered.entries) == 100
 
 

@@ -61,7 +61,7 @@ async def test_a_password_is_shown_again_when_the_token_is_old(etcd: Etcd) -> No
     ask(etcd, "auth/enable")
     for user, password in (("", ""), ("lb@", "wrong")):
         async with journal_at(etcd, user, store_password=password) as stranger:
-            with pytest.raises(StoreError, match="refuses us"):
+            with pytest.raises(StoreError, match="denied access"):
                 await stranger.open()
     async with journal_at(etcd, "lb@", store_password=PASSWORD) as journal:
         await journal.open()

@@ -41,7 +41,7 @@ def test_a_store_that_is_away_is_said_and_comes_back(tmp_path: Path) -> None:
         code = a.ask("PATCH", FIRST, {"weight": 6}).code
         assert code in ("no-quorum", "unknown-outcome")  # It may just have been sent.
         assert monotonic() - began < ANSWER_SECONDS
-        until(lambda: "can't be reached" in detail(b), "it says what is wrong")
+        until(lambda: "cannot reach" in detail(b), "it says what is wrong")
         group.server.start()
         until(lambda: write(b, 7) == 200, "it is written to again")
         until(lambda: weight(a) == 7, "it is read again")
@@ -63,10 +63,10 @@ def test_a_store_that_went_back_is_not_followed(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "backup", server.folder / "data")
         server.start()
         for desk in (a, b):
-            until(lambda desk=desk: "gone back to revision" in detail(desk), "it is noticed")  # type: ignore[misc]
+            until(lambda desk=desk: "went back to revision" in detail(desk), "it is noticed")  # type: ignore[misc]
             assert weight(desk) == 5
             assert desk.ask("PATCH", FIRST, {"weight": 6}).code == "no-quorum"
-            assert "name another path" in detail(desk)
+            assert "choose a different path in the store" in detail(desk)
         for desk in (a, b):
             desk.go_by(f"{server.url}/two")
             until(lambda desk=desk: write(desk, 6) == 200, "it goes on with what it has")  # type: ignore[misc]
@@ -90,10 +90,12 @@ def test_who_was_away_while_a_store_went_back_hears_of_it_from_others(tmp_path: 
         shutil.rmtree(server.folder / "data")
         shutil.copytree(tmp_path / "backup", server.folder / "data")
         server.start()
-        until(lambda: "gone back to revision" in detail(a), "who was there notices")
+        until(lambda: "went back to revision" in detail(a), "who was there notices")
         group.start("b", wait=False)
         b = group["b"]
-        until(lambda: f"others know revision {told}" in detail(b), "who was away is told")
+        until(
+            lambda: f"other members have seen revision {told}" in detail(b), "who was away is told"
+        )
         assert b.ask("PATCH", FIRST, {"weight": 9}).code == "no-quorum"
 
 
@@ -148,6 +150,6 @@ def test_another_groups_store_is_left_alone(tmp_path: Path) -> None:
         group.server.start()
         group.start("b")  # It finds the store empty.
         group.start("a", wait=False)
-        until(lambda: "the store holds group" in detail(group["a"]), "it says so")
+        until(lambda: "the store holds cluster" in detail(group["a"]), "it says so")
         assert weight(group["a"]) == 1
         assert len(group["b"].instance.store.registry.members) == 1

@@ -48,7 +48,7 @@ def test_there_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
                 revision = int(shown.headers["X-Revision"])
                 assert revision > last.plain["revision"] + 1_000_000
             assert {each["name"] for each in members(desks[0])} == {"a", "b"}
-    assert "leads the group (term " in caplog.text  # Where members take turns, not always 1.
+    assert "is the cluster leader (term " in caplog.text  # Where members take turns, not always 1.
     assert "(term 0)" not in caplog.text
 
 
@@ -130,7 +130,7 @@ def test_a_copy_is_taken_back_until_somebody_has_gone_over(tmp_path: Path) -> No
         until(lambda: write(b, 6).status == 200, "one has gone over")
         refused = a.ask("POST", "/v1/store/migrate", undone)
         assert refused.code == "conflict"
-        assert "has gone over" in refused.plain["detail"]
+        assert "has already switched" in refused.plain["detail"]
 
 
 def test_a_copy_is_taken_back_only_when_its_store_can_be_asked(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ async def refusal(folder: Path, *more: str) -> str:
         (("--appendfsync", "everysec"), "appendfsync is not always"),
         (("--maxmemory-policy", "allkeys-lru"), "maxmemory-policy is not noeviction"),
         (("--replicaof", "127.0.0.1 1"), "it is a replica"),
-        (("--cluster-enabled", "yes"), "it is one of a cluster"),
+        (("--cluster-enabled", "yes"), "Redis Cluster mode is enabled"),
         (("--requirepass", "secret"), "Authentication required"),
     ],
 )
