@@ -1,8 +1,8 @@
 """
-Load-balancing policies, pure: who gets the next request.
+Load balancing algorithms, health evaluation and retry decisions, without I/O.
 
-A policy is a class here and a row of `POLICIES`; `tests/balance/test_balance.py` holds each to
-the same promises. None looks at all candidates at a pick.
+Each algorithm is a `Balancer` subclass listed in `POLICIES`, and `tests/balance/test_balance.py`
+tests them all against the same contract. No algorithm scans all candidates for each request.
 """
 
 from __future__ import annotations
@@ -44,10 +44,15 @@ def make(
     others: Mapping[str, type[Balancer[C]]] = NO_OTHERS,
 ) -> Balancer[C]:
     """
-    Return the balancer of a policy over candidates that may all take traffic.
+    Create a balancer for candidates that are all eligible for traffic.
 
-    `before` is the one it replaces: what stays keeps its position and what is known of it.
-    `others` are policies that plugins bring; one that is nowhere is round robin.
+    Args:
+        policy: The name of the algorithm. An unknown name falls back to round robin.
+        candidates: The endpoints to select from.
+        rng: The random source.
+        before: The balancer being replaced. Candidates that remain keep their position and
+            statistics.
+        others: Algorithms provided by plugins, by name.
     """
     own: Any = POLICIES.get(policy)
     if own is None:

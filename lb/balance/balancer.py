@@ -1,4 +1,4 @@
-"""What every policy promises, and what several of them need."""
+"""The `Balancer` base class, and helpers that several algorithms share."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class Candidate(Protocol):
     address: str
     weight: int
     backup: bool
-    in_flight: int  # counted by whoever uses it
-    latency: float  # seconds; 0 until there is a sample; kept by `PeakEwma`
+    in_flight: int  # active requests; maintained by the caller
+    latency: float  # seconds; 0 until there is a sample; maintained by `PeakEwma`
 
 
 C = TypeVar("C", bound=Candidate)
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)  # Plugins bring theirs.
+@mypyc_attr(allow_interpreted_subclasses=True)  # Plugins subclass it.
 class Balancer(Generic[C]):
     """
     The base class of load balancing algorithms. It selects candidates according to their weights.
@@ -82,15 +82,15 @@ class Balancer(Generic[C]):
 
 
 def name_of(candidate: C) -> tuple[str, str]:
-    """Return what a candidate is known by from one balancer to the next."""
+    """Return the identity of a candidate, which is stable when the balancer is rebuilt."""
     return candidate.key, candidate.address
 
 
 def first_untried(candidates: Sequence[C], start: int, tried: Container[C]) -> C | None:
     """
-    Return the first from `start` on, round about, that is not in `tried`.
+    Return the first candidate from index `start`, wrapping around, that is not in `tried`.
 
-    At most one more than are in `tried` are looked at, however many candidates there are.
+    This examines at most len(tried) + 1 candidates.
     """
     for index in range(start, len(candidates)):
         if candidates[index] not in tried:
@@ -102,7 +102,7 @@ def first_untried(candidates: Sequence[C], start: int, tried: Container[C]) -> C
 
 
 def edges_by_weight(candidates: Sequence[C]) -> list[float]:
-    """Return where each candidate's part of [0, 1) ends; bisecting it draws by weight."""
+    """Return the cumulative weights, normalised to end at 1, for weighted draws by bisection."""
     total = sum(candidate.weight for candidate in candidates)
     edges = [reached / total for reached in accumulate(one.weight for one in candidates)]
     assert not edges or edges[-1] == 1.0, "the last part ends where the draws do"

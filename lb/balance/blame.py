@@ -1,9 +1,9 @@
 """
-Whose failure is it? One answer for all who ask.
+Classifies the outcome of an attempt by the party at fault.
 
-Outlier ejection, the balancers, counters and `lb status` go by `whose`: what a client did, or we
-did, speaks against no backend. `end_of_call` and `end_of_stream` say in its terms how gRPC and
-HTTP/2 end things.
+Outlier ejection, the balancers, metrics and `lb status` all use `whose`, so none of them penalises
+a backend for something that the client or the proxy did. `end_of_stream` maps an HTTP/2 stream
+reset to an outcome.
 """
 
 from __future__ import annotations
@@ -15,35 +15,35 @@ from lb.balance.retry import Failure
 
 
 class Blame(Enum):
-    """What the end of a try says of its backend."""
+    """What the outcome of an attempt implies about its backend."""
 
-    NOBODY = "nobody"  # nothing: its client ended it, or we did, or it never got there
-    WELL = "well"  # it has answered
-    REQUEST = "request"  # it failed at this one: slow and busy to balancers, yet no reason to go
-    BACKEND = "backend"  # it would fail at others, too: a few of these in a row, and it is out
+    NOBODY = "nobody"  # nothing: the client or proxy ended it, or it never arrived
+    WELL = "well"  # the backend responded normally
+    REQUEST = "request"  # only this request failed: balancers penalise it, but no ejection
+    BACKEND = "backend"  # other requests would fail too: counts towards outlier ejection
 
 
-# Statuses that are no plain answer. Of the others those from 500 on are a REQUEST.
+# Statuses with a special classification. Any other status from 500 up is a REQUEST failure.
 _STATUSES: Final = {
-    408: Blame.NOBODY,  # Its client was slow,
-    499: Blame.NOBODY,  # or has left.
+    408: Blame.NOBODY,  # The client was too slow.
+    499: Blame.NOBODY,  # The client disconnected.
     429: Blame.REQUEST,
     502: Blame.BACKEND,
     503: Blame.BACKEND,
     504: Blame.BACKEND,
 }
-LOWEST_STATUS: Final = min(_STATUSES)  # below this all is well, and nobody need ask
+LOWEST_STATUS: Final = min(_STATUSES)  # lower statuses are WELL, so callers can skip `whose`
 _FAILURES: Final = {
-    Failure.STALE: Blame.NOBODY,  # It was idle for long, and the request crossed its goodbye.
+    Failure.STALE: Blame.NOBODY,  # The request raced with the close of an idle connection.
     Failure.LIMITED: Blame.NOBODY,
     Failure.DEADLINE: Blame.NOBODY,
     Failure.UNPROCESSED: Blame.REQUEST,
     Failure.STREAM: Blame.REQUEST,
 }
-# What servers do to a client that sends no more, and to what they do not speak at all.
+# How servers react to a stalled client, and to a protocol that they do not support.
 _GIVEN_UP: Final = frozenset({Failure.RESET, Failure.CLOSED, Failure.STREAM})
 _REFUSED: Final = frozenset({Failure.TLS, Failure.STREAM})
-# RFC 9113 7.
+# HTTP/2 error codes (RFC 9113 7).
 _REFUSED_STREAM: Final = 7
 _CANCEL: Final = 8
 
@@ -52,11 +52,17 @@ def whose(
     end: Failure | int, *, stalled: bool = False, strange: bool = False, parted: bool = False
 ) -> Blame:
     """
-    Return whose failure the end of a try is: a failure to answer, or an answer's status.
+    Decide whether an attempt counts against its backend.
 
-    `stalled`: the client had stopped in the middle of its request; `strange`: nobody in this
-    upstream is known to answer its like, as gRPC's servers do not answer browsers; `parted`: the
-    backend had ended a connection that served, and the request crossed its goodbye.
+    Only `Blame.BACKEND` counts towards outlier ejection.
+
+    Args:
+        end: The HTTP status, or the failure that prevented a response.
+        stalled: The client stopped in mid-request. Excuses a reset or close.
+        strange: The upstream is not known to serve such requests, as when a browser calls a gRPC
+            server. Excuses a TLS failure or RST_STREAM.
+        parted: The request crossed the GOAWAY of a working connection. Excuses
+            `Failure.UNPROCESSED`.
     """
     if not isinstance(end, Failure):
         return _STATUSES.get(end, Blame.WELL if end < 500 else Blame.REQUEST)
@@ -69,10 +75,12 @@ def whose(
 
 def end_of_stream(code: int, *, answered: bool, timed: bool) -> Failure:
     """
-    Return how a try ended whose stream a backend has reset, while its connection goes on.
+    Classify an RST_STREAM from a backend. Like a 500, it fails only one request.
 
-    That is HTTP/2's way of failing at one request, as a 500 is. `timed`: the client has set a
-    deadline, by which gRPC's servers end a call as well.
+    Args:
+        code: The HTTP/2 error code.
+        answered: The response had already started.
+        timed: The client set a deadline, which gRPC servers enforce by cancelling the stream.
     """
     if code == _REFUSED_STREAM and not answered:
         return Failure.UNPROCESSED

@@ -1,13 +1,13 @@
 """
-`hash`: equal keys go to the same backend, as long as it is there.
+`hash`: consistent hashing, which sends equal keys to the same backend while it is available.
 
-A key falls into a slot of a table, and a slot belongs to one candidate by weighted rendezvous
-(highest random weight). So whoever leaves leaves the others' slots as they were, and whoever
-joins or gains weight only takes slots. A pick is a look-up. All workers and instances have the
-same table.
+A key hashes to a slot in a table, and each slot is assigned to a candidate by weighted rendezvous
+(highest random weight) hashing. Removing a candidate does not affect the other candidates' slots,
+and a candidate that is added or gains weight only takes slots. Selection is a table lookup, and all
+workers and instances compute the same table.
 
-Not here: a ring of points, whose number would have to follow from all weights together, so that
-a change of one moves keys between the others; Maglev, which does so too.
+A hash ring is not used because its point counts would depend on the total weight, so changing one
+weight would move keys between other backends. Maglev hashing has the same drawback.
 """
 
 from __future__ import annotations
@@ -24,14 +24,16 @@ from lb.balance.balancer import Balancer, C, first_untried
 if TYPE_CHECKING:
     import random
 
-SLOTS: Final = 1 << 13  # more make shares more exact (3 % off among ten), and take longer to fill
+# More slots give more accurate shares (currently a 3% error with ten backends), but the table takes
+# longer to build.
+SLOTS: Final = 1 << 13
 LAST_SLOT: Final = SLOTS - 1
-CLAIMS_A_ROUND: Final = 3  # for each slot, by all together; e**-3 of the slots get none
+CLAIMS_A_ROUND: Final = 3  # total claims per slot and round; e**-3 of the slots get none
 PROBES_MAX: Final = 8
 
 
 class ConsistentHash(Balancer[C]):
-    """Looks up who owns the slot of a key."""
+    """Selects the candidate that owns the key's slot."""
 
     __slots__ = ("_bits", "_candidates", "_owners", "_weights")
 
@@ -48,10 +50,10 @@ class ConsistentHash(Balancer[C]):
             self._owners = owners_of_slots(self._weights)
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        """Return the owner of the key."""
+        """Return the owner of `key`, or a deterministic alternative if it has been tried."""
         if not self._candidates:
             return None
-        # What has no key is nobody's: were it all one key's, one backend would get all of it.
+        # Spread requests without a key randomly, or they would all go to one backend.
         mixed = (crc32(key) if key else self._bits(32)) * 0x9E3779B97F4A7C15
         candidate = self._candidates[self._owners[mixed >> 32 & LAST_SLOT]]
         if candidate not in tried:
@@ -59,7 +61,7 @@ class ConsistentHash(Balancer[C]):
         return self._pick_other(mixed, tried, key, now)
 
     def _pick_other(self, mixed: int, tried: Container[C], key: bytes, now: float) -> C | None:
-        """Try further slots, the same for the same key: a share is spread over all others."""
+        """Probe further slots, deterministically per key, to spread failover across all others."""
         number = 0
         for _ in range(PROBES_MAX):
             mixed = (mixed & 0xFFFFFFFFFFFFFFFF) * 0xD6E8FEB86659FD93 + 1
@@ -75,21 +77,21 @@ class ConsistentHash(Balancer[C]):
 
 def owners_of_slots(weights: Mapping[bytes, int]) -> Sequence[int]:
     """
-    Return the place among the members of each slot's owner.
+    Return, for each slot, the index of its owner in `weights`.
 
-    Each member claims random slots one after the other, the faster the more weight it has: its
-    n-th claim falls at n / weight. The earliest claim has the slot, whoever else is there.
+    Each member claims a pseudo-random sequence of slots, with its n-th claim at time n / weight.
+    The earliest claim wins the slot, and a member's claims do not depend on the other members.
     """
     if len(weights) < 2:
         return bytes(SLOTS)
     owners, earliest = [0] * SLOTS, [inf] * SLOTS
     seen, span = 0.0, CLAIMS_A_ROUND * SLOTS / sum(weights.values())
-    while max(earliest) >= seen:  # Else no later claim is of use.
+    while max(earliest) >= seen:  # Stop once no later claim can win a slot.
         until = seen + span
         for place, (identity, weight) in enumerate(weights.items()):
             first, end = int(seen * weight), int(until * weight) + 1
             claims = unpack_from(f"<{end - first}H", shake_128(identity).digest(2 * end), 2 * first)
-            offset = crc32(identity) / 2**32  # part of a claim: equals would tie
+            offset = crc32(identity) / 2**32  # breaks ties between equal weights
             for nth, claim in enumerate(claims, first):
                 slot = claim & LAST_SLOT
                 if earliest[slot] >= seen:
@@ -102,10 +104,10 @@ def owners_of_slots(weights: Mapping[bytes, int]) -> Sequence[int]:
 
 def identities(candidates: Sequence[C]) -> list[bytes]:
     """
-    Return what each candidate's claims come from: its key, whatever its address.
+    Return the hash seed of each candidate, which is its key and independent of its address.
 
-    Where several endpoints have one key, the first by address stands for it and the others
-    add their addresses.
+    If several endpoints share a key, the one with the lowest address uses the key alone, and the
+    others append their addresses.
     """
     first: dict[str, str] = {}
     for one in candidates:

@@ -1,38 +1,38 @@
 """
-Places that failed requests keep at their backend for a while.
+Keeps failed requests counted as in flight for a short time, as a load penalty.
 
-A backend that fails at once has the least to do and the quickest answers, and whoever balances by
-either would send it most of the traffic. So a request that failed goes on counting as one that
-runs, for the longer the more have failed in a row: as if it had taken as long as real work.
+A backend that fails immediately has the lowest load and latency, so algorithms based on either
+would send it most of the traffic. A failed request therefore keeps its slot as if it had done real
+work, and for longer as consecutive failures accumulate.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-KEPT_S: Final = 0.25  # at least, for each failure in a row
+KEPT_S: Final = 0.25  # minimum hold time per consecutive failure
 KEPT_S_MAX: Final = 30.0
 
 
 class FailedPlaces:
-    """Those of one endpoint. Each is kept for one to two spans of `KEPT_S` and more."""
+    """The slots held by one endpoint's failed requests. Each is held for one to two periods."""
 
     __slots__ = ("_due", "_newest", "count")
 
     def __init__(self) -> None:
         self.count = 0
-        self._newest = 0  # of them, those that came within the present span
-        self._due = 0.0  # when it ends
+        self._newest = 0  # slots added during the current period
+        self._due = 0.0  # the end of the current period
 
     def keep(self, in_a_row: int, now: float) -> None:
-        """Keep one more, of a request that was the last of so many failures in a row."""
+        """Hold a slot for a failed request. `in_a_row` is the number of consecutive failures."""
         if not self.count:
             self._due = now + _span(in_a_row)
         self.count += 1
         self._newest += 1
 
     def free(self, in_a_row: int, now: float) -> int:
-        """Give back those whose time is over, and return how many they were."""
+        """Release the slots whose hold time has passed, and return their number."""
         if now < self._due:
             return 0
         freed = self.count - self._newest

@@ -1,4 +1,4 @@
-"""A policy that a plugin brings: used as long as it does what it promises, else round robin."""
+"""Wraps a plugin's load balancing algorithm, and falls back to round robin if it misbehaves."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def guarded(
     rng: random.Random,
     before: Balancer[C] | None,
 ) -> Balancer[C]:
-    """Return a plugin's balancer in our keeping; round robin where there is none."""
+    """Return a guarded instance of `policy`, which acts as round robin if `policy` is None."""
     made: Balancer[C] = Guarded(candidates, rng, before)
     assert isinstance(made, Guarded), "it was made here"
     made.follow(policy, candidates, rng, before)
@@ -29,7 +29,7 @@ def guarded(
 
 
 class Guarded(RoundRobin[C]):
-    """Round robin, which asks a plugin's policy first, until that fails."""
+    """Delegates to a plugin's balancer until that raises an exception, then uses round robin."""
 
     __slots__ = ("_here", "_own")
 
@@ -46,24 +46,24 @@ class Guarded(RoundRobin[C]):
         rng: random.Random,
         before: Balancer[C] | None,
     ) -> None:
-        """Make the plugin's balancer; what it knew goes on if it is of the same class."""
+        """Create the plugin's balancer, passing it the previous one if the class is unchanged."""
         self._here = frozenset(candidates)
         self._own = None
         last = before._own if isinstance(before, Guarded) else None
         if policy is not None:
             try:
                 self._own = policy(candidates, rng, last if type(last) is policy else None)
-            except (Exception, SystemExit) as error:  # Its own failure, as in `pick`.
+            except (Exception, SystemExit) as error:  # A plugin error, as in `pick`.
                 self._fail(error)
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
         if self._own is not None:
             try:
                 found = self._own.pick(tried, key, now)
-                # It may remember who had a session, and that one may be gone.
+                # A plugin with sticky sessions may return a backend that has been removed.
                 if found is None or (found in self._here and found not in tried):
                     return found
-            except (Exception, SystemExit) as error:  # Whatever it raises, somebody is asked.
+            except (Exception, SystemExit) as error:  # A plugin error must not fail the request.
                 self._fail(error)
         return RoundRobin.pick(self, tried, key, now)
 

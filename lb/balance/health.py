@@ -1,7 +1,8 @@
 """
-What probes have shown of an endpoint, and who may take traffic by that.
+Active health check state, and selection of the endpoints that are eligible for traffic.
 
-Counting is all there is here: `lb.control.backends.prober` asks, workers pick among the eligible.
+This module does no I/O. `lb.control.backends.prober` runs the checks, and workers balance across
+the eligible endpoints.
 """
 
 from __future__ import annotations
@@ -14,16 +15,17 @@ from lb.model import FAILING, Health, State
 if TYPE_CHECKING:
     import random
 
-UNDECIDED_INTERVAL_S: Final = 1.0  # at most this between checks while a verdict is being counted
+UNDECIDED_INTERVAL_S: Final = 1.0  # longest check interval while the status may be changing
 JITTER: Final = 0.2
 
 
 class Checkup:
     """
-    The verdict on one endpoint, and the checks in a row that speak against it.
+    The health status of one endpoint, with rise/fall hysteresis.
 
-    The first check decides alone, so that an endpoint is not idle for longer than it must be;
-    after that it takes `fall` bad ones in a row to lose the verdict, `rise` good ones to win it.
+    The first check sets the status immediately, so that a new endpoint is not idle longer than
+    necessary. After that, `fall` consecutive failures make it unhealthy and `rise` consecutive
+    successes make it healthy.
     """
 
     __slots__ = (
@@ -44,15 +46,15 @@ class Checkup:
         self.fall = fall
         self.state = state
         self.proven = state is Health.HEALTHY  # It has been healthy since it entered service.
-        self.streak = 0  # checks in a row that contradict the verdict
+        self.streak = 0  # consecutive checks that contradict the status
         self.last_ok: bool | None = None
-        self.reason = ""  # of the last check
+        self.reason = ""  # from the last check
         self.checked_at: float | None = None
         self.changed_at: float | None = None
-        self.down_s = 0.0  # in all, without the time since `changed_at`
+        self.down_s = 0.0  # total downtime, excluding the time since `changed_at`
 
     def record(self, ok: bool, reason: str, now: float) -> bool:
-        """Take in a check's outcome; True if the verdict is another one now."""
+        """Record the result of a check. Return True if the status changed."""
         self.last_ok, self.reason, self.checked_at = ok, reason, now
         if ok is (self.state is Health.HEALTHY) and self.decided:
             self.streak = 0
@@ -81,17 +83,17 @@ class Checkup:
 
     @property
     def decided(self) -> bool:
-        """Whether any check has been made."""
+        """Whether a check has established the status."""
         return self.state in (Health.HEALTHY, Health.UNHEALTHY)
 
     def next_delay(self, interval: float, rng: random.Random) -> float:
-        """Return the seconds until the next check: fewer while a verdict is being counted."""
+        """Return the seconds until the next check, which is sooner if the status may change."""
         if self.streak or not self.decided:
             interval = min(interval, UNDECIDED_INTERVAL_S)
         return interval * rng.uniform(1 - JITTER, 1 + JITTER)
 
     def to_plain(self) -> dict[str, Any]:
-        """Return all of it but `rise` and `fall`, which are the config's, as JSON has it."""
+        """Return the state as a JSON-compatible dict. `rise` and `fall` come from the config."""
         return {
             "state": str(self.state),
             "streak": self.streak,
@@ -105,32 +107,32 @@ class Checkup:
 
     @classmethod
     def from_plain(cls, plain: dict[str, Any], rise: int, fall: int) -> Checkup:
-        """Go on where `to_plain` stopped, by the present config."""
+        """Restore the result of `to_plain`, using the current `rise` and `fall`."""
         checkup = cls(rise, fall, Health(plain["state"]))
         checkup.streak = plain["streak"]
         checkup.last_ok = plain["last_ok"]
         checkup.reason = plain["reason"]
         checkup.checked_at = plain["checked_at"]
         checkup.changed_at = plain["changed_at"]
-        checkup.down_s = plain.get("down_s", 0.0)  # An older controller kept none.
+        checkup.down_s = plain.get("down_s", 0.0)  # Older controllers did not record it.
         checkup.proven = plain.get("proven", checkup.decided)
         return checkup
 
 
 class Judged(Protocol):
-    """What `eligible` must know of an endpoint besides its health."""
+    """The endpoint attributes that `eligible` needs in addition to health."""
 
     @property
     def weight(self) -> int:
-        """Its share; 0 takes nothing new."""
+        """The relative share of traffic. An endpoint with weight 0 gets no new requests."""
 
     @property
     def state(self) -> State:
-        """What people want of it."""
+        """The administrative state that the operator has set."""
 
     @property
     def backup(self) -> bool:
-        """Whether it waits for the others to be gone."""
+        """Whether the endpoint is used only when no primary is available."""
 
 
 E = TypeVar("E", bound=Judged)
@@ -145,22 +147,25 @@ def eligible(
     before: Collection[E] = (),
 ) -> tuple[list[E], bool]:
     """
-    Return those that take new traffic, and whether that is for want of better: panic.
+    Return the endpoints that receive new requests, and whether panic mode is on.
 
-    Only what is active and has weight ever takes any. Of these the healthy and the unchecked
-    do; `checking` ones only while there is none of them, and ejected ones where nobody else is
-    left: what they did is no worse than no answer at all. Those that would serve, primaries
-    or else backups, are judged apart: dead primaries are no reason to send traffic to them
-    while a backup is well. Where less than `panic` of their weight is not known to be bad,
-    health is ignored for them, since what is left could not carry the load.
+    Only active endpoints with a positive weight are considered. Healthy and unchecked endpoints are
+    preferred, followed by `checking` ones. Ejected endpoints are the last resort, since trying them
+    is no worse than failing the request.
 
-    Who took traffic `before` goes on while it is `checking`: after a start, or with a new check,
-    the first to pass would have to carry everything alone, were it a backup.
+    Panic mode is evaluated only for the tier that would serve, primaries or else backups, so dead
+    primaries get no traffic while a backup is healthy. An endpoint that has never been healthy is
+    not lost capacity: while any other can be chosen, it does not count towards `panic` and gets no
+    traffic in panic mode.
 
-    An endpoint that has never been healthy is not lost capacity. While there is anyone else to
-    choose, it does not count towards `panic` and gets no traffic in panic mode.
+    Args:
+        panic: If less than this fraction of the tier's weight is usable (neither failing nor
+            ejected), health is ignored, because the remainder could not carry the load.
+        before: The previously eligible endpoints, which stay eligible while `checking`. Otherwise,
+            after a start or a change of check, the first endpoint to pass would get all traffic,
+            even if it is a backup.
     """
-    ejected = frozenset(ejected)  # There may be thousands of either.
+    ejected = frozenset(ejected)  # Both collections may have thousands of items.
     active = [(endpoint, health) for endpoint, health in endpoints if _takes(endpoint)]
     well = [
         endpoint

@@ -1,9 +1,10 @@
 """
-`least_requests`: whose turn it is by weight, unless somebody else has less to do.
+`least_requests`: weighted round robin that yields to a less loaded candidate.
 
-"Less" is as in `two_choices`: with this request on top it would have no more to do for its
-weight than the one whose turn it is has now. Among equal weights the pick is always one of
-the least busy, and these take turns; among others the shares stay right under any load.
+Load is compared as in `two_choices`: another candidate wins if its requests per weight, including
+this request, would not exceed the current value of the candidate whose turn it is. With equal
+weights, the least loaded candidates always take turns. With unequal weights, the shares stay
+correct at any load.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ if TYPE_CHECKING:
     import random
 
 STALE_PER_CANDIDATE_MAX: Final = 4
-TURNS_SAVED_MAX: Final = 8  # what one that was busy may catch up on later, or it would be a burst
+TURNS_SAVED_MAX: Final = 8  # most turns that a busy candidate may make up later, to limit bursts
 
 
 class _Standing(Generic[C]):
-    """Where one candidate stands."""
+    """The scheduling state of one candidate."""
 
     __slots__ = ("candidate", "load", "number", "turn", "turn_step")
 
     def __init__(self, candidate: C, number: int, turn: float) -> None:
         self.candidate = candidate
-        self.number = number  # only to tell equals apart
+        self.number = number  # tie-breaker
         self.turn = turn
         self.turn_step = 1 / candidate.weight
-        self.load = self.load_with_one_more()  # as its newest entry among the loads has it
+        self.load = self.load_with_one_more()  # the value in its latest load heap entry
 
     def load_with_one_more(self) -> float:
         return (self.candidate.in_flight + 1) * self.turn_step
@@ -42,10 +43,10 @@ _Entry = tuple[float, int, _Standing[C]]
 
 class LeastRequests(Balancer[C]):
     """
-    Keeps two heaps: one by turn, one by load.
+    Selects with two heaps, one ordered by turn and one by load.
 
-    An entry may say less than is true, never more: what comes to the top is set right there,
-    and only a load that falls is entered anew at once.
+    The heaps are updated lazily. An entry may be too low but never too high, and is corrected when
+    it reaches the top. Only a decrease in load is pushed immediately.
     """
 
     __slots__ = ("_by_load", "_by_turn", "_loads_max", "_standings")
@@ -89,7 +90,7 @@ class LeastRequests(Balancer[C]):
         return candidate
 
     def on_request_start(self, candidate: C) -> None:
-        """Count its turn."""
+        """Advance the candidate's turn."""
         standing = self._standings.get(candidate)
         if standing is None:
             if self._backups is not None:
@@ -102,7 +103,7 @@ class LeastRequests(Balancer[C]):
         standing.turn += standing.turn_step
 
     def on_request_end(self, candidate: C) -> None:
-        """Enter its load, unless it has a lower entry already."""
+        """Push the candidate's reduced load, unless the heap already has a lower entry for it."""
         standing = self._standings.get(candidate)
         if standing is None:
             if self._backups is not None:
@@ -113,11 +114,11 @@ class LeastRequests(Balancer[C]):
             standing.load = load
             heappush(self._by_load, (load, standing.number, standing))
             if len(self._by_load) > self._loads_max:
-                # As many requests as there are candidates, several times, have paid for this.
+                # The rebuild is amortised over several requests per candidate.
                 self._enter_all_loads()
 
     def turns(self) -> dict[tuple[str, str], float]:
-        """Return everybody's turn, backups included."""
+        """Return the next turn of every candidate, including backups."""
         backups = self._backups
         known = backups.turns() if isinstance(backups, LeastRequests) else {}
         known.update((name_of(one), standing.turn) for one, standing in self._standings.items())
@@ -137,7 +138,7 @@ class LeastRequests(Balancer[C]):
         while True:
             entered, number, standing = heap[0]
             if entered != standing.load:
-                heappop(heap)  # there is a lower one
+                heappop(heap)  # superseded by a newer entry
                 continue
             load = standing.load_with_one_more()
             if load <= entered:
@@ -154,7 +155,7 @@ class LeastRequests(Balancer[C]):
         heapify(self._by_load)
 
     def _pick_other(self, tried: Container[C], key: bytes, now: float) -> C | None:
-        """Take out who has been tried, pick, and put them back."""
+        """Select among untried candidates by temporarily popping the tried ones off the heap."""
         aside = []
         while (due := self._first_by_turn()) is not None and due.candidate in tried:
             aside.append(heappop(self._by_turn))

@@ -1,7 +1,7 @@
 """
 Decides whether a failure at the client's own deadline counts against a backend.
 
-A server that honours a deadline fails the request when it passes, usually with a 504. That says
+A server that honours a deadline fails the request when it passes, usually with a 504. That shows
 nothing about the server, because the client chose the deadline. But if all clients send deadlines,
 a backend that hangs fails in the same way. So such a failure counts only if another backend has
 just served the same path within a deadline that was no longer.
@@ -14,10 +14,13 @@ from zlib import crc32
 
 from lb.balance.retry import Failure
 
-MARGIN: Final = 0.9  # of a timeout: servers and proxies subtract a little, and clocks are coarse
-LATE_S: Final = 1.0  # A connection or stream that ends longer after a deadline has another cause.
-HUNG_S: Final = 0.9  # A 504 that comes sooner shows that a backend is slower, not that it hangs.
-EVIDENCE_S: Final = 10.0  # for which a success is remembered, and successes after a miss are noted
+# fraction of a timeout; servers and proxies subtract a little, and clocks are coarse
+MARGIN: Final = 0.9
+# A connection or stream that ends later than this after a deadline has another cause.
+LATE_S: Final = 1.0
+HUNG_S: Final = 0.9  # An earlier 504 shows only that a backend is slower, not that it hangs.
+# how long a success is remembered, and how long successes are recorded after a miss
+EVIDENCE_S: Final = 10.0
 PATHS_MAX: Final = 256
 
 _ABORTS: Final = frozenset({Failure.CLOSED, Failure.RESET, Failure.STREAM})
@@ -38,12 +41,12 @@ class MissedDeadlines:
     __slots__ = ("_met", "watching_until")
 
     def __init__(self) -> None:
-        self.watching_until = 0.0  # Until then, successes are to be reported to `met`.
-        # By the checksum of a path: which endpoint served it last, within which timeout, and when.
+        self.watching_until = 0.0  # Until this time, callers must report successes to `met`.
+        # Path checksum -> (endpoint that last served it, that request's timeout, time).
         self._met: dict[int, tuple[str, float, float]] = {}
 
     def met(self, endpoint: str, path: bytes, timeout: float, now: float) -> None:
-        """Note that an endpoint has served a request whose client had set `timeout`."""
+        """Record that an endpoint served a request within the client's `timeout`, in seconds."""
         if len(self._met) >= PATHS_MAX:
             self._met.clear()
         self._met[crc32(path)] = endpoint, timeout, now
@@ -51,13 +54,13 @@ class MissedDeadlines:
     def excuses(
         self, endpoint: str, path: bytes, timeout: float, now: float, *, end: Failure | int
     ) -> bool:
-        """Note a missed deadline; return False if it counts against the endpoint."""
+        """Record a missed deadline. Return False if it counts against the endpoint."""
         self.watching_until = now + EVIDENCE_S
         found = self._met.get(crc32(path))
         if found is None:
             return True
         other, sufficed, when = found
-        if other == endpoint:  # It serves some of these requests, so it depends on the request.
+        if other == endpoint:  # It serves some requests for this path, so the request is the cause.
             del self._met[crc32(path)]
             return True
         if end == 504 and timeout < HUNG_S:

@@ -1,16 +1,16 @@
 """
-Who is taken out by what real traffic showed, for how long, and who never is.
+Outlier detection (passive health checks): when to eject an endpoint, and for how long.
 
-A worker counts each endpoint's failures in a row (`is_outlier`); whoever keeps the ejections of
-an instance (`Ejections`: its controller, or a worker while there is none) decides. An ejection
-ends by a trial: one live request that goes well, or by an active check's turn to healthy. Each
-one soon after another lasts longer.
+Each worker counts an endpoint's consecutive failures with `is_outlier`. The owner of the instance's
+`Ejections` makes the decision; that is the controller, or a worker while there is no controller. An
+ejection ends when a live trial request succeeds or an active health check turns healthy. Repeated
+ejections last progressively longer.
 
-What speaks against a backend is said by `blame`: a try for which we would answer 502 or 504, or its
-own 502, 503 and 504, and gRPC's UNAVAILABLE.
+`blame` defines a failure: an attempt for which the proxy would return 502 or 504, a 502, 503 or 504
+from the backend, or gRPC UNAVAILABLE.
 
-Not here: success rates and latency. They need many requests to mean anything, and where there
-are many the balancers that look at latency do the same without an edge.
+Ejection by success rate or latency is not implemented. Both need many requests to be meaningful,
+and with that much traffic the latency-aware balancers achieve the same without a hard threshold.
 """
 
 from __future__ import annotations
@@ -25,20 +25,21 @@ from lb.model import Outlier
 if TYPE_CHECKING:
     import random
 
-EJECT_MAX_S: Final = 300.0  # jitter apart
-JITTER: Final = 0.25  # so that what was ejected together does not come back together
-FORGIVEN_S: Final = 300.0  # in service after an ejection: the next one is a first one again
-TRIAL_PATIENCE_S: Final = 2.0  # that other workers leave the trial to the one that found out
-UNSAFE_AFTER_S: Final = 5.0  # that a trial waits for a request that may be repeated
+EJECT_MAX_S: Final = 300.0  # before jitter
+JITTER: Final = 0.25  # so that endpoints ejected together do not return together
+FORGIVEN_S: Final = 300.0  # time back in service after which the ejection count resets
+TRIAL_PATIENCE_S: Final = 2.0  # how long other workers leave the trial to the reporting worker
+UNSAFE_AFTER_S: Final = 5.0  # how long a trial waits for a request that can be retried
 STATUS: Final = "status"
-FAILURES_MAX: Final = 1000  # in a row, that a rule may ask for
+FAILURES_MAX: Final = 1000  # the most consecutive failures that a rule may require
 
 
 def is_outlier(failures: deque[float], now: float, rule: Outlier) -> bool:
     """
-    Count one more failure in a row; True if that is enough to be taken out.
+    Record a failure, and return True if the endpoint has reached the ejection threshold.
 
-    `failures` holds when the last ones were. Whoever answers well clears it.
+    `failures` holds the times of its recent consecutive failures, and is updated in place. The
+    caller clears it after a success.
     """
     failures.append(now)
     while len(failures) > max(rule.errors, 1):
@@ -49,9 +50,15 @@ def is_outlier(failures: deque[float], now: float, rule: Outlier) -> bool:
 @dataclass(frozen=True, slots=True)
 class Ejection:
     """
-    One endpoint taken out. Times are seconds on the monotonic clock, which all processes of a
-    machine share: `since` then, and from `until` on a trial is due. `times` counts ejections
-    soon after each other, this one included; `slot` is the worker that found out.
+    The ejection of one endpoint.
+
+    Times are in seconds on the monotonic clock, which all processes on a machine share.
+
+    Attributes:
+        since: When the ejection started.
+        until: When a trial request becomes due.
+        times: The number of ejections in close succession, including this one.
+        slot: The worker that reported the failures.
     """
 
     since: float
@@ -61,27 +68,27 @@ class Ejection:
     slot: int
 
     def trial_due(self, slot: int, now: float) -> bool:
-        """Whether this worker should make the trial: the one that found out goes first."""
+        """Whether worker `slot` should send a trial request. The reporting worker goes first."""
         patience = 0.0 if slot == self.slot else TRIAL_PATIENCE_S
         return now >= self.until + patience
 
     def to_plain(self) -> dict[str, Any]:
-        """Return it as JSON has it."""
+        """Return the ejection as a JSON-compatible dict."""
         return asdict(self)
 
 
-Ejected = Mapping[str, Mapping[str, Ejection]]  # Upstream, `Endpoint.id`.
+Ejected = Mapping[str, Mapping[str, Ejection]]  # By upstream, then by `Endpoint.id`.
 
 
 def why_not(
     address: str, pool: Mapping[str, bool], ejected: Collection[str], ejected_max: float
 ) -> str:
     """
-    Say why an endpoint must not be ejected; "" if it may.
+    Return the reason why an endpoint must not be ejected, or "" if it may be.
 
-    `pool` has all endpoints that take traffic by state and weight, each with whether it is well
-    by its check. One may always be ejected, whatever the share comes to, but never the last
-    that is well.
+    `pool` maps each active endpoint with a positive weight to whether its health check considers it
+    healthy. Any positive `ejected_max` fraction allows at least one ejection, but the last healthy
+    endpoint is never ejected.
     """
     if address not in pool:
         return "it receives no traffic"
@@ -98,11 +105,11 @@ def why_not(
 
 
 class Ejections:
-    """The ejections of one upstream, and what is remembered of those that have ended."""
+    """The current ejections of one upstream, and the history of those that have ended."""
 
     def __init__(self) -> None:
         self.standing: dict[str, Ejection] = {}
-        self._ended: dict[str, tuple[int, float]] = {}  # How many times, and when the last ended.
+        self._ended: dict[str, tuple[int, float]] = {}  # (ejection count, time the last one ended)
 
     def eject(
         self,
@@ -116,9 +123,10 @@ class Ejections:
         rng: random.Random,
     ) -> Ejection | str:
         """
-        Take an endpoint out, or say why not.
+        Eject an endpoint and return the ejection, or return the reason for refusing.
 
-        One that is out stays as it is, until its trial is due: then this is the trial's end.
+        If the endpoint is already ejected, nothing changes until its trial is due. After that, this
+        call means that the trial failed, and a longer ejection starts.
         """
         standing = self.standing.get(address)
         if standing is not None and now < standing.until:
@@ -136,14 +144,14 @@ class Ejections:
         return made
 
     def end(self, address: str, now: float) -> Ejection | None:
-        """Put an endpoint back; how often it was out is remembered. None if it was not out."""
+        """Return an endpoint to service, keeping its count. Return its ejection, if it had one."""
         ejection = self.standing.pop(address, None)
         if ejection is not None:
             self._ended[address] = (ejection.times, now)
         return ejection
 
     def keep(self, addresses: Collection[str]) -> bool:
-        """Forget all other endpoints; True if one of them was out."""
+        """Forget endpoints that are not in `addresses`. Return True if any was ejected."""
         for address in self._ended.keys() - addresses:
             del self._ended[address]
         gone = self.standing.keys() - addresses
@@ -152,12 +160,12 @@ class Ejections:
         return bool(gone)
 
     def to_plain(self) -> dict[str, Any]:
-        """Return all of it as JSON has it."""
+        """Return the state as a JSON-compatible dict."""
         return {"standing": ejections_to_plain(self.standing), "ended": dict(self._ended)}
 
     @classmethod
     def from_plain(cls, plain: Mapping[str, Any]) -> Ejections:
-        """Read what `to_plain` wrote."""
+        """Restore the result of `to_plain`."""
         made = cls()
         made.standing = ejections_from_plain(plain["standing"])
         made._ended = {address: (times, at) for address, (times, at) in plain["ended"].items()}
@@ -165,10 +173,10 @@ class Ejections:
 
 
 def ejections_to_plain(ejections: Mapping[str, Ejection]) -> dict[str, Any]:
-    """Return ejections by address as JSON has them."""
+    """Convert ejections, keyed by address, to a JSON-compatible dict."""
     return {address: each.to_plain() for address, each in ejections.items()}
 
 
 def ejections_from_plain(plain: Mapping[str, Any]) -> dict[str, Ejection]:
-    """Read what `ejections_to_plain` wrote."""
+    """Restore the result of `ejections_to_plain`."""
     return {address: Ejection(**each) for address, each in plain.items()}

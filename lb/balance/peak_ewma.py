@@ -1,12 +1,12 @@
 """
-`peak_ewma`: draw two by weight, take the one that will likely answer sooner.
+`peak_ewma`: draws two candidates by weight and selects the one likely to respond sooner.
 
-What a backend costs is its latency times its requests, for its weight. Its latency is a moving
-average that jumps up at once and comes down slowly: a backend that stalls is left alone
-from the first slow answer on (Finagle's Peak EWMA).
+A backend's cost is its latency times its in-flight requests, divided by its weight. The latency is
+a moving average that rises immediately and decays slowly, so a stalling backend is avoided from its
+first slow response (Finagle's Peak EWMA).
 
-One slow answer may be chance, though, and says little of the next. So who has nothing to do is soon
-asked again: if that is quick, all is forgiven, and if not, it is left alone for twice as long.
+A single slow response may be chance, so an idle backend is soon probed with another request. If
+that is fast, its latency is reset. Otherwise the time until the next probe doubles.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     import random
 
 DECAY_S: Final = 10.0
-UNSEEN_S: Final = 1.0  # what is supposed of a backend that has not answered yet, but has work
-ASIDE_S: Final = 0.2  # for how long one that turned slow is left alone, at first
+UNSEEN_S: Final = 1.0  # assumed latency of a backend with requests in flight but no sample
+ASIDE_S: Final = 0.2  # initial time for which a slow backend is avoided
 ASIDE_S_MAX: Final = 30.0
-ANOTHER: Final = 2.0  # latencies that differ by more than this factor are not the same one's noise
-CLEARLY: Final = 0.8  # latencies nearer than this are equal, or chance would undo the weights
+ANOTHER: Final = 2.0  # a latency change by more than this factor is not noise
+CLEARLY: Final = 0.8  # closer latency ratios count as equal, or noise would override the weights
 
 
 class PeakEwma(TwoChoices[C]):
-    """Draws two and compares what they would cost."""
+    """Draws two candidates and compares their costs."""
 
     __slots__ = ("_aside", "_now", "_seen")
 
@@ -40,16 +40,16 @@ class PeakEwma(TwoChoices[C]):
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         super().set_candidates(candidates, rng, before)
-        self._now = 0.0  # when anything was last heard: a pick is told no time
+        self._now = 0.0  # time of the latest sample, used as the clock for selection
         seen: dict[tuple[str, str], float] = {}
         if isinstance(before, PeakEwma):
             self._now = before._now
             seen = before.seen()
         self._seen = {one: seen.get(name_of(one), self._now) for one in candidates}
-        self._aside = dict.fromkeys(candidates, ASIDE_S)  # until it is asked again, if idle
+        self._aside = dict.fromkeys(candidates, ASIDE_S)  # seconds until an idle one is probed
 
     def observe(self, candidate: C, seconds: float, now: float) -> None:
-        """Take in how long a request took. Errors must be told as slow, or they would attract."""
+        """Record a request's duration. Report errors as slow, or they would attract traffic."""
         seen = self._seen.get(candidate)
         if seen is None:
             if self._backups is not None:
@@ -61,7 +61,7 @@ class PeakEwma(TwoChoices[C]):
         asked_again = now - seen > aside
         if seconds > ANOTHER * latency:
             self._aside[candidate] = ASIDE_S
-        elif asked_again and seconds * ANOTHER > latency:  # So it was no chance.
+        elif asked_again and seconds * ANOTHER > latency:  # Still slow, so back off.
             self._aside[candidate] = min(2 * aside, ASIDE_S_MAX)
         elif asked_again:
             latency = seconds
@@ -70,7 +70,7 @@ class PeakEwma(TwoChoices[C]):
         candidate.latency = seconds
 
     def seen(self) -> dict[tuple[str, str], float]:
-        """Return when each was last heard of, backups included."""
+        """Return the time of each candidate's latest sample, including backups."""
         backups = self._backups
         known = backups.seen() if isinstance(backups, PeakEwma) else {}
         known.update((name_of(one), seen) for one, seen in self._seen.items())
@@ -79,7 +79,7 @@ class PeakEwma(TwoChoices[C]):
     def _prefers(self, second: C, first: C) -> bool:
         first_s = self._latency(first)
         if not first_s:
-            return False  # Nothing is known of it, or no more, and nothing runs there: go and see.
+            return False  # It is idle and has no recent sample, so probe it.
         second_s = self._latency(second)
         cost = second_s * (second.in_flight + 1) * first.weight
         costs = first_s * second.weight
@@ -94,5 +94,5 @@ class PeakEwma(TwoChoices[C]):
         silent = self._now - self._seen[candidate]
         if silent > self._aside[candidate] and not candidate.in_flight:
             return 0.0
-        # Who is busy and has not answered for long is forgiven bit by bit, or it never would be.
+        # Decay an old sample of a busy backend, or its penalty would never end.
         return latency * exp(1 - silent / DECAY_S) if silent > DECAY_S else latency

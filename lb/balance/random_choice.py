@@ -1,4 +1,4 @@
-"""`random`: each pick is a draw by weight, and knows nothing of the one before."""
+"""`random`: selects a candidate by an independent weighted draw for each request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ REDRAWS_MAX: Final = 8
 
 
 class RandomChoice(Balancer[C]):
-    """Draws by weight."""
+    """Weighted random selection."""
 
     __slots__ = ("_candidates", "_draw", "_edges")
 
@@ -37,7 +37,8 @@ class RandomChoice(Balancer[C]):
         return self._pick_other(index, tried, key, now)
 
     def _pick_other(self, index: int, tried: Container[C], key: bytes, now: float) -> C | None:
-        # Drawing again keeps the others' shares; it ends, since most may have been tried.
+        # Redrawing preserves the other candidates' shares. It is bounded because most of them may
+        # have been tried.
         for _ in range(REDRAWS_MAX):
             index = bisect_right(self._edges, self._draw())
             candidate = self._candidates[index]

@@ -1,10 +1,10 @@
 """
-Whether a failed try may be followed by another (RFC 9110 9.2.2).
+Decides whether a failed attempt may be retried (RFC 9110 9.2.2).
 
-What decides is how much of the request may have had an effect: nothing was written, then
-any request may go elsewhere; something was written, then only an idempotent one, whole; a
-response has begun, then none. A timeout is never retried: the work may be running, and a
-second copy of slow work makes it slower.
+The decision depends on whether the request may have had an effect. If nothing was written, any
+request may be retried. If something was written, only an idempotent request that can be replayed in
+full may be. Once a response has started, no request may be. A response timeout is never retried,
+because the work may still be running and a second copy would slow it down further.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Final
 
-RETRIES_AT_LEAST: Final = 3  # the budget never stops so few at a time
-DEATHS_S: Final = 10.0  # once in so long, all that runs may be lost at once and sent again
-REFUSALS_MAX: Final = 16  # backends that one request may find closed
+RETRIES_AT_LEAST: Final = 3  # the budget always allows this many concurrent retries
+DEATHS_S: Final = 10.0  # once per this interval, all in-flight requests may be retried
+REFUSALS_MAX: Final = 16  # limit on the attempts of a request that backends keep refusing
 REPLAY_BYTES_MAX: Final = 64 * 1024
 SAME_BACKEND_DELAY_S: Final = (0.025, 0.25)
 
 
 class Failure(Enum):
-    """How a try ended. The value is the access log's word for it."""
+    """The way in which an attempt failed. The value appears in the access log."""
 
     REFUSED = "backend_refused"
     CONNECT_TIMEOUT = "backend_connect_timeout"
-    TLS = "backend_tls"  # no agreement on who is who, or on how to talk
-    STALE = "backend_stale"  # a pooled connection, dead before any octet of the response
+    TLS = "backend_tls"  # certificate verification or TLS negotiation failed
+    STALE = "backend_stale"  # a pooled connection died before the first response byte
     RESET = "backend_reset"
     CLOSED = "backend_closed"
     TIMEOUT = "backend_timeout"
     BAD_RESPONSE = "backend_bad_response"
-    LIMITED = "resource_limited"  # no descriptor, port or memory of ours was left to connect with
-    UNPROCESSED = "backend_unprocessed"  # by its own word: HTTP/2 has ways to say so
-    STREAM = "backend_reset_stream"  # of HTTP/2, whose connection goes on
-    STATUS = "backend_status"  # an answer that `retries.statuses` lists
-    DEADLINE = "client_timeout"  # one that the client has set, by which the backend ended it
+    LIMITED = "resource_limited"  # the proxy ran out of file descriptors, ports or memory
+    UNPROCESSED = "backend_unprocessed"  # an HTTP/2 backend reported that it did not process it
+    STREAM = "backend_reset_stream"  # an HTTP/2 stream was reset; its connection continues
+    STATUS = "backend_status"  # a response whose status is in `retries.statuses`
+    DEADLINE = "client_timeout"  # the backend enforced a deadline that the client set
 
 
-# Nothing of the request can have reached the backend's work.
+# Failures in which the backend cannot have processed any part of the request.
 _UNSENT: Final = frozenset(
     {
         Failure.REFUSED,
@@ -54,22 +54,26 @@ _MAY_REPEAT: Final = frozenset(
 
 
 class TryAgain(Enum):
-    """Whether to try again."""
+    """A retry decision."""
 
     NO = "no"
     YES = "yes"
-    FREE = "free"  # it counts neither as an attempt nor against the budget
-    ELSEWHERE = "elsewhere"  # free, but only at a backend that has not been tried
+    FREE = "free"  # retry without counting an attempt or using the budget
+    ELSEWHERE = "elsewhere"  # like FREE, but only on a backend that has not been tried
 
 
 def may_retry(
     failure: Failure, *, wrote: bool, idempotent: bool, replayable: bool, begun: bool
 ) -> bool:
     """
-    Whether the request may be sent once more, attempts and budget apart.
+    Whether it is safe to send the request again, ignoring the attempt limit and the budget.
 
-    `wrote`: any octet was given to the connection; `replayable`: all that was sent of the
-    body is still held; `begun`: any octet of a response, 1xx included, went to the client.
+    Args:
+        failure: How the attempt failed.
+        wrote: At least one byte was written to the connection.
+        idempotent: The request is idempotent.
+        replayable: All body data that was sent is still buffered.
+        begun: Part of a response, including a 1xx, was sent to the client.
     """
     if begun or not replayable:
         return False
@@ -89,11 +93,12 @@ def judge(
     begun: bool,
 ) -> TryAgain:
     """
-    Decide on one more try, the budget apart; see `may_retry`.
+    Decide whether to retry, ignoring the budget. See `may_retry` for the flags.
 
-    `ends` says how each try so far ended, the last by `failure`. A kept connection that was
-    dead already says nothing of its backend: the first such end is free. A refused connection
-    has cost a backend nothing: past `attempts` such a request still goes to whoever is left.
+    `ends` holds the outcome of every attempt so far, ending with `failure`, and `attempts` is the
+    configured limit. The first stale pooled connection is free, because it implies nothing about
+    the backend. A refused connection costs the backend nothing, so such a request may still go to
+    untried backends after `attempts` is used up.
     """
     allowed = may_retry(
         failure, wrote=wrote, idempotent=idempotent, replayable=replayable, begun=begun
@@ -112,7 +117,7 @@ def judge(
     return TryAgain.NO
 
 
-# What metrics call a failure, and what it is answered by if not by 502.
+# The metric label of each failure. `ANSWERS` has the response status if it is not 502.
 ERROR_KINDS: Final = {
     Failure.REFUSED: "connect",
     Failure.CONNECT_TIMEOUT: "connect",
@@ -137,10 +142,11 @@ ANSWERS: Final = {
 
 class RetryBudget:
     """
-    Bounds the retries of one upstream in one worker to a share of its active requests.
+    Limits one worker's concurrent retries for an upstream to a fraction of its active requests.
 
-    A backend that dies may have had any part of them, and each of these deserves another. So
-    the first that fail after a while are not held against the share: as many as were active.
+    A backend that dies may have been serving any number of those requests, and all of them should
+    be retried. Once per `DEATHS_S`, the budget therefore allows as many retries as there were
+    active requests, regardless of the fraction.
     """
 
     __slots__ = ("_saved", "_since", "retrying", "share")
@@ -152,13 +158,13 @@ class RetryBudget:
         self._since = float("-inf")
 
     def allows(self, active: int, now: float) -> bool:
-        """Whether one more request may be a retry while `active` requests run."""
+        """Whether the budget allows another retry, with `active` requests in flight."""
         if now - self._since >= DEATHS_S:
             self._since = now
             self._saved = active
         return self._saved > 0 or self.retrying < max(RETRIES_AT_LEAST, int(active * self.share))
 
     def take(self) -> None:
-        """Count one more that is sent again; it is taken off `retrying` when it ends."""
+        """Count a retry. The caller decrements `retrying` when it ends."""
         self.retrying += 1
         self._saved -= 1

@@ -1,9 +1,9 @@
 """
-`round_robin`: candidates in turn, each as often as its weight says, heavy ones spread out.
+`round_robin`: smooth weighted round robin, which spreads out a heavy candidate's turns.
 
-Few candidates have their turns laid out beforehand, in nginx's smooth order. Many would take
-too long to lay out; they take plain turns among those of equal weight, and the classes of
-equal weight take turns by a heap.
+For a small pool, the schedule is precomputed in nginx's smooth order. That would take too long for
+a large pool, so its candidates are grouped into classes of equal weight. A heap schedules the
+classes, and plain round robin is used within each class.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 LAID_OUT_CANDIDATES_MAX: Final = 32
 LAID_OUT_TURNS_MAX: Final = 4096
-PASSES_MAX: Final = 32  # turns passed over for one request, before weights are let be
+PASSES_MAX: Final = 32  # turns skipped for one request before weights are ignored
 
 
 class RoundRobin(Balancer[C]):
-    """Goes along the turns. A swap goes on where the one before stood."""
+    """Follows the schedule. A rebuilt balancer resumes at its predecessor's position."""
 
     __slots__ = ("_at", "_candidates", "_classes", "_other_at", "_turns", "_weights")
 
@@ -32,7 +32,8 @@ class RoundRobin(Balancer[C]):
         self, candidates: Sequence[C], rng: random.Random, before: Balancer[C] | None
     ) -> None:
         self._candidates = candidates
-        self._weights = weights = [one.weight for one in candidates]  # these may change later
+        # copied, since weights can change
+        self._weights = weights = [one.weight for one in candidates]
         self._turns: list[C] = []
         self._classes: list[_Class[C]] = []
         self._at = self._other_at = 0
@@ -73,7 +74,7 @@ class RoundRobin(Balancer[C]):
         return self._pick_other(tried, key, now)
 
     def due(self) -> dict[tuple[str, str], float]:
-        """Return when each has its next turn, as a share of the time between two of its turns."""
+        """Return each candidate's wait for its next turn, as a fraction of its turn interval."""
         if not self._turns:
             return due_by_class(self._classes)
         found: dict[tuple[str, str], float] = {}
@@ -89,7 +90,7 @@ class RoundRobin(Balancer[C]):
         return found
 
     def _has(self, candidates: Sequence[C], weights: Sequence[int]) -> bool:
-        """Whether turns laid out here serve these as well."""
+        """Whether the precomputed schedule also fits these candidates and weights."""
         return (
             bool(self._turns)
             and self._weights == weights
@@ -97,7 +98,7 @@ class RoundRobin(Balancer[C]):
         )
 
     def _pick_other(self, tried: Container[C], key: bytes, now: float) -> C | None:
-        """Pass over turns: so the others' shares stay as they are among themselves."""
+        """Skip the turns of tried candidates, which preserves the others' relative shares."""
         for _ in range(PASSES_MAX):
             candidate = self.pick()
             assert candidate is not None, "the first pick has shown that there are some"
@@ -110,22 +111,22 @@ class RoundRobin(Balancer[C]):
         return other
 
 
-# --- Turns laid out ---------------------------------------------------------------------------
+# --- Precomputed schedule ---------------------------------------------------------------------
 
 
 def lay_out_turns(weights: Sequence[int]) -> list[int]:
     """
-    Lay out one round: each index as often as its weight, the heavy ones spread out.
+    Return one cycle of the smooth schedule, in which each index occurs `weight` times.
 
-    For each turn everybody earns its weight, the richest takes the turn and pays the total
-    back. Weights 5, 1, 1 give 0 0 1 0 2 0 0, where counting down would give a burst.
+    On each turn, every candidate gains its weight in credit. The one with the most credit is
+    selected and loses the total weight. Weights 5, 1, 1 give 0 0 1 0 2 0 0 instead of a burst.
     """
     credit = [0] * len(weights)
     total = sum(weights)
     turns = []
     for _ in range(total):
         credit = [have + earned for have, earned in zip(credit, weights, strict=True)]
-        richest = credit.index(max(credit))  # a tie goes to the first: turns are repeatable
+        richest = credit.index(max(credit))  # ties go to the first, for determinism
         credit[richest] -= total
         turns.append(richest)
     assert not any(credit), "all credits are zero after a full round"
@@ -133,13 +134,13 @@ def lay_out_turns(weights: Sequence[int]) -> list[int]:
 
 
 def soonest(candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
-    """Return the index of whose turn comes first; of any, if none had turns before."""
+    """Return the index of the candidate that is due first, or a random one if all are new."""
     known = [(due[name], at) for at, one in enumerate(candidates) if (name := name_of(one)) in due]
     return min(known)[1] if known else rng.randrange(len(candidates))
 
 
 def nearest(turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random) -> int:
-    """Return where in `turns` everybody waits about as long as it would have without the swap."""
+    """Return the position in `turns` that best preserves the waits from before the rebuild."""
     count = len(turns)
     often: dict[tuple[str, str], int] = {}
     following: dict[tuple[str, str], int] = {}
@@ -167,13 +168,13 @@ def nearest(turns: Sequence[C], due: dict[tuple[str, str], float], rng: random.R
 
 
 class _Class(Generic[C]):
-    """Candidates of one weight, and when the next of them has its turn."""
+    """The candidates that share one weight, and the time of the class's next turn."""
 
     __slots__ = ("at", "interval", "members", "turn")
 
     def __init__(self, members: list[C], interval: float) -> None:
         self.members = members
-        self.interval = interval  # picks of all classes for one of this
+        self.interval = interval  # total selections per selection from this class
         self.turn = 0.0
         self.at = 0
 
@@ -184,7 +185,7 @@ class _Class(Generic[C]):
 def make_classes(
     candidates: Sequence[C], due: dict[tuple[str, str], float], rng: random.Random
 ) -> list[_Class[C]]:
-    """Return a heap of classes, each going on where its members stood."""
+    """Return a heap of weight classes, each resuming at its members' previous position."""
     members: dict[int, list[C]] = {}
     for one in candidates:
         members.setdefault(one.weight, []).append(one)
@@ -202,7 +203,7 @@ def make_classes(
 
 
 def next_of_classes(classes: list[_Class[C]]) -> C:
-    """Take one turn of the class that is due."""
+    """Return the next member of the class that is due, and advance that class."""
     first = classes[0]
     candidate = first.members[first.at]
     first.at = first.at + 1 if first.at + 1 < len(first.members) else 0
@@ -212,7 +213,7 @@ def next_of_classes(classes: list[_Class[C]]) -> C:
 
 
 def due_by_class(classes: Sequence[_Class[C]]) -> dict[tuple[str, str], float]:
-    """Return when each has its next turn, as `RoundRobin.due` does."""
+    """Return each candidate's wait for its next turn, as `RoundRobin.due` does."""
     if not classes:
         return {}
     now = classes[0].turn

@@ -1,12 +1,12 @@
 """
-Slow start: a backend that has just come, or come back, gets little at first and more each second.
+Slow start: gradually increases the traffic to a new or recovered backend.
 
-Its weight is w x max(0.1, t / window). The whole pool's weights are counted in parts of `STEPS`, so
-that a part of a weight is a whole number; the order of turns is laid out anew only when somebody
-is a step further. Where what is new makes up more than half of the pool nobody is spared: the
-others could not carry the rest.
+The effective weight is weight * max(0.1, age / window). All weights are multiplied by `STEPS` so
+that fractional weights are integers, and the schedule is rebuilt only when a backend advances a
+step. If warming backends make up more than half of the pool's weight, slow start is skipped,
+because the others could not carry the load.
 
-Not for `hash`: a key's backend would change with each step.
+Slow start does not apply to `hash`, where each step would move keys between backends.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ LEAST: Final = 0.1
 
 
 def steps_of(age: float, window: float) -> int:
-    """Return how many of `STEPS` parts of its weight a backend has, `age` seconds old."""
+    """Return a backend's weight multiplier, out of `STEPS`. Both arguments are in seconds."""
     return max(int(STEPS * LEAST), min(STEPS, int(STEPS * age / window)))
 
 
@@ -27,10 +27,10 @@ def warm_weights(
     weights: Sequence[int], ages: Mapping[int, float], window: float
 ) -> tuple[list[int], bool]:
     """
-    Return the weights to balance by, and whether one of them is less than whole.
+    Return the effective weights, and whether any backend is still warming up.
 
-    `ages` has seconds by index of those that came lately. All are multiplied by `STEPS`,
-    always, so that what a balancer knows of before stays in proportion.
+    `ages` maps the indexes of recently added backends to their age in seconds. The weights are
+    always scaled by `STEPS`, so that the state a balancer carries over stays in proportion.
     """
     steps = {
         index: count for index, age in ages.items() if (count := steps_of(age, window)) < STEPS

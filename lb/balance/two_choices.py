@@ -1,13 +1,13 @@
 """
-`two_choices`: draw two by weight, pass over the first if it is the busier.
+`two_choices`: power of two choices. Draws two by weight and skips the first if it is busier.
 
-"Busier" means that the second, with this request on top, would have no more to do for its
-weight than the first has now. With equal weights that is the plain comparison. With others
-any simpler one upsets the shares: of weights 1 and 10 with two requests at a time, comparing
-requests for weight gives the light one 47 % of the traffic instead of 9, comparing them with
-this request added gives it nothing; this way it gets 9.
+The first is busier if the second's requests per weight, including this request, would not exceed
+the first's current value. With equal weights, this is a plain comparison. With unequal weights,
+simpler rules distort the shares. For weights 1 and 10 with two concurrent requests, comparing
+requests per weight gives the light backend 47% of the traffic instead of 9%, and adding this
+request to both sides gives it none. The rule used here gives it 9%.
 
-At rest nothing is busy and the first draw decides, so weights hold there too.
+If the backends are idle, the first draw decides, so the weights also hold at low load.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class TwoChoices(Balancer[C]):
-    """Draws two and compares what runs on them."""
+    """Draws two candidates and compares their in-flight requests."""
 
     __slots__ = ("_candidates", "_count", "_draw", "_edges")
 
@@ -37,7 +37,7 @@ class TwoChoices(Balancer[C]):
         self._draw = rng.random
 
     def pick(self, tried: Container[C] = (), key: bytes = b"", now: float = 0.0) -> C | None:
-        """Return the better of two."""
+        """Return the better of two random candidates."""
         candidates, count, edges = self._candidates, self._count, self._edges
         if count < 2:
             first = candidates[0] if count else None
@@ -50,7 +50,7 @@ class TwoChoices(Balancer[C]):
         else:
             place = self._draw() * count
             one = int(place)
-            other = int((place - one) * (count - 1))  # what is left of the draw is as random
+            other = int((place - one) * (count - 1))  # reuse the fraction as a second draw
             if other >= one:
                 other += 1
         first, second = candidates[one], candidates[other]
@@ -63,18 +63,18 @@ class TwoChoices(Balancer[C]):
         return first
 
     def _prefers(self, second: C, first: C) -> bool:
-        """Whether the second draw is the better one."""
+        """Whether `second` should be selected instead of `first`."""
         busy = first.in_flight
         return busy > 0 and (second.in_flight + 1) * first.weight <= busy * second.weight
 
     def _draw_but(self, taken: int) -> int:
-        """Draw by weight from all but one: as if its part had been cut out."""
+        """Draw an index by weight, excluding the index `taken`."""
         edges = self._edges
         begin = edges[taken - 1] if taken else 0.0
         width = edges[taken] - begin
         place = self._draw() * (1 - width)
         index = bisect_right(edges, place if place < begin else place + width)
-        if index == taken or index == len(edges):  # rounding, once in a very long while
+        if index == taken or index == len(edges):  # rare floating-point rounding error
             return taken - 1 if taken else 1
         return index
 

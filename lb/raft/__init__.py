@@ -1,1 +1,5 @@
-"""Consensus: the pure core. No socket, clock, disk or chance of its own; see docs/explanation/consensus.md."""
+"""
+The consensus core (Raft, with optional Paxos-style elections).
+
+The core has no I/O, clock or random source of its own. See docs/explanation/consensus.md.
+"""

@@ -1,9 +1,9 @@
 """
-Messages as bytes, for wires. Strict: what `encode` would not have made is refused.
+Wire encoding of consensus messages.
 
-Every length is held against a bound before anything is made of it. There is one way to write
-each message, so a message that was decoded and encoded again is the same bytes. What a message
-says is not judged here; that is for `Node.step`.
+Decoding is strict: it rejects anything that `encode` would not produce, and checks every length
+against a limit before using it. The encoding is canonical, so decoding and re-encoding a message
+gives the same bytes. `Node.step` validates the meaning of a message.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ NUMBER_MAX: Final = (1 << 63) - 1
 _REJECT: Final = 1
 _CHUNK: Final = 2
 
-# type, flags, from, to, term, log index and term, commit, hint index and term, ctx, entries
+# type, flags, from, to, term, log index and term, commit, hint index and term, ctx length, entry
+# count
 _HEAD: Final = struct.Struct("<BBQQQQQQQQBI")
 _ENTRY: Final = struct.Struct("<QQBI")  # index, term, kind, length
-# index, term, voters, learners, offset, total, checksum, checksum of the whole, length
+# index, term, voter count, learner count, offset, total, chunk CRC, snapshot CRC, length
 _CHUNK_HEAD: Final = struct.Struct("<QQHHQQIII")
 _MEMBER: Final = struct.Struct("<Q")
-_ENDS: Final = struct.Struct("<2xQQ")  # Of a head, whom it is from and to.
+_ENDS: Final = struct.Struct("<2xQQ")  # The sender and recipient fields of `_HEAD`.
 
 _WITH_ENTRIES: Final = frozenset({MessageType.APPEND, MessageType.PROPOSE, MessageType.VOTE_REPLY})
 _TYPES: Final = {int(kind): kind for kind in MessageType}
@@ -45,11 +46,11 @@ _KINDS: Final = {int(kind): kind for kind in EntryKind}
 
 
 class BadMessageError(AccordError):
-    """Bytes that are no message. Whoever sent them is not one of us, or is broken."""
+    """The bytes are not a valid message. The sender is faulty or is not a cluster member."""
 
 
 def encode(message: Message) -> bytes:
-    """Make a message's bytes."""
+    """Serialise a message."""
     flags = (_REJECT if message.reject else 0) | (_CHUNK if message.chunk else 0)
     parts = [
         _HEAD.pack(
@@ -93,7 +94,7 @@ def _encode_chunk(chunk: SnapChunk) -> list[bytes]:
 
 
 def decode(data: bytes) -> Message:
-    """Read what `encode` made. BadMessageError: it did not."""
+    """Parse a message. Raise `BadMessageError` if it is malformed or too large."""
     if len(data) > MESSAGE_BYTES_MAX:
         raise BadMessageError(
             f"the message has {len(data)} bytes, more than the limit of {MESSAGE_BYTES_MAX}"
@@ -102,14 +103,14 @@ def decode(data: bytes) -> Message:
 
 
 def ends_of(data: bytes) -> tuple[int, int]:
-    """Read whom a message is from and to, and nothing else of it. BadMessageError: cut short."""
+    """Return only the (sender, recipient) IDs. Raise `BadMessageError` on a truncated header."""
     refuse(len(data) < _HEAD.size, "truncated")
     frm, to = _ENDS.unpack_from(data)
     return frm, to
 
 
 class _Reader:
-    """Goes along the bytes of one message."""
+    """A cursor over the bytes of one message."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -187,6 +188,6 @@ class _Reader:
 
 
 def refuse(wrong: bool, why: str) -> None:
-    """BadMessageError if something is wrong."""
+    """Raise `BadMessageError` with the reason `why` if `wrong` is true."""
     if wrong:
         raise BadMessageError(f"invalid consensus message: {why}")

@@ -1,17 +1,19 @@
 """
-Who may lead: the rule of Raft and that of Paxos. Nothing else in this package differs by them.
+Leader election by the Raft or the Paxos algorithm. The rest of the package is common to both.
 
-Whoever leads must have all that may be committed. By Raft's rule the voters see to that: they
-refuse a candidate that lacks what they have. By that of Paxos the candidate does. Voters promise
-to follow any ballot that is higher than those before, and send along what they have accepted above
-the candidate's commit index. Their promise counts from when the candidate's log is as complete as
-theirs. So both elect by the same condition, and what is proved of one holds for the other.
+A leader must hold every entry that may be committed. In Raft the voters enforce this: they reject a
+candidate whose log is less up-to-date than their own (section 5.4.1). In Paxos the candidate
+enforces it. Voters promise to follow any ballot higher than the previous ones, and send the entries
+that they have accepted above the candidate's commit index. A promise counts only once the
+candidate's log is as up-to-date as the voter's. Both algorithms therefore elect under the same
+condition, and the same safety argument covers both.
 
-Ballots are terms. By Paxos's rule members take turns at them, so that two who campaign at the same
-moment never split the votes: the higher ballot has them. A voter still votes once a term, since two
-configurations may give one turn to two members.
+Ballots are terms. Paxos assigns them to members round-robin, so two simultaneous candidates never
+split the vote: the higher ballot wins. A voter still votes only once per term, because two
+configurations may assign the same ballot to different members.
 
-A voter need not know the rule: a candidate that would learn says so, and from where on.
+A voter need not know which algorithm is in use. A Paxos candidate sets `hint_index` in its request
+to the first entry that it wants.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from lb.raft.settings import Config
 
 
 def next_term(rule: ElectionRule, term: int, member: int, voters: Collection[int]) -> int:
-    """Return the term in which a member may campaign, after the one that it is in."""
+    """Return the first term after `term` in which `member` may be a candidate."""
     if rule == "raft":
         return term + 1
     turn = sorted({*voters, member}).index(member)
@@ -40,10 +42,12 @@ def next_term(rule: ElectionRule, term: int, member: int, voters: Collection[int
 
 def accepted(log: Log, asked: Message, bytes_max: int) -> dict[str, Any]:
     """
-    Return what a promise carries: where our log ends, and what the candidate lacks of it.
+    Return the message fields of a Paxos promise: our last log position and missing entries.
 
-    As many entries as fit, from the one that it asked for; it asks again for the rest. Where they
-    are in a snapshot only, a piece of that.
+    The entries start at the index that the vote request `asked` specifies and are limited to
+    `bytes_max`; the candidate requests the rest separately. If they have been compacted, a snapshot
+    chunk is returned instead. The result is empty if the candidate uses Raft elections or its log
+    is already up-to-date.
     """
     if not asked.hint_index or log.as_complete_as(asked.log_index, asked.log_term):
         return {}
@@ -58,17 +62,18 @@ def accepted(log: Log, asked: Message, bytes_max: int) -> dict[str, Any]:
 
 
 class Campaign:
-    """One try to become leader: whom we asked, what they said, and what they know that we lack."""
+    """One election or pre-vote round: the votes received and the voters' last log positions."""
 
     __slots__ = ("_config", "_ctx", "_ends", "_ledger", "_votes", "role", "term")
 
     def __init__(self, ledger: Ledger, config: Config, role: Role, ctx: bytes = b"") -> None:
-        """As a pre-candidate ask only whether we would win; as a candidate in earnest."""
+        """Start a pre-vote if `role` is PRE_CANDIDATE, otherwise a real election."""
         self._ledger = ledger
         self._config = config
         self._ctx = ctx
         self._votes: dict[int, bool] = {}
-        self._ends: dict[int, tuple[int, int]] = {}  # Of logs that were more complete than ours.
+        # (last term, last index) of each voter whose log was more up-to-date than ours.
+        self._ends: dict[int, tuple[int, int]] = {}
         self.role = role
         self.term = ledger.term
         if role is Role.PRE_CANDIDATE:
@@ -81,14 +86,18 @@ class Campaign:
 
     @property
     def connected(self) -> bool:
-        """Whether a quorum has answered, whatever it said."""
+        """Whether a majority has responded, counting rejections as well as votes."""
         answered = self._voters.intersection({*self._votes, self._ledger.id})
         return len(answered) >= size(self._voters)
 
-    # --- Asking -------------------------------------------------------------------------------
+    # --- Requesting votes ---------------------------------------------------------------------
 
     def ask(self, *, unheard: bool = False) -> None:
-        """Ask all who have not answered. `unheard`: last time no quorum did, and we say so."""
+        """
+        Send RequestVote (or PreVote) to every voter that has not responded.
+
+        `unheard` tells the voters that the previous round did not reach a majority.
+        """
         for voter in sorted(self._voters - {self._ledger.id, *self._votes}):
             self._ask(voter, self._ledger.commit + 1, unheard=unheard)
 
@@ -108,16 +117,16 @@ class Campaign:
             ctx=self._ctx,
         )
 
-    # --- Counting -----------------------------------------------------------------------------
+    # --- Counting votes -----------------------------------------------------------------------
 
     def count_own_vote(self) -> None:
-        """Our own vote counts when it is on the disk, as everybody's does."""
+        """Count the candidate's own vote once it is durable, as for any other voter."""
         sure = self._ledger.outbox.sure
         if (sure.term, sure.vote) == (self.term, self._ledger.id):
             self._votes[self._ledger.id] = True
 
     def verdict(self) -> Verdict:
-        """Count the votes; a promise of whoever knows more than we do does not count yet."""
+        """Tally the votes, leaving out voters whose logs are still more up-to-date than ours."""
         log = self._ledger.log
         if log.restoring is not None:
             return Verdict.PENDING
@@ -125,23 +134,23 @@ class Campaign:
         votes = {who: yes for who, yes in self._votes.items() if self._ends.get(who, here) <= here}
         return tally(votes, self._voters)
 
-    # --- Answers ------------------------------------------------------------------------------
+    # --- Responses ----------------------------------------------------------------------------
 
     def answer(self, message: Message, following: Following) -> PassedOver | None:
-        """Take in what a voter says, and what it has accepted."""
+        """Record a vote response and its entries. Return the reason if it was ignored."""
         is_pre_vote = message.type is MessageType.PRE_VOTE_REPLY
         if is_pre_vote is not (self.role is Role.PRE_CANDIDATE):
             return PassedOver.WRONG_ROLE
         if is_pre_vote and not message.reject and message.term != self.term:
             return PassedOver.STALE_ANSWER
-        # An answer that comes twice says the same: nobody changes its mind within a term.
+        # A duplicate response is identical, because a vote never changes within a term.
         self._votes.setdefault(message.frm, not message.reject)
         if message.hint_index and not is_pre_vote and not message.reject:
             return self._learn(message, following)
         return None
 
     def _learn(self, message: Message, following: Following) -> PassedOver | None:
-        """Take over what the most complete log of all who promised has and ours lacks."""
+        """Copy missing entries from the most up-to-date log among the voters that promised."""
         log = self._ledger.log
         end = self._ends[message.frm] = (message.hint_term, message.hint_index)
         if end < max(self._ends.values()) or end <= (log.last_term, log.last):
@@ -151,7 +160,7 @@ class Campaign:
         if why is not None:
             return why
         if self._voters != before:
-            self.ask()  # There are members that we did not know of.
+            self.ask()  # The new configuration may have voters that we have not asked.
         if end > (log.last_term, log.last) and (message.entries or message.chunk):
             verified = 0 if message.chunk else message.log_index + len(message.entries)
             first = max(verified, self._ledger.commit) + 1

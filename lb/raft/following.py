@@ -1,7 +1,9 @@
 """
-A follower's part: taking in what a leader sends, be it entries or a snapshot.
+Follower logic: handles AppendEntries, heartbeats and InstallSnapshot.
 
-The leader of the term is known when these are called; see `Node`.
+`Node` has already established the leader of the current term when it calls these handlers. A Paxos
+candidate reuses this code to copy entries from voters. A handler returns the reason if it ignored
+the message, and otherwise None.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ ANSWER: Final = MessageType.APPEND_REPLY
 
 
 class Following:
-    """What a member keeps while others lead: its log, and the pieces of a snapshot."""
+    """Follower state: the log and any partially received snapshot."""
 
     __slots__ = (
         "_bytes_max",
@@ -33,18 +35,20 @@ class Following:
         self._ledger = ledger
         self._bytes_max = snapshot_bytes_max
         self._incoming: Incoming | None = None
-        self._sender = (0, 0)  # Of the last piece: in which term, and who.
-        self.doubted = NOBODY  # Who has contradicted what is committed here,
-        self._doubted_term = 0  # as the leader of this term,
-        self._doubted_since = 0  # since this tick,
-        self.doubted_ticks = 0  # and after so many it still led.
+        self._sender = (0, 0)  # (term, member) that sent the last snapshot chunk.
+        self.doubted = NOBODY  # The leader that contradicted a committed entry.
+        self._doubted_term = 0  # That leader's term.
+        self._doubted_since = 0  # The tick at which the contradiction was detected.
+        self.doubted_ticks = 0  # For how many ticks it has remained leader since.
 
     def doubts(self, message: Message) -> bool:
         """
-        Whether a leader has contradicted what is committed here: then it leads another history.
+        Whether the message is from a term whose leader contradicted a committed entry.
 
-        A disk, or a whole machine, went back in time. Such a leader is not followed. If we are
-        with most voters, it soon leads no more; if it goes on, we are not.
+        Such a leader has a divergent history, because a disk or a whole machine was rolled back,
+        and this member does not follow it. If the majority shares our history, the leader soon
+        steps down. If it stays leader, we are in the minority. This method updates `doubted_ticks`,
+        which measures how long it has stayed.
         """
         if self._doubted_term != message.term:
             return False
@@ -52,7 +56,7 @@ class Following:
         return True
 
     def step(self, message: Message) -> PassedOver | None:
-        """Take in what the leader of our term says."""
+        """Handle a message from the leader of the current term."""
         match message.type:
             case MessageType.APPEND:
                 why = self.append(message)
@@ -66,10 +70,10 @@ class Following:
             self.doubted_ticks = 0
         return why
 
-    # --- Entries ------------------------------------------------------------------------------
+    # --- AppendEntries ------------------------------------------------------------------------
 
     def append(self, message: Message) -> PassedOver | None:
-        """Take in entries where they fit, and say how far our logs are the same."""
+        """Handle AppendEntries, and reply with the match index or a rejection (section 5.3)."""
         ledger = self._ledger
         log = ledger.log
         if not is_chain(message):
@@ -77,7 +81,7 @@ class Following:
         if message.log_index <= ledger.commit and self._is_contradicted(message):
             return PassedOver.CONTRADICTS
         if message.log_index < ledger.commit:
-            # What is committed is the same everywhere: there is nothing to write.
+            # Committed entries are identical on all members, so there is nothing to write.
             ledger.send(ANSWER, message.frm, log_index=ledger.commit)
             return None
         if not log.matches(message.log_index, message.log_term):
@@ -86,13 +90,13 @@ class Following:
         if not self._take(message.entries):
             return PassedOver.MALFORMED
         verified = message.log_index + len(message.entries)
-        # Beyond what this message verified, our log may be another leader's.
+        # Entries after `verified` may come from another leader and must not be committed.
         ledger.commit_to(min(message.commit, verified))
         ledger.send(ANSWER, message.frm, log_index=verified)
         return None
 
     def _is_contradicted(self, message: Message) -> bool:
-        """Whether the sender has another entry where one is committed here."""
+        """Whether the message conflicts with an entry that is committed here."""
         log, commit = self._ledger.log, self._ledger.commit
         return log.contradicts(message.log_index, message.log_term) or any(
             entry.index <= commit and log.contradicts(entry.index, entry.term)
@@ -100,7 +104,7 @@ class Following:
         )
 
     def take_accepted(self, message: Message) -> PassedOver | None:
-        """Take over what a voter has accepted beyond our commit index, as a candidate."""
+        """As a Paxos candidate, copy the entries that a voter accepted above our commit index."""
         ledger = self._ledger
         if not is_chain(message):
             return PassedOver.MALFORMED
@@ -111,7 +115,7 @@ class Following:
         return None if self._take(message.entries) else PassedOver.MALFORMED
 
     def _take(self, entries: tuple[Entry, ...]) -> bool:
-        """Have our log be the sender's up to the last of these; False if they make no sense."""
+        """Append entries, truncating on conflict. Return False on an invalid membership change."""
         ledger = self._ledger
         new = self._new(entries)
         if not ledger.members.accepts(new):
@@ -123,14 +127,14 @@ class Following:
         return True
 
     def _new(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Return those from the first that is not here: only a conflict cuts anything off."""
+        """Skip entries that are already in the log, so that only a real conflict truncates it."""
         for position, entry in enumerate(entries):
             if not self._ledger.log.matches(entry.index, entry.term):
                 return entries[position:]
         return ()
 
     def _refuse(self, message: Message) -> None:
-        """Say no, and where we may agree: at the last place whose term is not above the asked."""
+        """Reject AppendEntries, hinting at the last index where the two logs could match."""
         hint, term = self._ledger.log.last_at_most(message.log_index, message.log_term)
         self._ledger.send(
             ANSWER,
@@ -142,18 +146,20 @@ class Following:
         )
 
     def heartbeat(self, message: Message) -> PassedOver | None:
-        """Hear that the leader is well, and what is committed of what we have acknowledged."""
+        """Handle a heartbeat: advance the commit index and reply."""
         ledger = self._ledger
         if message.commit > ledger.log.last:
-            return PassedOver.FORGOTTEN  # Leaders speak of no more than was acknowledged.
+            # A leader never sends a commit index above what we acknowledged, so we have lost
+            # entries.
+            return PassedOver.FORGOTTEN
         ledger.commit_to(message.commit)
         ledger.send(MessageType.HEARTBEAT_REPLY, message.frm, ctx=message.ctx)
         return None
 
-    # --- A snapshot ---------------------------------------------------------------------------
+    # --- InstallSnapshot ----------------------------------------------------------------------
 
     def snapshot(self, message: Message) -> PassedOver | None:
-        """Take in a piece of a snapshot, and say how much is here."""
+        """Handle an InstallSnapshot chunk and reply with the progress so far."""
         ledger = self._ledger
         why = self.take_piece(message)
         if why is not None:
@@ -174,11 +180,11 @@ class Following:
 
     @property
     def offset(self) -> int:
-        """Return how much of a snapshot is here that is not whole yet."""
+        """The number of bytes received of an incomplete snapshot, or 0."""
         return self._incoming.offset if self._incoming else 0
 
     def take_piece(self, message: Message) -> PassedOver | None:
-        """Take in a piece of a snapshot; when all are here, it stands for our log."""
+        """Store a snapshot chunk. Once the snapshot is complete, it replaces the log."""
         ledger = self._ledger
         chunk = message.chunk
         if chunk is None or not is_sound(chunk, self._bytes_max) or chunk.meta.term > message.term:
@@ -189,7 +195,7 @@ class Following:
         if meta.index <= ledger.commit and ledger.log.contradicts(meta.index, meta.term):
             return PassedOver.CONTRADICTS
         if meta.index <= ledger.commit or ledger.log.matches(meta.index, meta.term):
-            # We have all that it stands for, and what follows it here is kept.
+            # The log already covers the snapshot, so keep the entries that follow it.
             ledger.commit_to(meta.index)
             self._incoming = None
             return None
@@ -199,7 +205,8 @@ class Following:
             if incoming is not None and late and incoming.is_newer_than(chunk):
                 return PassedOver.OLDER_SNAPSHOT
             incoming = self._incoming = Incoming(chunk)
-        self._sender = message.term, message.frm  # Another may have none but an older one.
+        # A different sender may only have an older snapshot, which must be accepted.
+        self._sender = message.term, message.frm
         incoming.add(chunk)
         if incoming.whole:
             self._incoming = None
@@ -209,12 +216,16 @@ class Following:
         return None
 
     def forget_pieces(self) -> None:
-        """Let go of an unfinished snapshot: we lead, so nobody sends the rest."""
+        """Discard an incomplete snapshot. A member that becomes leader will not get the rest."""
         self._incoming = None
 
 
 def is_chain(message: Message) -> bool:
-    """Whether entries follow each other, and what they follow, as a log's do."""
+    """
+    Whether the entries have consecutive indexes and non-decreasing terms.
+
+    The sequence starts from (`log_index`, `log_term`), and no term may exceed the message's term.
+    """
     index, term = message.log_index, message.log_term
     if term > message.term:
         return False

@@ -1,8 +1,8 @@
 """
-A snapshot that a leader sends, piece by piece, until it is whole.
+Reassembles a snapshot from InstallSnapshot chunks.
 
-Pieces come in order, each with its checksum, and the whole has one too. A leader that is gone
-may have sent the beginning: another goes on with it, if it sends the same.
+Chunks are accepted in order. Each chunk has a checksum, and so does the whole snapshot. After a
+leader change, the new leader can resume the transfer if its snapshot is identical.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from lb.raft.messages import SnapChunk, SnapMeta, Snapshot
 
 
 class Incoming:
-    """What has arrived so far."""
+    """A partially received snapshot."""
 
     __slots__ = ("_data", "meta", "total", "whole_crc")
 
@@ -25,16 +25,16 @@ class Incoming:
 
     @property
     def offset(self) -> int:
-        """Return how much is here, from the start."""
+        """The number of bytes received so far."""
         return len(self._data)
 
     @property
     def whole(self) -> bool:
-        """Whether all is here."""
+        """Whether all bytes have been received."""
         return len(self._data) == self.total
 
     def belongs(self, chunk: SnapChunk) -> bool:
-        """Whether a chunk is of this very snapshot."""
+        """Whether the chunk is part of this snapshot."""
         return (chunk.meta, chunk.total, chunk.whole_crc) == (
             self.meta,
             self.total,
@@ -42,16 +42,16 @@ class Incoming:
         )
 
     def is_newer_than(self, chunk: SnapChunk) -> bool:
-        """Whether a chunk is of a snapshot that this one has overtaken."""
+        """Whether this snapshot is newer than the one that the chunk belongs to."""
         return (self.meta.index, self.meta.term) > (chunk.meta.index, chunk.meta.term)
 
     def add(self, chunk: SnapChunk) -> None:
-        """Take in the piece that is due; another one changes nothing."""
+        """Append the chunk if it starts at the current offset, and otherwise ignore it."""
         if chunk.offset == len(self._data):
             self._data += chunk.data
 
     def assemble(self) -> Snapshot | None:
-        """Return the snapshot; None if the pieces do not make what was promised."""
+        """Return the snapshot, or None if its checksum does not match."""
         data = bytes(self._data)
         if google_crc32c.value(data) != self.whole_crc:
             return None
@@ -59,7 +59,7 @@ class Incoming:
 
 
 def is_sound(chunk: SnapChunk, bytes_max: int) -> bool:
-    """Whether a chunk is what it says it is, and of a size that we keep."""
+    """Whether the chunk's range and checksum are valid and its snapshot fits in `bytes_max`."""
     return (
         0 <= chunk.offset <= chunk.offset + len(chunk.data) <= chunk.total <= bytes_max
         and (len(chunk.data) > 0 or chunk.total == 0)

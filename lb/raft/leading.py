@@ -1,8 +1,8 @@
 """
-A leader's part: sending the log, counting who has it, confirming reads, handing over.
+Leader logic: log replication, commitment, ReadIndex and leadership transfer.
 
-Made when a member becomes leader and thrown away when it is none any more, so nothing of one
-term gets into another.
+A `Leadership` is created when a member wins an election and discarded when it steps down, so no
+leader state carries over from one term to the next.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ from lb.raft.quorum import reached, size
 from lb.raft.reads import Read, Reads
 from lb.raft.settings import Config
 
-PINNED_ELECTIONS_MAX: Final = 100  # The log is kept so long for a snapshot that gets nowhere.
+# The longest that snapshot transfers may delay log compaction, in election timeouts.
+PINNED_ELECTIONS_MAX: Final = 100
 
 
 class Leadership:
-    """One leader in one term."""
+    """The state of a leader for one term."""
 
     __slots__ = (
         "_calls",
@@ -56,13 +57,13 @@ class Leadership:
         self._config = config
         self._calls = calls
         self._heartbeat_at = ledger.ticks
-        self._pinned_at = ledger.ticks  # Nobody was being sent a snapshot then.
+        self._pinned_at = ledger.ticks  # Last tick seen with no snapshot transfer in progress.
         self._transfer_until = 0
         self._uncommitted_bytes = 0
-        self._uncommitted: dict[int, int] = {}  # Bytes by index, in order.
+        self._uncommitted: dict[int, int] = {}  # Data size in bytes by index, in index order.
         self.transferee = NOBODY
         self.reads = Reads(config.calls_max)
-        self.peers: dict[int, Progress] = {}  # Everybody in force but ourselves, by number.
+        self.peers: dict[int, Progress] = {}  # All other current members, in ID order.
         log = ledger.log
         for entry in log.entries(ledger.commit + 1, log.last + 1, 1 << 62):
             self._count_uncommitted(entry)
@@ -72,13 +73,13 @@ class Leadership:
 
     @property
     def owns_commit(self) -> bool:
-        """Whether an entry of our term is committed: only then is our commit index the group's."""
+        """Whether an entry of this term is committed, which makes our commit index current."""
         return self._ledger.commit >= self.noop_index
 
-    # --- Time ---------------------------------------------------------------------------------
+    # --- Timers -------------------------------------------------------------------------------
 
     def tick(self) -> bool:
-        """Let time pass; False if a quorum has not been heard for an election timeout."""
+        """Advance one tick. Return False if no majority responded within an election timeout."""
         ledger = self._ledger
         if self._config.check_quorum and not self._hears_a_quorum():
             return False
@@ -103,14 +104,21 @@ class Leadership:
         number = self.reads.open_round
         ctx = encode_number(number) if number else b""
         for peer, progress in self.peers.items():
-            # Never more than it has acknowledged: it commits by this without looking.
+            # Cap at the match index: the follower adopts this value without a log consistency
+            # check.
             commit = min(progress.match, self._ledger.commit)
             self._ledger.send(MessageType.HEARTBEAT, peer, commit=commit, ctx=ctx)
 
     # --- Proposals ----------------------------------------------------------------------------
 
     def propose(self, data: bytes) -> int:
-        """Append an entry and return its index. Dropped: it was not taken."""
+        """
+        Append a command and return its index.
+
+        Raises:
+            Deferred: Leadership is being transferred, or this leader is being removed.
+            Dropped: Too many bytes are uncommitted.
+        """
         entry_bytes = len(data)
         if self.transferee:
             raise Deferred("a leadership transfer is in progress", "try again in a moment")
@@ -122,7 +130,13 @@ class Leadership:
         return self._append(EntryKind.NORMAL, data)
 
     def propose_conf(self, change: ConfChange) -> int:
-        """Append a change of members, in force at once. BadChangeError, Dropped: it was not."""
+        """
+        Append a membership change, which takes effect immediately, and return its index.
+
+        Raises:
+            BadChangeError: The change is invalid for the current configuration.
+            Dropped: The change is not safe at the moment.
+        """
         ledger = self._ledger
         members = ledger.members
         data = change.encode()
@@ -173,7 +187,7 @@ class Leadership:
         self._uncommitted_bytes += len(entry.data)
 
     def _meet_members(self) -> None:
-        """Follow the configuration in force: who is new gets a progress, who left has none."""
+        """Make `peers` match the current configuration, keeping the progress of known members."""
         ledger = self._ledger
         config = self._config
         known = self.peers
@@ -191,10 +205,11 @@ class Leadership:
 
     def advance_commit(self) -> None:
         """
-        Commit what a quorum has on its disks, if it is of our own term.
+        Commit the highest entry of the current term that is durable on a majority.
 
-        An older leader's entry is committed by one of ours after it, never by being counted
-        (figure 8). Our own disk counts as everybody's does, and only if we have a vote.
+        An entry from an earlier term is never committed by counting replicas, only by committing a
+        later entry of this term (Raft paper, section 5.4.2 and figure 8). The leader counts only
+        its own durable entries, and only if it is a voter.
         """
         ledger = self._ledger
         matches = {peer: progress.match for peer, progress in self.peers.items()}
@@ -220,7 +235,7 @@ class Leadership:
         )
 
     def flush(self) -> None:
-        """Send what has come together since the last time: so many proposals share an append."""
+        """Send what has accumulated since the last flush, batching proposals into AppendEntries."""
         if self.reads.waiting and self.owns_commit:
             self.reads.begin_round(self._ledger.commit)
             self.confirm_reads()
@@ -233,7 +248,7 @@ class Leadership:
                     pass
 
     def _send_append(self, peer: int, progress: Progress) -> bool:
-        """Send one append, if there is a reason and room; False if that was all for now."""
+        """Send one AppendEntries if needed and allowed. Return True if more may follow."""
         if progress.paused or progress.state is ProgressState.SNAPSHOT:
             return False
         ledger = self._ledger
@@ -263,7 +278,7 @@ class Leadership:
         return bool(entries)
 
     def _begin_snapshot(self, peer: int, progress: Progress) -> None:
-        """Send a snapshot, unless nobody seems to be there to get it."""
+        """Start sending a snapshot, unless the peer is unresponsive."""
         snapshot = self._ledger.log.snapshot
         assert snapshot.meta.index >= self._ledger.log.first - 1, "the log leads on from it"
         if self._hears(progress):
@@ -277,11 +292,12 @@ class Leadership:
         self._ledger.send(MessageType.SNAPSHOT, peer, chunk=chunk)
 
     def _resend_chunk(self, peer: int, progress: Progress) -> None:
-        """Send a chunk again that has had no answer for long; not too often, then begin anew."""
+        """Resend an unacknowledged chunk. After `RESENT_MAX` resends, go back to probing."""
         sending = progress.sending
         if sending is None:
             return
-        patience = self._config.election_ticks << sending.resent  # A slow link is not a lost one.
+        # Back off exponentially, because the link may only be slow.
+        patience = self._config.election_ticks << sending.resent
         if self._ledger.ticks - sending.asked_at < patience or not self._hears(progress):
             return
         if sending.resent >= RESENT_MAX:
@@ -292,10 +308,11 @@ class Leadership:
 
     def keep_pinned(self, index: int) -> int:
         """
-        Return how far, up to `index`, the log may go while snapshots are under way.
+        Return how far the log may be compacted, at most to `index`, given snapshot transfers.
 
-        Who has got its snapshot needs the log after it, or it would need another, and so on.
-        But one that never gets it must not keep the log for ever, nor too much of it.
+        A follower needs the entries after the snapshot that it is receiving, or it would need one
+        snapshot after another. So that a stalled transfer cannot hold the log forever,
+        `PINNED_ELECTIONS_MAX` limits the time and `pinned_bytes_max` the size.
         """
         ledger = self._ledger
         pinned = [
@@ -310,14 +327,14 @@ class Leadership:
             return index
         kept = min([index, *pinned])
         if kept < ledger.log.first - 1:
-            return index  # It is gone already.
+            return index  # The entries have already been compacted.
         since = ledger.log.entries(kept + 1, index + 1, self._config.pinned_bytes_max)
         return kept if len(since) == index - kept else index
 
-    # --- Answers ------------------------------------------------------------------------------
+    # --- Responses ----------------------------------------------------------------------------
 
     def step(self, message: Message) -> PassedOver | None:
-        """Take in what a leader is told."""
+        """Handle a message as leader. Return the reason if it was ignored."""
         progress = self.peers.get(message.frm)
         if progress is None:
             return PassedOver.NOT_A_MEMBER
@@ -356,9 +373,11 @@ class Leadership:
         if progress.state is ProgressState.PROBE:
             progress.become_replicate()
         elif progress.state is ProgressState.SNAPSHOT and progress.match >= log.first - 1:
-            progress.become_replicate()  # Whatever became of the snapshot: the log leads on.
+            # The follower can continue from the log, whether or not the snapshot arrived.
+            progress.become_replicate()
         elif progress.sending and progress.match >= progress.sending.snapshot.meta.index:
-            progress.become_probe()  # It has arrived too late: what follows it is gone.
+            # The snapshot arrived, but the entries after it have been compacted.
+            progress.become_probe()
         progress.due = True
         self._count_round(progress)
         self.advance_commit()
@@ -371,9 +390,10 @@ class Leadership:
 
     def _on_heartbeat_reply(self, message: Message, progress: Progress) -> PassedOver | None:
         progress.paused = False
-        self._count_round(progress)  # An idle group has no appends by which to show that.
+        # An idle cluster has no AppendEntries responses to show that a peer has caught up.
+        self._count_round(progress)
         if progress.match < self._ledger.log.last or progress.state is ProgressState.PROBE:
-            # An append may have been lost, and nothing else may come that would show it.
+            # An AppendEntries may have been lost, and there may be no later one to reveal the gap.
             progress.asked = progress.due = True
         if message.ctx and self.reads.acknowledge(message.frm, decode_number(message.ctx)):
             self.confirm_reads()
@@ -391,7 +411,7 @@ class Leadership:
             return PassedOver.BEYOND_LOG
         waited = self._ledger.ticks - sending.asked_at >= self._config.election_ticks
         if offset == sending.offset or (offset < sending.offset and not waited):
-            return PassedOver.STALE_ANSWER  # It asks for what is on its way.
+            return PassedOver.STALE_ANSWER  # The requested chunk is already in flight.
         sending.offset = offset
         sending.resent = 0
         if offset < len(sending.snapshot.data):
@@ -399,16 +419,16 @@ class Leadership:
         return None
 
     def unreachable(self, peer: int) -> PassedOver | None:
-        """What was sent to that member may be lost: ask before sending on."""
+        """Go back to probing `peer`, because messages sent to it may have been lost."""
         progress = self.peers.get(peer)
         if progress is None:
             return PassedOver.NOT_A_MEMBER
         if progress.state is not ProgressState.PROBE:
             progress.become_probe()
-            progress.paused = True  # Until it is heard again.
+            progress.paused = True  # Until the peer responds again.
         return None
 
-    # --- Calls of other members ---------------------------------------------------------------
+    # --- Forwarded calls and reads ------------------------------------------------------------
 
     def _on_propose(self, message: Message) -> PassedOver | None:
         if len(message.entries) != 1 or message.entries[0].kind is not EntryKind.NORMAL:
@@ -435,7 +455,7 @@ class Leadership:
         return None
 
     def confirm_reads(self) -> None:
-        """Answer reads that a quorum has confirmed."""
+        """Release the reads for which a majority has confirmed our leadership."""
         ledger = self._ledger
         for read, index in self.reads.confirmed(ledger.id, ledger.members.in_force.voters):
             if read.frm == ledger.id:
@@ -443,10 +463,10 @@ class Leadership:
             else:
                 ledger.send(MessageType.READ_INDEX_REPLY, read.frm, ctx=read.ctx, log_index=index)
 
-    # --- Handing over -------------------------------------------------------------------------
+    # --- Leadership transfer ------------------------------------------------------------------
 
     def transfer(self, to: int) -> PassedOver | None:
-        """Begin to hand leadership over: no proposals from now on, so that `to` can catch up."""
+        """Start a leadership transfer. Proposals are rejected meanwhile, so `to` can catch up."""
         ledger = self._ledger
         if to == ledger.id or to not in ledger.members.in_force.voters:
             return PassedOver.NO_SUCH_TARGET
@@ -458,37 +478,43 @@ class Leadership:
         return None
 
     def _finish_transfer(self, peer: int) -> None:
-        """Let the one who is to lead begin, if it has all that we have."""
+        """Send TimeoutNow if `peer` is the transfer target and its log has caught up."""
         if peer == self.transferee and self.peers[peer].match == self._ledger.log.last:
             self._ledger.send(MessageType.TIMEOUT_NOW, peer)
 
     def end(self, why: str) -> None:
-        """This leader is none any more: say so to all who wait, and to who is to follow."""
+        """Fail this member's own unconfirmed reads when it steps down."""
         for read in self.reads.give_up():
             if read.frm == self._ledger.id:
                 self._calls.fail(read.ctx, CallOutcome.NOT_DONE, why)
 
     def resign(self) -> None:
-        """We hear no quorum: whoever hears us need not wait for us, and may hear one."""
+        """
+        Announce that we step down for lack of a majority.
+
+        Followers that can still hear us then need not wait for the election timeout, and one of
+        them may be able to reach a majority.
+        """
         for peer in self.peers:
             self._ledger.send(MessageType.HEARTBEAT, peer, reject=True)
 
     def name_successor(self) -> None:
-        """We are removed: have the voter with the most of the log campaign at once."""
+        """After our removal, tell the voter with the highest match index to start an election."""
         voters = sorted(self._ledger.members.in_force.voters)
         best = max(voters, key=lambda voter: self.peers[voter].match)
         self._ledger.send(MessageType.TIMEOUT_NOW, best)
 
-    # --- Looking ------------------------------------------------------------------------------
+    # --- Status and invariants ----------------------------------------------------------------
 
     def status(self) -> dict[int, PeerStatus]:
         return {
             peer: progress.status(self._ledger.ticks, self._config.election_ticks)
-            for peer, progress in tuple(self.peers.items())  # Threads ask, too.
+            # Copied, because other threads call this too.
+            for peer, progress in tuple(self.peers.items())
         }
 
     def check(self) -> None:
-        """Assert what must always hold of a leader."""
+        """Assert the leader's invariants."""
         ledger = self._ledger
         assert ledger.log.last >= self.noop_index, "a leader's log only grows"
         assert ledger.log.last_term == ledger.term

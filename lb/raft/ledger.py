@@ -1,7 +1,8 @@
 """
-What a member has promised and knows, whatever its role: term, vote, log, commit, members.
+Member state that is independent of the role: term, vote, log, commit index and membership.
 
-Roles come and go in `node`; these only ever grow. Every change of them is made here.
+`node` handles role changes. All changes to this state are made here, and the term and commit index
+never decrease.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from lb.raft.outbox import Outbox
 
 
 class PassedOver(Enum):
-    """Why a message, or a call by the driver, had no effect."""
+    """The reason why a message or a driver call was ignored."""
 
     NOT_FOR_US = "addressed to another member"
     FROM_OURSELVES = "says that it is from this member"
@@ -49,7 +50,7 @@ class PassedOver(Enum):
 
 
 class Ledger:
-    """The part of a member that outlives its roles."""
+    """The state of a member that survives role changes."""
 
     __slots__ = (
         "commit",
@@ -81,48 +82,48 @@ class Ledger:
 
     @property
     def hard(self) -> HardState:
-        """Return what must not be forgotten."""
+        """The state that must be persisted: term, vote and commit index."""
         return HardState(self.term, self.vote, self.commit)
 
-    # --- Saying things ------------------------------------------------------------------------
+    # --- Sending messages ---------------------------------------------------------------------
 
     def send(self, kind: MessageType, to: int, **fields: Any) -> None:
-        """Send a message in our term; `term` in `fields` for those of another."""
+        """Queue a message. It carries the current term unless `fields` includes `term`."""
         fields.setdefault("term", self.term)
         if not self.outbox.send(Message(kind, self.id, to, **fields)):
             self.pass_over(PassedOver.TOO_MUCH_WAITING)
 
     def pass_over(self, why: PassedOver) -> None:
-        """Count what has no effect."""
+        """Count an ignored message or call."""
         self.passed_over[why] += 1
 
-    # --- Promises -----------------------------------------------------------------------------
+    # --- State changes ------------------------------------------------------------------------
 
     def adopt(self, term: int) -> None:
-        """Enter a later term, in which nobody has our vote."""
+        """Move to a higher term and clear the vote."""
         assert term > self.term
         self.term = term
         self.vote = NOBODY
 
     def give_vote(self, to: int) -> None:
-        """Vote, once a term."""
+        """Record our vote. A member votes for at most one candidate per term."""
         assert self.vote in (NOBODY, to), "one vote a term"
         self.vote = to
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Put entries after the last; changes of members among them are in force from now on."""
+        """Append entries to the log. Membership changes among them take effect immediately."""
         self.log.append(entries)
         self.members.append(entries)
 
     def overwrite_from(self, index: int) -> None:
-        """Take off the log what a later leader contradicts."""
+        """Truncate the log from `index` onwards, because it conflicts with a later leader's log."""
         assert index > self.commit, "what is committed is never taken back"
         self.log.cut(index)
         self.members.cut(index)
         self.outbox.cut(index)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Let a snapshot stand for all."""
+        """Replace the log and the membership with a snapshot."""
         assert snapshot.meta.index > self.commit, "a snapshot never takes us back"
         self.log.restore(snapshot)
         self.members.restart(snapshot.meta.index, snapshot.meta.conf)
@@ -130,13 +131,13 @@ class Ledger:
         self.commit = snapshot.meta.index
 
     def commit_to(self, index: int) -> None:
-        """All up to `index` is committed. Never goes back."""
+        """Advance the commit index to `index`. A lower value is ignored."""
         if index > self.commit:
             assert index <= self.log.last, "only what is in the log can be committed"
             self.commit = index
 
     def acknowledge(self, seq: int) -> None:
-        """All writes up to `seq` are on the disk."""
+        """Record that all writes up to `seq` are durable."""
         sure = self.outbox.acknowledge(seq)
         if sure.restored:
             self.log.restored()
@@ -144,7 +145,7 @@ class Ledger:
             self.log.made_sure(*sure.last)
 
     def check(self) -> None:
-        """Assert what must always hold."""
+        """Assert the invariants."""
         log = self.log
         assert log.first - 1 <= self.commit <= log.last, "commit is in the log"
         assert log.stable <= log.last

@@ -1,8 +1,8 @@
 """
-The log: what is on the disk, as the driver shows it, and the tail that is not there yet.
+The replicated log: the durable entries plus an unstable tail that is not yet on disk.
 
-`LogView` is what a driver provides; `MemoryLog` is one. `Log` puts the tail on top of it, and
-is what the rest of the core reads and writes.
+The driver exposes the durable part as a `LogView`, such as `MemoryLog`. `Log` adds the tail and is
+the interface that the rest of the core uses.
 """
 
 from __future__ import annotations
@@ -13,43 +13,44 @@ from typing import Protocol
 from lb.raft.messages import Entry, Persist, SnapMeta, Snapshot
 
 
-class Compacted(LookupError):  # noqa: N818  # A fact about the log, like the next.
-    """That entry is in a snapshot now."""
+class Compacted(LookupError):  # noqa: N818  # Describes a state of the log, not a fault.
+    """The entry has been compacted into a snapshot."""
 
 
 class Unavailable(LookupError):  # noqa: N818
-    """There is no such entry yet."""
+    """The index is beyond the end of the log."""
 
 
 class LogView(Protocol):
-    """What is on the disk: entries `first` to `last`, and a snapshot that leads up to them."""
+    """The durable log: entries `first` to `last`, and a snapshot that covers earlier ones."""
 
     @property
     def first(self) -> int:
-        """The first entry that is there; `last + 1` if there is none."""
+        """The index of the first entry, or `last + 1` if the log is empty."""
 
     @property
     def last(self) -> int:
-        """The last entry; `first - 1` if there is none."""
+        """The index of the last entry, or `first - 1` if the log is empty."""
 
     def term(self, index: int) -> int:
-        """Return an entry's term. Also known for `first - 1`, where the log was cut."""
+        """Return the term of an entry. Also valid for `first - 1`, the last compacted entry."""
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
-        """Return entries from `lo` on, before `hi`, at least one and else within the bytes."""
+        """Return the entries in [lo, hi) that fit in `max_bytes`, but at least one."""
 
     def snapshot_meta(self) -> SnapMeta:
-        """Return the newest snapshot's; index 0 if there is none."""
+        """Return the metadata of the latest snapshot. Its index is 0 if there is none."""
 
     def snapshot_data(self) -> bytes:
-        """Return that snapshot's state."""
+        """Return the serialised state of the latest snapshot."""
 
 
 class Log:
     """
-    The whole log: the view, and on top of it the tail that is not on the disk yet.
+    The complete log: the durable view overlaid with the unstable tail.
 
-    What the view holds from the tail's start on has been written over, here if not there.
+    Any entries that the view holds at or after the start of the tail are superseded, even if they
+    have not yet been overwritten on disk.
     """
 
     __slots__ = ("_handed", "_tail", "_tail_first", "_view", "restoring")
@@ -58,19 +59,19 @@ class Log:
         self._view = view
         self._tail: list[Entry] = []
         self._tail_first = view.last + 1
-        self._handed = view.last  # Handed out to be made sure, up to here.
-        self.restoring: Snapshot | None = None  # Taken in, and not on the disk yet.
+        self._handed = view.last  # The last index handed to the driver for persisting.
+        self.restoring: Snapshot | None = None  # Received, but not yet durable.
 
-    # --- What is there ------------------------------------------------------------------------
+    # --- Queries ------------------------------------------------------------------------------
 
     @property
     def first(self) -> int:
-        """Return the index of the first entry that is not only in a snapshot."""
+        """The index of the first entry that has not been compacted."""
         return self.restoring.meta.index + 1 if self.restoring else self._view.first
 
     @property
     def last(self) -> int:
-        """Return the index of the last entry."""
+        """The index of the last entry."""
         return self._tail_first + len(self._tail) - 1
 
     @property
@@ -79,21 +80,23 @@ class Log:
 
     @property
     def stable(self) -> int:
-        """Return how far the log is on the disk; 0 while another log is, a snapshot's."""
+        """The last durable index, or 0 while a received snapshot is being persisted."""
         return 0 if self.restoring else self._tail_first - 1
 
     @property
     def snapshot(self) -> Snapshot:
-        """Return the newest snapshot that is on the disk."""
+        """The latest durable snapshot."""
         return Snapshot(self._view.snapshot_meta(), self._view.snapshot_data())
 
     @property
     def snapshot_index(self) -> int:
-        """Return the index of that."""
+        """The last index that the latest durable snapshot covers."""
         return self._view.snapshot_meta().index
 
     def term(self, index: int) -> int:
-        """Return an entry's term. Compacted, Unavailable: there is none."""
+        """
+        Return the term of an entry. Raise `Compacted` or `Unavailable` if it is not in the log.
+        """
         place = index - self._tail_first
         if place >= len(self._tail):
             raise Unavailable(f"entry {index} does not exist yet")
@@ -106,25 +109,27 @@ class Log:
         raise Compacted(f"entry {index} is in a snapshot")
 
     def matches(self, index: int, term: int) -> bool:
-        """Whether that entry is here: if so, all before it are as well, and the same."""
+        """Whether the log has this entry. If so, all earlier ones match too (Log Matching)."""
         try:
             return self.term(index) == term
         except LookupError:
             return False
 
     def contradicts(self, index: int, term: int) -> bool:
-        """Whether another entry than that is here, as far as can be told of one in a snapshot."""
+        """Whether the log has a different term at `index`, as far as compaction lets us tell."""
         try:
             return self.term(index) != term
         except Compacted:
-            return term > self.term(self.first - 1)  # Terms never go down along a log.
+            return term > self.term(self.first - 1)  # Terms never decrease along a log.
 
     def as_complete_as(self, index: int, term: int) -> bool:
-        """Whether a log that ends there has all that ours may have committed (5.4.1)."""
+        """
+        Whether a log that ends at this entry is at least as up-to-date as ours (section 5.4.1).
+        """
         return (term, index) >= (self.last_term, self.last)
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
-        """Return entries from `lo` on, before `hi`, at least one and else within the bytes."""
+        """Return the entries in [lo, hi) that fit in `max_bytes`, but at least one."""
         place = lo - self._tail_first
         if place >= 0:
             return within(self._tail[place : hi - self._tail_first], max_bytes)
@@ -137,10 +142,10 @@ class Log:
 
     def last_at_most(self, index: int, term: int) -> tuple[int, int]:
         """
-        Return the last place, up to `index`, whose term is at most `term`: (index, term).
+        Return (index, term) of the last entry up to `index` whose term is at most `term`.
 
-        Two logs can't agree at a place whose terms differ, so a whole term is passed over at
-        once. Term 0: all we know is that there is a place.
+        Two logs cannot match where their terms differ, so backtracking can skip a whole term in one
+        step. The returned term is 0 if the search reached compacted entries.
         """
         index = min(index, self.last)
         try:
@@ -150,7 +155,7 @@ class Log:
             return index, 0
         return index, here
 
-    # --- What changes it ----------------------------------------------------------------------
+    # --- Mutations ----------------------------------------------------------------------------
 
     def append(self, entries: Iterable[Entry]) -> None:
         for entry in entries:
@@ -158,7 +163,7 @@ class Log:
             self._tail.append(entry)
 
     def cut(self, index: int) -> None:
-        """Take off all from `index` on, to be written over."""
+        """Truncate the log, removing `index` and all later entries."""
         assert self.first <= index <= self.last
         if index >= self._tail_first:
             del self._tail[index - self._tail_first :]
@@ -168,28 +173,30 @@ class Log:
         self._handed = min(self._handed, index - 1)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Let a snapshot take the place of all."""
+        """Replace the whole log with a snapshot."""
         assert self.restoring is None, "one at a time"
         self.restoring = snapshot
         self._tail.clear()
         self._tail_first = snapshot.meta.index + 1
         self._handed = snapshot.meta.index
 
-    # --- On its way to the disk ---------------------------------------------------------------
+    # --- Persistence --------------------------------------------------------------------------
 
     @property
     def has_unhanded(self) -> bool:
-        """Whether there are entries to be made sure of."""
+        """Whether any entries have yet to be handed to the driver for persisting."""
         return self._handed < self.last
 
     def hand_out(self) -> tuple[Entry, ...]:
-        """Return those, once."""
+        """Return the entries to persist. Each entry is returned only once."""
         entries = tuple(self._tail[self._handed + 1 - self._tail_first :])
         self._handed = self.last
         return entries
 
     def made_sure(self, index: int, term: int) -> None:
-        """Entries up to this one, which is still in the log, are on the disk and in the view."""
+        """
+        Mark entries up to `index` as durable. That entry must be in both the log and the view.
+        """
         assert self.restoring is None
         assert self.term(index) == term == self._view.term(index)
         if index >= self._tail_first:
@@ -197,14 +204,14 @@ class Log:
             self._tail_first = index + 1
 
     def restored(self) -> None:
-        """The snapshot that all was restored from is on the disk and in the view."""
+        """Record that the snapshot passed to `restore` is now durable and visible in the view."""
         assert self.restoring is not None
         assert self._view.snapshot_meta() == self.restoring.meta
         self.restoring = None
 
 
 class MemoryLog:
-    """A `LogView` in memory. What it holds is what the disk holds; a driver keeps both alike."""
+    """An in-memory `LogView`. The driver keeps it identical to the log on disk."""
 
     def __init__(
         self,
@@ -212,7 +219,7 @@ class MemoryLog:
         snapshot: Snapshot | None = None,
         base: tuple[int, int] | None = None,
     ) -> None:
-        """Take a log that was read back. `base`: index and term of what precedes `entries`."""
+        """Initialise from recovered state. `base` is the (index, term) that precedes `entries`."""
         self._snapshot = snapshot or Snapshot(SnapMeta(), b"")
         meta = self._snapshot.meta
         self._base_index, self._base_term = base or (meta.index, meta.term)
@@ -241,7 +248,9 @@ class MemoryLog:
         return within(self._entries[start : start + hi - lo], max_bytes)
 
     def before(self, index: int, count: int, max_bytes: int) -> int:
-        """Return the place after which, up to `index`, are at most so many entries and bytes."""
+        """
+        Return the lowest i for which the entries in (i, index] fit in `count` and `max_bytes`.
+        """
         size = 0
         for entry in reversed(self._entries[: index - self._base_index]):
             size += entry.size
@@ -257,7 +266,7 @@ class MemoryLog:
         return self._snapshot.data
 
     def save(self, persist: Persist, install: Snapshot | None = None) -> None:
-        """Take in what has been made sure. To be called before `Node.persisted`."""
+        """Apply a write that has become durable. Call this before `Node.persisted`."""
         if persist.snapshot is not None:
             assert install is not None, "a snapshot comes with its state"
             assert install.meta == persist.snapshot
@@ -267,7 +276,7 @@ class MemoryLog:
         self.append(persist.entries)
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Write entries: the first cuts off whatever stood there or after."""
+        """Write entries, first truncating any existing entries at or after their index."""
         for entry in entries:
             place = entry.index - self._base_index - 1
             assert 0 <= place <= len(self._entries), "a log has no gaps"
@@ -276,14 +285,14 @@ class MemoryLog:
             self._entries.append(entry)
 
     def put_snapshot(self, snapshot: Snapshot) -> None:
-        """Keep a snapshot that this member took of itself, when it is on the disk."""
+        """Store a snapshot that this member took locally, once it is durable."""
         meta = snapshot.meta
         assert meta.index > self._snapshot.meta.index, "a snapshot never goes back"
         assert self.term(meta.index) == meta.term
         self._snapshot = snapshot
 
     def compact(self, index: int) -> None:
-        """Forget entries up to `index`, which a snapshot stands for: see `Node.compact`."""
+        """Discard entries up to `index`, which the snapshot must cover. See `Node.compact`."""
         assert index <= self._snapshot.meta.index, "nothing is forgotten but what is in a snapshot"
         if index > self._base_index:
             term = self.term(index)
@@ -299,7 +308,7 @@ class MemoryLog:
 
 
 def within(entries: Sequence[Entry], max_bytes: int) -> Sequence[Entry]:
-    """Return as many of the first as fit, but never none."""
+    """Return the longest prefix that fits in `max_bytes`, but at least one entry."""
     size = 0
     for count, entry in enumerate(entries):
         size += entry.size

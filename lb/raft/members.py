@@ -1,8 +1,8 @@
 """
-Who the members are: changes of one at a time, and the configuration in force.
+Cluster membership: single-server changes and the active configuration.
 
-A change is in force from the moment its entry is in the log, committed or not. An entry that is
-cut off takes its change with it, so what is in force is always what the log says.
+A change takes effect as soon as its entry is appended, whether or not it is committed. Truncating
+the entry undoes the change, so the active configuration always follows the log.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ LEARNERS_MAX: Final = 1000
 CONTEXT_BYTES_MAX: Final = 4096
 
 _FORM: Final = 1
-_HEAD: Final = struct.Struct("<BBQ")  # form, what, member; the context follows
+_HEAD: Final = struct.Struct("<BBQ")  # format version, change type, member; the context follows
 
 
 class MemberChange(IntEnum):
-    """What happens to one member. A voter is always a learner first."""
+    """The type of a membership change. A new member joins as a learner before it can vote."""
 
     ADD_LEARNER = 1
     PROMOTE = 2  # a learner becomes a voter
@@ -33,7 +33,7 @@ class MemberChange(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """One change; `context` is the driver's: a name, an address."""
+    """A membership change. `context` is opaque driver data, such as a name and an address."""
 
     what: MemberChange
     member: int
@@ -44,11 +44,11 @@ class ConfChange:
 
 
 class BadChangeError(ValueError):
-    """Bytes that are no change, or a change that makes no sense for this configuration."""
+    """A membership change is malformed, or is invalid for the current configuration."""
 
 
 def decode_change(data: bytes) -> ConfChange:
-    """Read what `encode` made."""
+    """Parse the result of `ConfChange.encode`. Raise `BadChangeError` if it is malformed."""
     if not _HEAD.size <= len(data) <= _HEAD.size + CONTEXT_BYTES_MAX:
         raise BadChangeError("the membership change has an invalid length")
     form, what, member = _HEAD.unpack_from(data)
@@ -58,7 +58,7 @@ def decode_change(data: bytes) -> ConfChange:
 
 
 def conf_after(conf: ConfState, data: bytes) -> ConfState:
-    """Return the configuration that an entry with this data makes of `conf`."""
+    """Apply the encoded change `data` to `conf`. Raise `BadChangeError` if it is invalid."""
     change = decode_change(data)
     member = frozenset({change.member})
     match change.what:
@@ -84,25 +84,25 @@ def conf_after(conf: ConfState, data: bytes) -> ConfState:
 
 
 class Members:
-    """The configurations that the log goes through, from the one it begins with."""
+    """The history of configurations in the log, starting with the one at its base."""
 
     __slots__ = ("_steps",)
 
     def __init__(self, index: int, conf: ConfState) -> None:
-        self._steps = [(index, conf)]  # Ascending; never empty.
+        self._steps = [(index, conf)]  # In ascending index order; never empty.
 
     @property
     def in_force(self) -> ConfState:
-        """Return what the last change in the log made of the group."""
+        """The active configuration, which is the latest one in the log."""
         return self._steps[-1][1]
 
     @property
     def changed_at(self) -> int:
-        """Return the index of that change: it is pending while this is above commit."""
+        """The index of the latest change. The change is pending while this exceeds commit."""
         return self._steps[-1][0]
 
     def at(self, index: int) -> ConfState:
-        """Return the configuration as of an entry."""
+        """Return the configuration as of log position `index`."""
         for changed_at, conf in reversed(self._steps):
             if changed_at <= index:
                 return conf
@@ -110,45 +110,46 @@ class Members:
 
     def may_campaign(self, member: int, commit: int) -> bool:
         """
-        Whether a member has a vote, or had one until a change that is not committed yet.
+        Whether `member` is a voter, or was one before a change that is still uncommitted.
 
-        The second will not count its own vote, but it may be the only one whose log is complete
-        enough to win, and so to commit the change by which it leaves.
+        A voter that is being removed does not count its own vote. However, it may be the only
+        member whose log is up-to-date enough to win the election and commit the removal.
         """
         if member in self.in_force.voters:
             return True
         return self.changed_at > commit and member in self.at(commit).voters
 
     def accepts(self, entries: Sequence[Entry]) -> bool:
-        """Whether all changes among entries make sense where they are to be written."""
+        """Whether every membership change in `entries` is valid at its position in the log."""
         conf: ConfState | None = None
         for entry in entries:
             if entry.kind is EntryKind.CONF:
                 try:
-                    # As of the first: what our log has from there on will be cut off.
+                    # Start from the configuration before the first entry, because our log will be
+                    # truncated there.
                     conf = conf_after(conf or self.at(entries[0].index - 1), entry.data)
                 except BadChangeError:
                     return False
         return True
 
     def append(self, entries: Iterable[Entry]) -> None:
-        """Take in entries that the log took in."""
+        """Apply the membership changes among entries that were appended to the log."""
         for entry in entries:
             if entry.kind is EntryKind.CONF:
                 assert entry.index > self.changed_at
                 self._steps.append((entry.index, conf_after(self.in_force, entry.data)))
 
     def cut(self, index: int) -> None:
-        """Forget what entries from `index` on had changed: they are written over."""
+        """Undo the changes at or after `index`, where the log was truncated."""
         while len(self._steps) > 1 and self._steps[-1][0] >= index:
             self._steps.pop()
         assert self._steps[-1][0] < index, "what was committed is never cut off"
 
     def restart(self, index: int, conf: ConfState) -> None:
-        """Begin anew, from a snapshot."""
+        """Reset the history to the configuration of a snapshot."""
         self._steps = [(index, conf)]
 
     def compact(self, index: int) -> None:
-        """Forget changes before the one that is in force at `index`."""
+        """Discard configurations older than the one that is active at `index`."""
         while len(self._steps) > 1 and self._steps[1][0] <= index:
             del self._steps[0]

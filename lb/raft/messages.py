@@ -1,8 +1,8 @@
 """
-The words of consensus: what members tell each other, what is kept, what a driver is asked to do.
+Data types of the consensus core: messages, persistent state and work for the driver.
 
-Everything here is a frozen value. Member ids are whole numbers above 0, never given twice;
-0 is nobody.
+All values are immutable. Member IDs are positive integers and are never reused; 0 (`NOBODY`) means
+no member.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from lb.errors import AccordError
 from lb.frozen import dataclass
 
 NOBODY: Final = 0
-ENTRY_OVERHEAD: Final = 24  # bytes that an entry costs besides its data, on wires and in bounds
+ENTRY_OVERHEAD: Final = 24  # bytes added to an entry's data size, for framing and size limits
 
 
 class EntryKind(IntEnum):
-    """What an entry is for."""
+    """The type of a log entry."""
 
-    NORMAL = 0  # a command of the state machine
-    CONF = 1  # members change; see `members`
-    NOOP = 2  # a new leader's first: by committing it, all before it is committed
+    NORMAL = 0  # a state machine command
+    CONF = 1  # a membership change; see `members`
+    NOOP = 2  # a new leader's first entry; committing it commits all earlier entries
 
 
 class Role(Enum):
-    """What a member is at the moment."""
+    """The current role of a member."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -36,38 +36,39 @@ class Role(Enum):
 
 class MessageType(IntEnum):
     """
-    What a message says, and by which fields besides `frm`, `to` and `term`.
+    Message types. The comments list the fields used besides `frm`, `to` and `term`.
 
-    Numbers are on wires: they are never given another meaning.
+    The numbers are part of the wire protocol and must never be reassigned.
     """
 
-    # "would you vote for me in `term`, my log ending at log_index/log_term?" hint_index: I would
-    # learn what you have accepted from there on; 0: vote only if I lack nothing. `reject`: when I
-    # asked last, no quorum answered.
+    # PreVote: asks whether the recipient would vote for the sender in `term`. log_index/log_term is
+    # the sender's last entry. hint_index is the first entry that a Paxos candidate wants to learn,
+    # or 0 to apply Raft's up-to-date check. `reject` means that the sender's previous round did not
+    # reach a majority.
     PRE_VOTE = 1
-    PRE_VOTE_REPLY = 2  # `reject`; a yes repeats the term asked for, a no tells ours
-    VOTE = 3  # the same, in earnest; ctx TRANSFER: a leader has asked me to
-    VOTE_REPLY = 4  # `reject`; or, if you lack something, my log's end in hints, and `entries`
-    APPEND = 5  # `entries` follow log_index/log_term; `commit`
-    APPEND_REPLY = 6  # all up to log_index is on disk and as yours; or `reject`, see hints
-    HEARTBEAT = 7  # `commit`, at most what you have acknowledged; ctx: round of reads; or `reject`
-    HEARTBEAT_REPLY = 8  # ctx as it came
-    SNAPSHOT = 9  # `chunk`
-    SNAPSHOT_REPLY = 10  # of log_index/log_term I have the first hint_index bytes
-    PROPOSE = 11  # `entries` without places, one; ctx: the sender's number for it
-    PROPOSE_REPLY = 12  # ctx; it is at log_index/log_term now; or `reject`
-    READ_INDEX = 13  # ctx: the sender's number for the read
-    READ_INDEX_REPLY = 14  # ctx; log_index: apply up to there, then read; or `reject`
-    TIMEOUT_NOW = 15  # campaign at once, you are to lead
-    TRANSFER = 16  # please hand leadership over to member hint_index
+    PRE_VOTE_REPLY = 2  # `reject`; a grant echoes the requested term, a rejection has the voter's
+    VOTE = 3  # RequestVote, with fields as in PRE_VOTE; ctx is TRANSFER in a leadership transfer
+    VOTE_REPLY = 4  # `reject`; a Paxos promise may add the last entry in the hints, and `entries`
+    APPEND = 5  # AppendEntries: `entries` follow log_index/log_term; `commit`
+    APPEND_REPLY = 6  # log_index is the durable match index; or `reject`, with backtracking hints
+    HEARTBEAT = 7  # `commit` (at most the match index); ctx: read round; `reject`: stepping down
+    HEARTBEAT_REPLY = 8  # echoes ctx
+    SNAPSHOT = 9  # InstallSnapshot: `chunk`
+    SNAPSHOT_REPLY = 10  # hint_index bytes of the snapshot at log_index/log_term have arrived
+    PROPOSE = 11  # one entry without index or term; ctx: the sender's call ID
+    PROPOSE_REPLY = 12  # ctx; the entry was appended at log_index/log_term; or `reject`
+    READ_INDEX = 13  # ctx: the sender's call ID
+    READ_INDEX_REPLY = 14  # ctx; serve the read once log_index is applied; or `reject`
+    TIMEOUT_NOW = 15  # start an election immediately (leadership transfer)
+    TRANSFER = 16  # asks the leader to transfer leadership to member hint_index
 
 
-TRANSFER: Final = b"transfer"  # ctx of a VOTE that a leader has asked for
+TRANSFER: Final = b"transfer"  # ctx of a VOTE that was triggered by TIMEOUT_NOW
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One entry of the log. `index` and `term` are its place."""
+    """A log entry, identified by its `index` and `term`."""
 
     index: int
     term: int
@@ -76,35 +77,35 @@ class Entry:
 
     @property
     def size(self) -> int:
-        """What it counts for wherever bytes are bounded."""
+        """The number of bytes that the entry counts towards size limits."""
         return ENTRY_OVERHEAD + len(self.data)
 
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a member must never forget: one record, since term and vote change together."""
+    """Persistent state. It is a single record because term and vote must change atomically."""
 
     term: int = 0
     vote: int = NOBODY
-    commit: int = 0  # may be behind, never ahead
+    commit: int = 0  # may lag behind the true commit index, but never exceeds it
 
 
 @dataclass(frozen=True, slots=True)
 class ConfState:
-    """Who the members are. Voters are counted; learners only follow."""
+    """A cluster configuration. Learners replicate the log but do not count towards a majority."""
 
     voters: frozenset[int] = frozenset()
     learners: frozenset[int] = frozenset()
 
     @property
     def members(self) -> frozenset[int]:
-        """Return both kinds."""
+        """All voters and learners."""
         return self.voters | self.learners
 
 
 @dataclass(frozen=True, slots=True)
 class SnapMeta:
-    """Which entries a snapshot stands for: all up to `index`; and who the members were there."""
+    """The last entry that a snapshot covers, and the configuration as of that entry."""
 
     index: int = 0  # 0: there is no snapshot
     term: int = 0
@@ -113,7 +114,7 @@ class SnapMeta:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A state of the machine, as bytes."""
+    """A serialised copy of the state machine."""
 
     meta: SnapMeta
     data: bytes
@@ -121,7 +122,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class SnapChunk:
-    """A piece of a snapshot on its way."""
+    """One chunk of a snapshot transfer."""
 
     meta: SnapMeta
     offset: int
@@ -133,7 +134,7 @@ class SnapChunk:
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """What one member tells another. Which fields mean something depends on `type`."""
+    """A message between members. `MessageType` describes the fields that each type uses."""
 
     type: MessageType
     frm: int
@@ -153,24 +154,24 @@ class Message:
 @dataclass(frozen=True, slots=True)
 class Persist:
     """
-    What must be on the disk before `then_send` may leave.
+    A write that must be durable before the messages in `then_send` are sent.
 
-    These are written in the order of `seq`, each whole or not at all, none left out. Writing an
-    entry writes over whatever stood there and after it. A snapshot's file is on the disk before
-    this; when it is here, all entries before are gone.
+    The driver must perform every write, atomically and in `seq` order. Writing an entry truncates
+    any existing entries at or after its index. If `snapshot` is set, its file must be durable
+    before this write, which then discards all earlier entries.
     """
 
     seq: int
-    hard: HardState | None  # None: as it was
+    hard: HardState | None  # None if unchanged
     entries: tuple[Entry, ...]
     snapshot: SnapMeta | None
-    must_sync: bool  # False: there is nothing to write, only an order to keep
+    must_sync: bool  # False if there is nothing to write and only the ordering matters
     then_send: tuple[Message, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """A read may be answered now: the machine has applied up to `index` or further."""
+    """A read that may be served now, because the state machine has applied at least `index`."""
 
     ctx: bytes
     index: int
@@ -178,7 +179,7 @@ class ReadState:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """A proposal has a place: it is done if what is applied at `index` is of `term`, else not."""
+    """A proposal's log position. It succeeded only if the entry applied at `index` has `term`."""
 
     ctx: bytes
     index: int
@@ -186,7 +187,7 @@ class Placed:
 
 
 class CallOutcome(Enum):
-    """What is known of a call that failed."""
+    """Whether a failed call may still have taken effect."""
 
     NOT_DONE = "not done, for certain"
     UNKNOWN = "may be done yet, or be done already"
@@ -194,7 +195,7 @@ class CallOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A proposal or read that this member does not follow any further."""
+    """A proposal or read that this member no longer tracks."""
 
     ctx: bytes
     outcome: CallOutcome
@@ -203,7 +204,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class SoftState:
-    """Whom to ask. Worth nothing as a promise: use it for hints and health."""
+    """Volatile role and leader. It guarantees nothing, so use it only for hints and health."""
 
     role: Role
     leader: int
@@ -212,21 +213,20 @@ class SoftState:
 @dataclass(frozen=True, slots=True)
 class Ready:
     """
-    What a driver has to do now. Each thing is handed out once, and the order is a promise:
+    A batch of work for the driver. Each item is returned once and must be handled in this order.
 
-    1. Send `send_now`. Messages may be lost, repeated and mixed up; that is harmless.
-    2. If there is an `install`, make its file sure. (Its `persist` names it; no other `persist`
-       is handed out until this one is acknowledged.)
-    3. Make `persist` sure, put the same into the log that the node reads, call
-       `node.persisted(seq)`, and only then send its `then_send`. This may take its time:
-       other work goes on, and later ones queue behind it.
-    4. If there was an `install`, give its state to the machine once it is persisted, and call
+    1. Send `send_now`. Messages may safely be lost, duplicated or reordered.
+    2. If `install` is set, make the snapshot file durable. Its `persist` refers to it, and no
+       other `persist` is returned until that one is acknowledged.
+    3. Make `persist` durable, apply it to the node's `LogView`, call `node.persisted(seq)`, and
+       only then send `then_send`. This may be asynchronous; later writes queue behind it.
+    4. If `install` is set, load it into the state machine once it is persisted, and call
        `node.applied(install.meta.index)`.
-    5. Apply `apply`, in order, after everything handed out before; call `node.applied(index)`.
-    6. Tell whoever asked: `placed`, `reads`, `dropped`.
+    5. Apply `apply` in order, after all earlier batches, and call `node.applied(index)`.
+    6. Notify the callers listed in `placed`, `reads` and `dropped`.
     """
 
-    soft: SoftState | None = None  # None: as it was
+    soft: SoftState | None = None  # None if unchanged
     send_now: tuple[Message, ...] = ()
     persist: Persist | None = None
     apply: tuple[Entry, ...] = ()
@@ -237,28 +237,28 @@ class Ready:
 
 
 class ProgressState(Enum):
-    """How a leader sends to one member."""
+    """The leader's replication mode for one follower."""
 
-    PROBE = "probe"  # one append at a time, to find where the logs agree
-    REPLICATE = "replicate"  # many on their way at once
-    SNAPSHOT = "snapshot"  # the log it needs is gone
+    PROBE = "probe"  # one AppendEntries at a time, to find where the logs match
+    REPLICATE = "replicate"  # pipelined AppendEntries
+    SNAPSHOT = "snapshot"  # the entries that the follower needs have been compacted
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What a leader knows of one member."""
+    """The leader's view of one peer, for status reports."""
 
     state: ProgressState
     match: int
     next: int
     inflight: int
     recent_active: bool
-    caught_up: bool  # a learner that may be promoted
+    caught_up: bool  # if the peer is a learner, it may be promoted
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A member, looked at."""
+    """The state of a member, for status reports."""
 
     id: int
     role: Role
@@ -267,24 +267,24 @@ class Status:
     commit: int
     applied: int
     last: int
-    stable: int  # all up to here is on this member's disk
-    conf: ConfState  # in force
+    stable: int  # the last index that is durable on this member
+    conf: ConfState  # the active configuration
     transferee: int
-    peers: dict[int, PeerStatus]  # empty unless it leads
-    passed_over: dict[str, int]  # messages without an effect, by reason
+    peers: dict[int, PeerStatus]  # empty unless this member is the leader
+    passed_over: dict[str, int]  # number of ignored messages, by reason
 
 
-class NotLeader(AccordError):  # noqa: N818  # It says where to go, more than what went wrong.
-    """This member does not lead; `leader` does, as far as it knows."""
+class NotLeader(AccordError):  # noqa: N818  # A redirect more than an error.
+    """This member is not the leader. `leader` is the known leader, or `NOBODY`."""
 
     def __init__(self, leader: int) -> None:
         super().__init__("this member is not the cluster leader", "send the request to the leader")
         self.leader = leader
 
 
-class Dropped(AccordError):  # noqa: N818  # The same.
-    """A request was not taken, so it is certainly not done."""
+class Dropped(AccordError):  # noqa: N818  # An outcome more than an error.
+    """The request was rejected and definitely had no effect."""
 
 
 class Deferred(Dropped):
-    """Certainly not done, and another leader will take it in a moment: nothing else is wrong."""
+    """The request was rejected only because the leader is changing. It can be retried shortly."""

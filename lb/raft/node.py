@@ -1,14 +1,16 @@
 """
-A member of the group: the pure core that a driver moves by `step` and `tick`.
+The consensus state machine of one member, which a driver advances with `step` and `tick`.
 
-A driver feeds what happens, then carries out what `ready` hands out, as numbered there. What
-holds for all roles is in `step`; a role is entered in `become_...` and nowhere else. What a
-member promises is in `ledger`, a leader's part in `leading`, a follower's in `following`.
+The driver feeds in events and then performs the work that `ready` returns, in the order documented
+on `Ready`. `step` applies the rules common to all roles, and only the `become_...` methods change
+the role. Persistent state is in `ledger`, leader logic in `leading` and follower logic in
+`following`.
 
-Every message is answered or passed over for a reason that is counted. Every call ends in a
-`check`: a member that finds itself in a state that can't be stops, and repairs nothing.
+Every message is either handled or ignored with a counted reason. Calls end with `check`: a member
+that violates an invariant stops and does not try to repair itself.
 
-Not here: leases for reads (they hang on clocks), and joint consensus (docs/decisions).
+Lease-based reads (which depend on clocks) and joint consensus are not implemented; see
+docs/decisions.
 """
 
 from __future__ import annotations
@@ -49,8 +51,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Config", "Node", "PassedOver", "Role"]
 
-DOUBTED_ELECTIONS: Final = 3  # Who leads for so long without us has a quorum.
-CALL_ELECTIONS_MAX: Final = 2  # So long a call that was passed on waits for its answer.
+# A leader that lasts this many election timeouts without our support has a majority.
+DOUBTED_ELECTIONS: Final = 3
+CALL_ELECTIONS_MAX: Final = 2  # Timeout of a forwarded call, in election timeouts.
 
 OF_LEADERS: Final = frozenset({MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT})
 
@@ -65,7 +68,7 @@ CANDIDATES: Final = frozenset({Role.CANDIDATE, Role.PRE_CANDIDATE})
 
 
 class Node:
-    """One member. Nothing here waits, and nothing changes but by a call."""
+    """One cluster member. No method blocks, and the state changes only through method calls."""
 
     def __init__(
         self,
@@ -77,11 +80,15 @@ class Node:
         rng: random.Random,
     ) -> None:
         """
-        Start as a follower, from what the disk holds.
+        Start as a follower from the state recovered from disk.
 
-        `conf`: the members as of the snapshot, or those the group was founded with. `applied`:
-        where the machine stands, which is the snapshot's index. `rng` is a source of chance of
-        this member's own, another one at each start.
+        Args:
+            config: The member's ID, timeouts and limits.
+            log: The durable log.
+            hard: The persisted term, vote and commit index.
+            conf: The configuration in the snapshot, or else the bootstrap configuration.
+            applied: The state machine's last applied index, which is the snapshot's index.
+            rng: A random source for this member alone, seeded differently on each start.
         """
         self.config = config
         self.role = Role.FOLLOWER
@@ -90,15 +97,15 @@ class Node:
         self.ledger = Ledger(config.id, log, hard, conf, config.persists_max)
         self._calls = Calls(config.calls_max, rng)
         self._following = Following(self.ledger, config.snapshot_bytes_max)
-        self._leading: Leadership | None = None  # While we lead.
-        self._campaign: election.Campaign | None = None  # While we ask for votes.
+        self._leading: Leadership | None = None  # Set while leader.
+        self._campaign: election.Campaign | None = None  # Set while (pre-)candidate.
         self._patience = Patience(config.election_ticks, rng)
         self._handed_to_apply = applied
-        self._soft: SoftState | None = None  # As it was handed out last.
+        self._soft: SoftState | None = None  # The last value reported by `ready`.
         self._patience.restart(self.ledger.ticks)
         self.check()
 
-    # --- What a driver looks at ---------------------------------------------------------------
+    # --- Status -------------------------------------------------------------------------------
 
     @property
     def id(self) -> int:
@@ -110,12 +117,12 @@ class Node:
 
     @property
     def vote(self) -> int:
-        """Return who has our vote in this term."""
+        """The member that we voted for in the current term, or `NOBODY`."""
         return self.ledger.vote
 
     @property
     def commit(self) -> int:
-        """Return up to where the log is known to be committed."""
+        """The highest log index known to be committed."""
         return self.ledger.commit
 
     @property
@@ -123,23 +130,23 @@ class Node:
         return self.ledger.members.in_force
 
     def conf_at(self, index: int) -> ConfState:
-        """Return the members as of an entry: what a snapshot taken there has to say of them."""
+        """Return the configuration as of `index`, as a snapshot taken there must record it."""
         return self.ledger.members.at(index)
 
     @property
     def promotable(self) -> bool:
-        """Whether this member may campaign."""
+        """Whether this member may start an election."""
         ledger = self.ledger
         return ledger.log.restoring is None and ledger.members.may_campaign(self.id, self.commit)
 
     @property
     def has_forgotten(self) -> bool:
-        """Whether entries are gone that this member had acknowledged: its promises are void."""
+        """Whether this member has lost entries that it acknowledged, and so cannot be trusted."""
         return self.ledger.passed_over[PassedOver.FORGOTTEN] > 0
 
     @property
     def is_contradicted(self) -> bool:
-        """Whether a leader that most voters follow has other entries than are committed here."""
+        """Whether a leader with a majority contradicts entries that are committed here."""
         return self._following.doubted_ticks >= DOUBTED_ELECTIONS * self.config.election_ticks
 
     def status(self) -> Status:
@@ -160,10 +167,10 @@ class Node:
             passed_over={why.value: count for why, count in dict(ledger.passed_over).items()},
         )
 
-    # --- What happens -------------------------------------------------------------------------
+    # --- Events -------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Let a unit of time pass. After a stall once, not once for each tick missed."""
+        """Advance the logical clock. After a stall, call this once, not once per missed tick."""
         self.ledger.ticks += 1
         self._calls.expire(self.ledger.ticks)
         if self._leading is not None:
@@ -175,14 +182,14 @@ class Node:
         self.check()
 
     def step(self, message: Message) -> None:
-        """Take in one message from another member, however late or often it comes."""
+        """Handle a message from another member. Late and duplicate messages are safe."""
         why = self._step(message)
         if why is not None:
             self.ledger.pass_over(why)
         self._settle()
 
     def persisted(self, seq: int) -> None:
-        """All that was handed out up to the persist of that number is on the disk."""
+        """Report that every `Persist` up to and including `seq` is durable."""
         self.ledger.acknowledge(seq)
         if self._campaign is not None:
             self._campaign.count_own_vote()
@@ -192,30 +199,32 @@ class Node:
         self._settle()
 
     def applied(self, index: int) -> None:
-        """The machine has applied all up to `index`."""
+        """Report that the state machine has applied all entries up to `index`."""
         assert index <= self._handed_to_apply, "applied before it was handed out"
         self.applied_index = max(self.applied_index, index)
         self.check()
 
     def report_unreachable(self, peer: int) -> None:
-        """A message to that member could not be sent."""
+        """Report that a message to `peer` could not be sent."""
         if self._leading is not None:
             self._pass_over(self._leading.unreachable(peer))
         self.check()
 
     def report_gone(self, peer: int) -> None:
-        """That member's process has ended: if it led, nobody need wait for it."""
+        """Report that `peer`'s process has exited. If it was the leader, hold an election early."""
         if self._leading is None and self.leader == peer:
             self._give_up_leader()
         self.check()
 
-    # --- What is asked for --------------------------------------------------------------------
+    # --- Requests -----------------------------------------------------------------------------
 
     def propose(self, data: bytes, ctx: bytes) -> None:
         """
-        Ask for an entry. `placed` and `dropped` of a `Ready` say under `ctx` what became of it.
+        Propose a command. `Ready.placed` and `Ready.dropped` report the result under `ctx`.
 
-        NotLeader: there is no leader known, or forwarding is off. Dropped: not taken, and why.
+        Raises:
+            NotLeader: This member is not the leader, and no leader is known or forwarding is off.
+            Dropped: The proposal was rejected, for example because a limit was reached.
         """
         if len(data) > self.config.max_entry_bytes:
             raise Dropped(
@@ -233,7 +242,13 @@ class Node:
         self._settle()
 
     def propose_conf(self, change: ConfChange, ctx: bytes) -> None:
-        """Ask for a change of members, of the leader only. NotLeader, Dropped as above."""
+        """
+        Propose a membership change. Unlike `propose`, this is never forwarded to the leader.
+
+        Raises:
+            NotLeader: This member is not the leader.
+            Dropped: The change is invalid or cannot be made now.
+        """
         if self._leading is None:
             raise NotLeader(self.leader)
         self._calls.check_room()
@@ -246,9 +261,10 @@ class Node:
 
     def read_index(self, ctx: bytes) -> None:
         """
-        Ask for a consistent read: it may be answered when `ctx` comes in `Ready.reads`.
+        Request a linearizable read, which may be served once `ctx` appears in `Ready.reads`.
 
-        Each call is answered once, under its `ctx`, or fails. Errors as above.
+        Each call is either confirmed once under its `ctx` or fails. Raises the same errors as
+        `propose`.
         """
         self._calls.check_room()
         if self._leading is not None:
@@ -266,7 +282,9 @@ class Node:
         return self._calls.forward(ctx, is_read, until)
 
     def transfer(self, to: int) -> None:
-        """Hand leadership over, or ask the leader to; given up after an election timeout."""
+        """
+        Transfer leadership, or ask the leader to. The transfer aborts after an election timeout.
+        """
         if self._leading is not None:
             self._pass_over(self._leading.transfer(to))
         elif self.leader != NOBODY:
@@ -276,17 +294,17 @@ class Node:
         self.check()
 
     def campaign(self) -> None:
-        """Try to become leader now, as if the election timeout had passed."""
+        """Start an election now, as if the election timeout had elapsed."""
         if self._leading is None and self.promotable:
             self._begin_campaign()
         else:
             self._pass_over(PassedOver.NOT_PROMOTABLE)
         self.check()
 
-    # --- What a driver has to do --------------------------------------------------------------
+    # --- Output for the driver ----------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether `ready` may have something to hand out."""
+        """Whether `ready` may have work to return."""
         ledger = self.ledger
         return (
             ledger.outbox.has_work(ledger.hard, ledger.log)
@@ -297,7 +315,7 @@ class Node:
         )
 
     def ready(self) -> Ready:
-        """Hand out what is to be done; see `Ready`."""
+        """Return the next batch of work for the driver. See `Ready`."""
         ledger = self.ledger
         if self._leading is not None:
             self._leading.flush()
@@ -316,10 +334,10 @@ class Node:
 
     def _applicable(self) -> int:
         """
-        Return how far may be handed out to be applied.
+        Return the highest index that may be handed to the driver for applying.
 
-        What is committed and on this disk too, so that no snapshot ever goes past the log. One
-        page at a time, so that applying never takes long.
+        Entries must be committed and also locally durable, so that a snapshot is never ahead of the
+        log. Only one batch is outstanding at a time, which keeps each apply step short.
         """
         if self.ledger.log.restoring is not None or self.applied_index < self._handed_to_apply:
             return self._handed_to_apply
@@ -337,23 +355,25 @@ class Node:
 
     def compact(self, index: int) -> int:
         """
-        Return how far the log may be forgotten now, at most up to `index`.
+        Return the index, at most `index`, up to which the driver may now discard the log.
 
-        That is not past the snapshot that the log view shows, nor past what a member still
-        needs to which a snapshot is under way (for a time). The driver then forgets that much.
+        The result never exceeds the snapshot in the log view. For a limited time, it also preserves
+        the entries that a follower will need after a snapshot transfer in progress.
         """
         index = min(index, self.applied_index, self.ledger.log.snapshot_index)
         self.ledger.members.compact(index)
         return self._leading.keep_pinned(index) if self._leading is not None else index
 
-    # --- Rules of all roles -------------------------------------------------------------------
+    # --- Rules for all roles ------------------------------------------------------------------
 
     def _pass_over(self, why: PassedOver | None) -> None:
         if why is not None:
             self.ledger.pass_over(why)
 
     def _step(self, message: Message) -> PassedOver | None:
-        """Judge by address and term, then by what is asked; return why it was passed over."""
+        """
+        Check the address and term, then dispatch. Return the reason if the message is ignored.
+        """
         if message.to != self.id:
             return PassedOver.NOT_FOR_US
         if message.frm in (self.id, NOBODY):
@@ -369,7 +389,7 @@ class Node:
         return self._step_in_term(message)
 
     def _step_in_term(self, message: Message) -> PassedOver | None:
-        """Take in a message of our term, or a question about the next, by our role."""
+        """Dispatch a message of the current term, or a pre-vote for a later one, by role."""
         if message.type in VOTES:
             why = self._answer_vote(message)
         elif self._leading is not None:
@@ -385,25 +405,25 @@ class Node:
         return why
 
     def _is_of_a_term_to_come(self, message: Message) -> bool:
-        """Whether it carries a term that nobody is in yet: a question "would you", or a yes."""
+        """Whether this is a PreVote request or grant, whose term no member has entered yet."""
         return message.type is MessageType.PRE_VOTE or (
             message.type is MessageType.PRE_VOTE_REPLY and not message.reject
         )
 
     def _in_lease(self) -> bool:
-        """Whether we have heard our leader lately: then nobody needs our vote against it."""
+        """Whether the leader was heard from recently, in which case vote requests are ignored."""
         if not self.config.check_quorum or self.leader == NOBODY:
             return False
         if self._leading is not None:
-            return True  # It has heard a quorum lately, or would lead no more.
+            return True  # The leader would have stepped down if it had lost its majority.
         return self.ledger.ticks - self._patience.began < self.config.election_ticks
 
     def _refuse_stale(self, message: Message) -> PassedOver | None:
         """
-        Answer those whom our term helps on, and only those.
+        Reply to a message from an earlier term only if its sender needs to learn our term.
 
-        A leader of an earlier term must learn that it is over; so does a candidate that may be
-        needed, and else would ask in vain for ever.
+        A deposed leader must learn that its term is over. A pre-candidate must learn the term too,
+        because the cluster may need it and its requests would otherwise fail forever.
         """
         if message.type in OF_LEADERS:
             self.ledger.send(MessageType.APPEND_REPLY, message.frm, reject=True)
@@ -414,7 +434,7 @@ class Node:
         return PassedOver.STALE_TERM
 
     def _answer_vote(self, message: Message) -> PassedOver | None:
-        """Say whether we vote for a candidate, and if it is in earnest, do so (5.2, 5.4.1)."""
+        """Handle RequestVote or PreVote. Only RequestVote records a vote (sections 5.2, 5.4.1)."""
         ledger = self.ledger
         free = ledger.vote == NOBODY and self.leader == NOBODY
         may = free or ledger.vote == message.frm or message.term > ledger.term
@@ -425,7 +445,8 @@ class Node:
             term = message.term if grant else ledger.term
             ledger.send(MessageType.PRE_VOTE_REPLY, message.frm, term=term, reject=not grant)
             if grant and message.reject:
-                self._patience.hurry(ledger.ticks)  # It reaches too few; perhaps we do not.
+                # The sender cannot reach a majority, but we may be able to.
+                self._patience.hurry(ledger.ticks)
             return None
         assert message.term == ledger.term
         if grant:
@@ -440,12 +461,12 @@ class Node:
         return None
 
     def _settle(self) -> None:
-        """See to what a change may have brought about, whatever it was; then check."""
+        """Act on a new commit index, such as a committed removal, and run `check`."""
         self._calls.committed(self.commit)
         members = self.ledger.members
         removed = self.id not in members.in_force.voters and members.changed_at <= self.commit
         if self._leading is not None and removed:
-            self._leading.flush()  # The others learn what is committed, and by it that we go.
+            self._leading.flush()  # Tell the followers that our removal is committed.
             self._leading.name_successor()
             self.become_follower(self.term, NOBODY)
         self.check()
@@ -461,13 +482,13 @@ class Node:
         self._enter(Role.FOLLOWER, leader)
 
     def become_pre_candidate(self) -> None:
-        """Ask whether a campaign would be won. Changes neither term nor vote."""
+        """Enter the pre-vote phase, which changes neither the term nor the vote."""
         assert self._leading is None
         self._lose_leader("the leader was not heard")
         self._enter(Role.PRE_CANDIDATE, NOBODY)
 
     def become_candidate(self) -> None:
-        """Campaign in a term of our own. Our own vote counts when it is on the disk."""
+        """Enter a new term and vote for ourselves. The vote counts once it is durable."""
         assert self._leading is None
         self._lose_leader("the leader was not heard")
         voters = self.conf.voters
@@ -476,7 +497,7 @@ class Node:
         self._enter(Role.CANDIDATE, NOBODY)
 
     def become_leader(self) -> None:
-        """Lead this term, and open it with an entry of our own."""
+        """Become leader and append a no-op entry for the new term."""
         assert self.role is Role.CANDIDATE, "only who was voted for leads"
         self._enter(Role.LEADER, self.id)
         self._following.forget_pieces()
@@ -492,20 +513,24 @@ class Node:
         self._patience.restart(self.ledger.ticks)
 
     def _lose_leader(self, why: str) -> None:
-        """Fail all calls that hung on the leader, be it us or another."""
+        """Fail all calls that depended on the leader, whether that was this member or another."""
         if self._leading is not None:
             self._leading.end(why)
         self._calls.fail_all(self.commit, why)
 
     def _give_up_leader(self) -> None:
-        """Our leader is none any more, and all know it: nobody waits for it."""
+        """Forget a leader that is known to be gone, and shorten the election timeout."""
         self.become_follower(self.term, NOBODY)
         self._patience.hurry(self.ledger.ticks)
 
     # --- Elections ----------------------------------------------------------------------------
 
     def _begin_campaign(self, *, earnest: bool = False, ctx: bytes = b"") -> None:
-        """Ask for votes; in advance, if we may, so that who is cut off raises no term."""
+        """
+        Start an election, with a pre-vote first if that is enabled and `earnest` is False.
+
+        The pre-vote prevents a partitioned member from increasing its term.
+        """
         unheard = self._campaign is not None and not self._campaign.connected
         self._patience.tried()
         if self.config.pre_vote and not earnest:
@@ -534,7 +559,8 @@ class Node:
             return PassedOver.WRONG_ROLE
         why = self._campaign.answer(message, self._following)
         if message.entries or message.chunk:
-            self._patience.restart(self.ledger.ticks)  # To learn much takes time.
+            # Catching up on a long log can take longer than the election timeout.
+            self._patience.restart(self.ledger.ticks)
         if why is None:
             self._count_votes()
         return why
@@ -558,13 +584,13 @@ class Node:
         return why
 
     def _step_call_reply(self, message: Message) -> PassedOver | None:
-        """Take in the leader's answer to a call that we passed on."""
+        """Handle the leader's response to a forwarded call."""
         is_read = message.type is MessageType.READ_INDEX_REPLY
         ctx = self._calls.answered(message.ctx, is_read)
         if ctx is None:
             return PassedOver.UNKNOWN_CALL
         if message.reject:
-            # A proposal that the network repeated may have been taken before it was refused.
+            # If the network duplicated the proposal, the leader may have accepted another copy.
             outcome = CallOutcome.NOT_DONE if is_read else CallOutcome.UNKNOWN
             self._calls.fail(ctx, outcome, "the leader refused it")
         elif is_read:
@@ -574,7 +600,7 @@ class Node:
         return None
 
     def _step_request(self, message: Message) -> PassedOver | None:
-        """Campaign if the leader wants us to; refuse what only a leader can do."""
+        """Start an election on TimeoutNow, and reject requests that only a leader can serve."""
         if message.type is MessageType.TIMEOUT_NOW:
             if not self.promotable:
                 return PassedOver.NOT_PROMOTABLE
@@ -588,7 +614,7 @@ class Node:
     # --- Invariants ---------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Assert what must always hold. Done after every call by itself."""
+        """Assert the invariants. The methods that change state call this automatically."""
         self.ledger.check()
         assert self.applied_index <= self._handed_to_apply <= self.commit
         assert (self._leading is not None) is (self.role is Role.LEADER)

@@ -1,9 +1,9 @@
 """
-What leaves a member, and when: a message never before what it promises is on the disk.
+Orders outgoing messages after the disk writes that they depend on.
 
-Every message goes through `send`. One that promises something, and any that carries a term
-which is not on the disk yet, waits for the next write and all before it. So there is no other
-way to say a thing too early than to leave a type out of `PROMISES`.
+Every message goes through `send`. If its type is in `PROMISES`, or it carries a term that is not
+yet durable, it waits for the next write and all earlier ones. The only way to send a message too
+early is therefore to omit its type from `PROMISES`.
 """
 
 from __future__ import annotations
@@ -15,46 +15,48 @@ from lb.frozen import dataclass
 from lb.raft.log import Log
 from lb.raft.messages import HardState, Message, MessageType, Persist
 
-WAITING_MAX: Final = 8192  # Messages that wait for the disk; more are dropped, as a network may.
+# The maximum number of messages waiting for the disk. Further messages are dropped, which the
+# protocol tolerates like network loss.
+WAITING_MAX: Final = 8192
 
 PROMISES: Final = frozenset(
     {
-        MessageType.VOTE,  # To ask for votes is to vote for oneself.
+        MessageType.VOTE,  # RequestVote implies that the candidate has voted for itself.
         MessageType.VOTE_REPLY,
         MessageType.PRE_VOTE_REPLY,
         MessageType.APPEND_REPLY,
     }
 )
-# They carry the next term, which nobody has entered yet.
+# These messages carry a future term that no member has entered yet.
 WITHOUT_OUR_TERM: Final = frozenset({MessageType.PRE_VOTE})
 
 
 @dataclass(slots=True)
 class _Write:
-    """One persist that was handed out and not acknowledged."""
+    """A `Persist` that the driver has not yet acknowledged."""
 
     seq: int
     hard: HardState
-    last: tuple[int, int] | None  # index and term of the last entry that is still in the log
+    last: tuple[int, int] | None  # (index, term) of its last entry; None if absent or truncated
     restores: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Sure:
-    """What an acknowledgement made sure."""
+    """What became durable: the last entry's (index, term), and whether a snapshot did."""
 
     last: tuple[int, int] | None
     restored: bool
 
 
 class Outbox:
-    """Messages and writes of one member."""
+    """The outgoing messages and pending writes of one member."""
 
     __slots__ = ("_asked", "_later", "_now", "_seq", "_writes", "_writes_max", "sure")
 
     def __init__(self, hard: HardState, writes_max: int) -> None:
-        self.sure = hard  # On the disk.
-        self._asked = hard  # On the disk when all that was handed out is.
+        self.sure = hard  # The durable state.
+        self._asked = hard  # The durable state once all pending writes complete.
         self._writes_max = writes_max
         self._writes: deque[_Write] = deque()
         self._seq = 0
@@ -62,7 +64,7 @@ class Outbox:
         self._later: list[Message] = []
 
     def send(self, message: Message) -> bool:
-        """Have a message sent as soon as may be; False if too many wait already."""
+        """Queue a message. Return False if it was dropped because too many are waiting."""
         if not self._must_wait(message):
             self._now.append(message)
         elif len(self._later) < WAITING_MAX:
@@ -76,10 +78,10 @@ class Outbox:
             return True
         return message.term > self.sure.term and message.type not in WITHOUT_OUR_TERM
 
-    # --- Handing out --------------------------------------------------------------------------
+    # --- Output for the driver ----------------------------------------------------------------
 
     def has_work(self, hard: HardState, log: Log) -> bool:
-        """Whether `hand_out` has something."""
+        """Whether `hand_out` would return anything."""
         return bool(self._now) or (
             self._may_write and (bool(self._later) or self._must_write(hard, log))
         )
@@ -91,7 +93,9 @@ class Outbox:
         return not any(write.restores for write in self._writes)
 
     def _must_write(self, hard: HardState, log: Log) -> bool:
-        """Whether there is something new. A new commit index alone goes with the next write."""
+        """
+        Whether a write is needed. A change of the commit index alone waits for the next write.
+        """
         asked = self._asked
         return (
             log.has_unhanded
@@ -100,20 +104,23 @@ class Outbox:
         )
 
     def _is_new(self, log: Log) -> bool:
-        """Whether there is a snapshot to restore from that was not handed out yet."""
+        """Whether a received snapshot has yet to be handed to the driver."""
         return log.restoring is not None and not any(write.restores for write in self._writes)
 
     def hand_out(self, hard: HardState, log: Log) -> tuple[tuple[Message, ...], Persist | None]:
-        """Return what to send now, and what to write and send after that."""
+        """
+        Return the messages to send now, and the next write with the messages that wait for it.
+        """
         persist = None
         if self._may_write:
             if self._must_write(hard, log):
                 persist = self._write(hard, log)
             elif self._writes and self._later:
-                # Nothing new to write, but these messages promise what is still being written.
+                # There is nothing new to write, but these messages depend on writes that are still
+                # in progress.
                 persist = self._persist(None, log, restores=False, must_sync=False)
             else:
-                self._now += self._later  # All that they promise is on the disk.
+                self._now += self._later  # Everything that they depend on is durable.
                 self._later.clear()
         now = tuple(self._now)
         self._now.clear()
@@ -143,25 +150,26 @@ class Outbox:
         self._later.clear()
         return persist
 
-    # --- Coming back --------------------------------------------------------------------------
+    # --- Truncation and write completion ------------------------------------------------------
 
     def cut(self, index: int) -> None:
         """
-        The log was cut at `index`: no write that is under way makes anything sure from there on.
+        Record that the log was truncated at `index`.
 
-        What it wrote is written over by a later one, even by the same entries again.
+        A pending write that reaches `index` must no longer advance the stable index, because a
+        later write will overwrite its entries, possibly with identical ones.
         """
         for write in self._writes:
             if write.last is not None and write.last[0] >= index:
                 write.last = None
 
     def restart(self) -> None:
-        """The log was replaced as a whole."""
+        """Record that a snapshot replaced the log, so pending writes no longer count for it."""
         for write in self._writes:
             write.last = None
 
     def acknowledge(self, seq: int) -> Sure:
-        """Take in that all writes up to `seq` are on the disk."""
+        """Record that all writes up to `seq` are durable, and return what they covered."""
         assert seq <= self._seq, "acknowledged before it was handed out"
         last = None
         restored = False

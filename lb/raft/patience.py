@@ -1,9 +1,10 @@
 """
-How long a member waits before it asks for votes: never equally long, or votes could split for ever.
+Randomised election timeout (Raft paper, section 5.2). Times are in ticks.
 
-A leader that is not heard may only be late, and is waited for one to two election timeouts. Where
-there is none to wait for, since it is known to be gone or has just been asked for in vain, the
-wait is short, and twice as long with each try, until it is that long again.
+Randomisation prevents split votes from repeating forever. A follower normally waits [T, 2T), where
+T is `election_ticks`, because a silent leader may only be slow. If the leader is known to be gone,
+or an election has failed, it waits about T/8 instead. That wait doubles with each campaign until it
+is back at [T, 2T).
 """
 
 from __future__ import annotations
@@ -13,23 +14,23 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     import random
 
-FIRST_PART: Final = 8  # Of an election timeout: about the first short wait.
+FIRST_PART: Final = 8  # The first short timeout is about election_ticks / FIRST_PART.
 
 
 class Patience:
-    """One member's, in ticks."""
+    """The election timer of one member. It runs from tick `began` to tick `ends`."""
 
     __slots__ = ("_election_ticks", "_rng", "_short", "began", "ends")
 
     def __init__(self, election_ticks: int, rng: random.Random) -> None:
         self._election_ticks = election_ticks
         self._rng = rng
-        self._short = 0  # About so long are short waits; 0: there is somebody to wait for.
+        self._short = 0  # The approximate short timeout, or 0 to use the normal timeout.
         self.began = 0
         self.ends = 0
 
     def restart(self, now: int) -> None:
-        """Wait from now on."""
+        """Restart the timer at tick `now` with a new random timeout."""
         self.began = now
         self.ends = now + self._draw()
 
@@ -40,17 +41,18 @@ class Patience:
         return self._rng.randrange(ticks, 2 * ticks)
 
     def heard(self) -> None:
-        """There is a leader."""
+        """Return to the normal timeout, because there is a leader."""
         self._short = 0
 
     def hurry(self, now: int) -> None:
-        """There is none to wait for, and somebody may need us: wait short again, if we do not."""
+        """Switch to the short timeout because there is no leader, unless it is already in use."""
         if self._short in (0, self._election_ticks):
             self._short = self._first
-            self.ends = now + self._draw()  # It began when it did: votes hang on that.
+            # Leave `began` unchanged: the leader lease check for vote requests depends on it.
+            self.ends = now + self._draw()
 
     def tried(self) -> None:
-        """We ask for votes. Whoever else does so needs time to be answered."""
+        """Back off after starting an election, so that a competing candidate has time to win."""
         self._short = min(max(2 * self._short, self._first), self._election_ticks)
 
     @property

@@ -1,8 +1,9 @@
 """
-What a leader knows of one member, and how much it may send to it.
+The leader's replication progress and flow control for one follower.
 
-`match` is what the member has said to be on its disk, `next` what it is sent next.
-Invariant: match < next, and match never goes back.
+`match` is the highest index that the follower has acknowledged as durable (matchIndex in the Raft
+paper), and `next` is the next index to send (nextIndex). Invariants: match < next, and match never
+decreases.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ import google_crc32c
 
 from lb.raft.messages import Entry, PeerStatus, ProgressState, SnapChunk, Snapshot
 
-RESENT_MAX: Final = 5  # A chunk without an answer is sent again so often, then all is given up.
+RESENT_MAX: Final = 5  # Resends of one snapshot chunk before the transfer is abandoned.
 
 
 class Inflights:
-    """Appends on their way: the last index and the bytes of each, oldest first."""
+    """The window of unacknowledged AppendEntries, as (last index, bytes), oldest first."""
 
     __slots__ = ("_bytes", "_bytes_max", "_count_max", "_sent")
 
@@ -35,42 +36,42 @@ class Inflights:
 
     @property
     def full(self) -> bool:
-        """Whether nothing more may be sent."""
+        """Whether the window has reached its message or byte limit."""
         return len(self._sent) >= self._count_max or self._bytes >= self._bytes_max
 
     def add(self, last: int, size: int) -> None:
-        """Note one that was sent."""
+        """Record a sent message with its last index and its size in bytes."""
         self._sent.append((last, size))
         self._bytes += size
 
     def free(self, match: int) -> None:
-        """Let go of those that have arrived."""
+        """Release the messages that are acknowledged up to index `match`."""
         while self._sent and self._sent[0][0] <= match:
             self._bytes -= self._sent.popleft()[1]
 
     def clear(self) -> None:
-        """Let go of all."""
+        """Empty the window."""
         self._sent.clear()
         self._bytes = 0
 
 
 @dataclass(slots=True)
 class Sending:
-    """A snapshot on its way to one member, one chunk at a time."""
+    """A snapshot transfer to one follower, with one chunk in flight at a time."""
 
     snapshot: Snapshot
     whole_crc: int
-    asked_at: int  # the tick at which the chunk on its way was sent
-    offset: int = 0  # of that chunk: all before it has arrived
+    asked_at: int  # the tick at which the current chunk was sent
+    offset: int = 0  # byte offset of the current chunk; all earlier bytes have arrived
     resent: int = 0
 
     def chunk(self, size: int) -> SnapChunk:
-        """Return the chunk that is due."""
+        """Return the chunk at the current offset, of at most `size` bytes."""
         return chunk_of(self.snapshot, self.offset, size, self.whole_crc)
 
 
 def chunk_of(snapshot: Snapshot, offset: int, size: int, whole_crc: int | None = None) -> SnapChunk:
-    """Return a piece of a snapshot."""
+    """Return up to `size` bytes of a snapshot as a chunk. `whole_crc` is computed if omitted."""
     data = snapshot.data[offset : offset + size]
     whole = google_crc32c.value(snapshot.data) if whole_crc is None else whole_crc
     total = len(snapshot.data)
@@ -78,7 +79,7 @@ def chunk_of(snapshot: Snapshot, offset: int, size: int, whole_crc: int | None =
 
 
 class Progress:
-    """One member, as its leader sees it. The state changes in `become_...` only."""
+    """The leader's view of one follower. Only the `become_...` methods change `state`."""
 
     __slots__ = (
         "asked",
@@ -101,31 +102,31 @@ class Progress:
         self.match = 0
         self.next = last + 1
         self.inflights = inflights
-        self.paused = False  # Until an answer, or a heartbeat's.
-        self.due = True  # Something may be to send: see `Leadership.flush`.
-        self.asked = True  # An append is to be sent even if it is empty.
+        self.paused = False  # Sending is paused until an AppendEntries or heartbeat response.
+        self.due = True  # There may be something to send; see `Leadership.flush`.
+        self.asked = True  # Send an AppendEntries even if it has no entries.
         self.commit_sent = 0
         self.heard_at = now
         self.sending: Sending | None = None
         self.round_at = now
         self.round_end = last
-        self.round_ticks: int | None = None  # What the last round took; None: none is over.
+        self.round_ticks: int | None = None  # Duration of the last completed catch-up round.
 
     # --- States -------------------------------------------------------------------------------
 
     def become_probe(self) -> None:
-        """Look for the place where the logs agree, one append at a time."""
-        if self.state is not ProgressState.PROBE:  # What is on its way may be lost.
+        """Search for the point where the logs match, one AppendEntries at a time."""
+        if self.state is not ProgressState.PROBE:  # In-flight messages may have been lost.
             self.next = self.match + 1
         self._enter(ProgressState.PROBE)
 
     def become_replicate(self) -> None:
-        """The logs agree up to `match`: send on without waiting for answers."""
+        """Start pipelining entries, now that the logs are known to match up to `match`."""
         self.next = self.match + 1
         self._enter(ProgressState.REPLICATE)
 
     def become_snapshot(self, snapshot: Snapshot, now: int) -> None:
-        """What it needs is gone from the log: send a snapshot, and no appends meanwhile."""
+        """Start a snapshot transfer at tick `now`. No AppendEntries are sent in this state."""
         self._enter(ProgressState.SNAPSHOT)
         self.sending = Sending(snapshot, google_crc32c.value(snapshot.data), now)
 
@@ -136,13 +137,13 @@ class Progress:
         self.sending = None
         self.due = True
 
-    # --- What was sent, and what came back ----------------------------------------------------
+    # --- Requests and responses ---------------------------------------------------------------
 
     def sent(self, entries: Sequence[Entry]) -> None:
-        """Note an append that was sent."""
+        """Record that an AppendEntries was sent."""
         self.asked = False
         if self.state is ProgressState.PROBE:
-            self.paused = True  # Nobody knows yet whether it fits.
+            self.paused = True  # Wait to learn whether the logs match here.
         elif entries:
             self.next = entries[-1].index + 1
             self.inflights.add(entries[-1].index, sum(entry.size for entry in entries))
@@ -150,7 +151,7 @@ class Progress:
             self.paused = True
 
     def acknowledge(self, index: int) -> bool:
-        """Take in that all up to `index` has arrived; False if that was known."""
+        """Record that the follower's log matches up to `index`. Return False if this is stale."""
         if index < self.match or (index == self.match and self.state is not ProgressState.PROBE):
             return False
         self.match = index
@@ -161,10 +162,15 @@ class Progress:
 
     def refuse(self, rejected: int, hint: int) -> bool:
         """
-        Take in that an append after `rejected` did not fit; `hint`: where the logs may agree.
+        Handle a rejected AppendEntries by moving `next` back.
 
-        False if the answer is to something older than what was sent last: a place that was
-        acknowledged fits, and while probing only one question is open.
+        Args:
+            rejected: The prevLogIndex of the rejected request.
+            hint: The last index at which the logs may match.
+
+        Returns:
+            False if the rejection is stale. An acknowledged index cannot mismatch, and only one
+                request is outstanding while probing.
         """
         if self.state is ProgressState.SNAPSHOT or rejected <= self.match:
             return False
@@ -179,13 +185,17 @@ class Progress:
         return True
 
     def count_round(self, last: int, now: int) -> None:
-        """See whether a round is over: it has what the leader had at the round's start."""
+        """End the catch-up round if the follower has all entries that existed when it started."""
         if self.match >= self.round_end:
             self.round_ticks = now - self.round_at
             self.round_at, self.round_end = now, last
 
     def keeps_up(self, patience: int) -> bool:
-        """Whether its last round was short: a group that counts on it won't wait for it."""
+        """
+        Whether the last catch-up round took less than `patience` ticks.
+
+        If so, promoting this member to voter will not stall commits.
+        """
         return self.round_ticks is not None and self.round_ticks < patience
 
     def status(self, now: int, patience: int) -> PeerStatus:
@@ -199,6 +209,6 @@ class Progress:
         )
 
     def check(self, last: int) -> None:
-        """Assert what must always hold."""
+        """Assert the invariants. `last` is the leader's last log index."""
         assert self.match < self.next <= last + 1
         assert (self.sending is not None) is (self.state is ProgressState.SNAPSHOT)

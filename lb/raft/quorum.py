@@ -1,7 +1,7 @@
 """
-What most voters say: votes won or lost, and the highest number that most have reached.
+Majority calculations for elections, commitment and read confirmation.
 
-A learner's word is never counted, nor that of anybody else who is not given as a voter.
+Only members listed in `voters` are counted, so learners never are.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from enum import Enum
 
 
 class Verdict(Enum):
-    """How an election stands."""
+    """The result of an election so far."""
 
     WON = "won"
     LOST = "lost"
@@ -19,12 +19,12 @@ class Verdict(Enum):
 
 
 def size(voters: Collection[object]) -> int:
-    """Return how many voters are a quorum: any two quorums share one."""
+    """Return the size of a majority. Any two majorities share at least one voter."""
     return len(voters) // 2 + 1
 
 
 def tally(votes: Mapping[int, bool], voters: Collection[int]) -> Verdict:
-    """Count votes; who has not answered may yet say either."""
+    """Tally an election. A voter that is missing from `votes` may still vote either way."""
     yes = sum(votes.get(voter, False) for voter in voters)
     no = sum(not votes.get(voter, True) for voter in voters)
     if yes >= size(voters):
@@ -35,7 +35,7 @@ def tally(votes: Mapping[int, bool], voters: Collection[int]) -> Verdict:
 
 
 def reached(numbers: Mapping[int, int], voters: Collection[int]) -> int:
-    """Return the highest number that a quorum has reached; who is not in `numbers` is at 0."""
+    """Return the highest value that a majority has reached. A missing voter counts as 0."""
     if not voters:
         return 0
     ascending = sorted(numbers.get(voter, 0) for voter in voters)

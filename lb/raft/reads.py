@@ -1,9 +1,10 @@
 """
-Consistent reads, as a leader answers them: nothing is written, but leadership is confirmed.
+Linearizable reads on the leader (ReadIndex), which confirm leadership without a log write.
 
-A read is answered at the commit index of when its round began, once a quorum has answered a
-heartbeat of that round or of a later one. Rounds have numbers that only grow; a heartbeat
-carries the newest. So an answer to a heartbeat that left before the read was asked can't count.
+Reads are batched into rounds. A read's index is the commit index at the start of its round, and the
+read is confirmed once a majority has acknowledged a heartbeat of that round or a later one. Round
+numbers only increase and each heartbeat carries the latest, so a heartbeat sent before the read
+arrived cannot confirm it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from lb.raft.quorum import reached
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """One read: who asked, and the asker's name for it."""
+    """A read request: the requesting member and its identifier for the read."""
 
     frm: int
     ctx: bytes
@@ -30,7 +31,7 @@ class _Round:
 
 
 class Reads:
-    """All reads of one leader that are not confirmed yet."""
+    """The unconfirmed reads of one leader."""
 
     __slots__ = ("_acknowledged", "_calls_max", "_count", "_number", "_rounds", "_waiting")
 
@@ -39,21 +40,21 @@ class Reads:
         self._count = 0
         self._number = 0
         self._waiting: list[Read] = []
-        self._rounds: list[_Round] = []  # Not more than there are reads.
-        self._acknowledged: dict[int, int] = {}  # The newest round that each has answered.
+        self._rounds: list[_Round] = []  # Bounded by the number of reads.
+        self._acknowledged: dict[int, int] = {}  # The latest round acknowledged by each member.
 
     @property
     def waiting(self) -> bool:
-        """Whether there are reads without a round."""
+        """Whether any reads have yet to be assigned to a round."""
         return bool(self._waiting)
 
     @property
     def open_round(self) -> int:
-        """Return the number that heartbeats have to carry; 0 if nobody waits for a round."""
+        """The round number that heartbeats must carry, or 0 if no round is open."""
         return self._number if self._rounds else 0
 
     def ask(self, read: Read) -> bool:
-        """Take in a read; False if there are too many."""
+        """Queue a read. Return False if too many are pending."""
         if self._count >= self._calls_max:
             return False
         self._count += 1
@@ -61,20 +62,20 @@ class Reads:
         return True
 
     def begin_round(self, commit: int) -> None:
-        """Give a round to all that wait. The commit index is of this term: see `Leadership`."""
+        """Start a round for all queued reads. `commit` must be an entry of the leader's term."""
         self._number += 1
         self._rounds.append(_Round(self._number, commit, tuple(self._waiting)))
         self._waiting.clear()
 
     def acknowledge(self, member: int, number: int) -> bool:
-        """Take in a member's answer; False if it says nothing new."""
+        """Record that `member` acknowledged round `number`. Return False if stale or invalid."""
         if not self._acknowledged.get(member, 0) < number <= self._number:
             return False
         self._acknowledged[member] = number
         return True
 
     def confirmed(self, leader: int, voters: Collection[int]) -> list[tuple[Read, int]]:
-        """Return reads that a quorum has confirmed, and the index of each; once."""
+        """Remove and return the reads that a majority has confirmed, each with its read index."""
         done = []
         number = reached({**self._acknowledged, leader: self._number}, voters)
         while self._rounds and self._rounds[0].number <= number:
@@ -84,7 +85,7 @@ class Reads:
         return done
 
     def give_up(self) -> list[Read]:
-        """Return all that are left, since this leader is none any more."""
+        """Remove and return all remaining reads when the leader steps down."""
         left = [read for ended in self._rounds for read in ended.reads] + self._waiting
         self._rounds.clear()
         self._waiting.clear()

@@ -1,4 +1,4 @@
-"""How patient a member is, and the bounds of what it holds and sends."""
+"""Timeouts and size limits of the consensus core."""
 
 from __future__ import annotations
 
@@ -8,26 +8,27 @@ from lb.model import ElectionRule
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One member's settings. Times are in ticks, whatever a tick is."""
+    """The settings of one member. Times are in ticks, whose length the driver chooses."""
 
     id: int
-    election_ticks: int = 50  # a follower waits this long, and at random up to twice that
+    election_ticks: int = 50  # the election timeout is random, between this and twice this
     heartbeat_ticks: int = 5
-    pre_vote: bool = True  # ask before campaigning, so that who is cut off raises no term
-    check_quorum: bool = True  # a leader without a quorum steps down; its voters refuse others
-    forward: bool = True  # pass proposals and reads on to the leader
+    pre_vote: bool = True  # run a pre-vote, so that a partitioned member does not raise its term
+    # A leader without a majority steps down, and followers of a live leader ignore vote requests.
+    check_quorum: bool = True
+    forward: bool = True  # forward proposals and reads to the leader
     max_entry_bytes: int = 1 << 20
-    max_append_bytes: int = 1 << 20  # of entries in one append; a longer entry goes alone
-    inflight_max: int = 256  # appends on their way to one member
+    max_append_bytes: int = 1 << 20  # per AppendEntries; a larger entry is sent alone
+    inflight_max: int = 256  # unacknowledged AppendEntries per follower
     inflight_bytes_max: int = 8 << 20
     uncommitted_bytes_max: int = 16 << 20
-    apply_bytes_max: int = 1 << 20  # handed out to be applied at once
-    pinned_bytes_max: int = 32 << 20  # kept for members that a snapshot is under way to
+    apply_bytes_max: int = 1 << 20  # per batch of entries to apply
+    pinned_bytes_max: int = 32 << 20  # log retained for followers that are receiving a snapshot
     snapshot_chunk_bytes: int = 64 << 10
     snapshot_bytes_max: int = 64 << 20
-    calls_max: int = 4096  # proposals, and reads, without an answer yet
-    persists_max: int = 128  # handed out and not acknowledged
-    election: ElectionRule = "raft"  # by which rule it becomes leader; see `election`
+    calls_max: int = 4096  # pending proposals and reads
+    persists_max: int = 128  # writes that the driver has not yet acknowledged
+    election: ElectionRule = "raft"  # the election algorithm; see the `election` module
 
     def __post_init__(self) -> None:
         assert self.id > 0, "member ID 0 is reserved"

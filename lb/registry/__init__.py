@@ -1,12 +1,18 @@
-"""The replicated registry of backends: pure, deterministic, the same on every member.
+"""
+The registry: a pure, deterministic state machine that every member replicates.
 
-In reading order: `values` and `state` what it holds, `plain` that as JSON; `commands` what may be
-asked and answered; `wire` commands as bytes; `check` whether a command makes sense by itself;
-`file_view` what a changed file may still change; `expiry` which leases end; `draft` and `machine`
-apply one command; `intents` are changes for a while; `members` takes in a change of members;
-`locks` says who may do something alone, `rollouts` which config is for all, `splits`
-how routes share out, `blocks` whose requests nobody takes, `purges` which kept answers are void;
-`restore` and `renumbering` are for what went back in time; `clocks` tell a leader what is due.
+Suggested reading order:
+
+- `values`, `state`: the data model. `plain` converts it to and from JSON.
+- `commands`: commands and replies. `wire` encodes commands and `check` validates them.
+- `file_view`: merges config file changes into the registry.
+- `expiry`: lease expiry and the mass-expiry guard.
+- `draft`, `machine`: apply one command.
+- `intents`: temporary backend overrides.
+- `members`, `locks`, `rollouts`, `splits`, `blocks`, `purges`: cluster membership, distributed
+  locks, config rollouts, traffic splits, client blocks and cache purges.
+- `restore`, `renumbering`: recovery from an older state.
+- `clocks`: the leader's expiry timers.
 """
 
 from lb.registry.blocks import BlockClient

@@ -1,8 +1,9 @@
-"""What was answered under idempotency keys: the newest ten thousand, and cheap to add to.
+"""
+The idempotency cache: recorded results for the last `ANSWERS_MAX` idempotency keys.
 
-Each write of the admin API carries a key, and a registry never changes once it is made. So the
-answers of one registry and of those after it share one row that only grows, and each registry
-knows from where to where it is its own. Whoever adds to one that is not the newest copies it.
+Every admin API write has a key and registries are immutable, so adding a result must be cheap.
+Successive registries therefore share one append-only list, and each records the range that belongs
+to it. Adding to any version but the latest copies its range first.
 """
 
 from __future__ import annotations
@@ -14,18 +15,19 @@ from lb.frozen import dataclass
 from lb.registry.plain import Plain, from_plain, to_plain
 from lb.registry.values import encode
 
-ANSWERS_MAX: Final = 10_000  # Idempotency keys whose answer is remembered.
-UNUSED_MAX: Final = ANSWERS_MAX // 4  # Forgotten ones that are still in the row.
-BACKEND_LENGTH_MAX: Final = 1_000  # Of a backend that an answer showed, to be shown again.
-PIECE_ANSWERS: Final = 256  # Written out at once: no other thread goes on meanwhile.
+ANSWERS_MAX: Final = 10_000  # Number of idempotency keys retained.
+UNUSED_MAX: Final = ANSWERS_MAX // 4  # Evicted results that may stay in the shared list.
+BACKEND_LENGTH_MAX: Final = 1_000  # Longest backend JSON stored with a result, in characters.
+PIECE_ANSWERS: Final = 256  # Results serialised per step; other threads are blocked during a step.
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedAnswer:
     """
-    What was answered under an idempotency key, to a command with this digest.
+    The result recorded under an idempotency key, with the digest of its command.
 
-    `backend` is the one that was shown, as JSON; empty where none was, or a large one.
+    `backend` is the JSON of the backend in the reply. It is empty if the reply had no backend or
+    the JSON was too long.
     """
 
     digest: str
@@ -40,9 +42,9 @@ class RecordedAnswer:
 
 class _Row:
     """
-    Answers in the order in which they were given, and where the newest of each key is.
+    The shared append-only list of results.
 
-    `texts` has what was written out of them before, by their places.
+    `places` maps each key to its latest position. `texts` caches serialised results by position.
     """
 
     __slots__ = ("items", "places", "texts")
@@ -53,13 +55,14 @@ class _Row:
         self.places = {key: place for place, (key, _) in enumerate(items)}
 
     def part(self, start: int, end: int) -> _Row:
-        """Return a row that holds these alone."""
-        known = self.texts.copy()  # At once: a thread that names a state may add to them.
+        """Return a copy that contains only positions [start, end)."""
+        # Copy atomically: a thread that hashes the state may add entries.
+        known = self.texts.copy()
         texts = {at - start: text for at, text in known.items() if start <= at < end}
         return _Row(self.items[start:end], texts)
 
     def text(self, place: int) -> str:
-        """Return an answer with its key, in JSON. All are asked for again and again: see below."""
+        """Return the cached JSON `"key":result` of one position. See `Answers.pieces`."""
         text = self.texts.get(place)
         if text is None:
             key, answer = self.items[place]
@@ -68,7 +71,7 @@ class _Row:
 
 
 class Answers(Mapping[str, RecordedAnswer]):
-    """Answers by key, the oldest first. Immutable: `with_answer` makes the next one."""
+    """An immutable mapping from idempotency key to result, oldest first."""
 
     __slots__ = ("_end", "_row", "_start")
 
@@ -78,11 +81,11 @@ class Answers(Mapping[str, RecordedAnswer]):
         self._end = end
 
     def with_answer(self, key: str, answer: RecordedAnswer) -> Answers:
-        """Return these and one more, whose key is new; without the oldest if they are full."""
+        """Return a version with a result added under a new key, evicting the oldest if full."""
         assert key not in self, "a key has only one recorded response"
         row, start, end = self._row, self._start, self._end
         if end < len(row.items) or start > UNUSED_MAX:
-            # Another registry came after this one, or too much of the row is nobody's.
+            # A later version has already appended to the list, or it has too many evicted results.
             row = row.part(start, end)
             start, end = 0, end - start
         row.items.append((key, answer))
@@ -99,9 +102,10 @@ class Answers(Mapping[str, RecordedAnswer]):
 
     def pieces(self) -> Iterator[str]:
         """
-        Yield the text of `to_plain` in JSON, with sorted keys, for the name of a whole state.
+        Yield the JSON of `to_plain` in chunks, with sorted keys, for the state hash.
 
-        That is made every thousand revisions, when nine tenths of all answers are the same.
+        The hash is computed every thousand revisions, when about 90% of the results are unchanged,
+        so their JSON is cached.
         """
         row = self._row
         places = sorted(range(self._start, self._end), key=lambda place: row.items[place][0])
@@ -123,7 +127,7 @@ class Answers(Mapping[str, RecordedAnswer]):
             raise KeyError(key)
         if place < self._end:
             return self._row.items[place][1]
-        # A later registry has answered it, perhaps anew after its answer here was forgotten.
+        # A later version recorded this key, possibly for a second time after evicting it.
         return dict(self._items())[key]
 
     def __iter__(self) -> Iterator[str]:

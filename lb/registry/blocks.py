@@ -1,4 +1,4 @@
-"""Clients whose requests nobody takes, for a while: a block always ends by itself."""
+"""Client blocks: temporary bans of an IP address or network. Every block has an expiry time."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from lb.registry.values import Block, Changed
 
 BLOCKS_MAX = 10_000
 BLOCK_SECONDS_MAX = 30 * 86_400.0
-# Its one spelling is the proposer's to find: what a library takes for a network may change.
+# The proposer must normalise the address. Library parsing can change between versions, so the state
+# machine only checks this pattern.
 _NETWORK = re.compile(r"[0-9a-f.:]{2,39}(/[0-9]{1,3})?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BlockClient(Command):
-    """Take no requests of a client, an address or a network, for some seconds; 0 ends that."""
+    """Block an IP address or network for `lasts` seconds. A duration of 0 removes the block."""
 
     kind: ClassVar[str] = "block-client"
     about_upstream: ClassVar[bool] = False
@@ -29,7 +30,7 @@ class BlockClient(Command):
 
 
 def block_client(registry: Registry, command: BlockClient) -> tuple[Registry, Reply]:
-    """Apply one command, and forget blocks that are over."""
+    """Apply a `BlockClient` command and discard expired blocks."""
     client, lasts = command.client, command.lasts
     standing = {name: each for name, each in registry.blocks.items() if each.until > command.at}
     if refusal := check_block(client, lasts) or _check(standing, client, lasts):
@@ -44,7 +45,7 @@ def block_client(registry: Registry, command: BlockClient) -> tuple[Registry, Re
 
 
 def check_block(client: str, lasts: float) -> Refusal | None:
-    """Return why a client can't be blocked for so many seconds, or None."""
+    """Validate a block's client and duration in seconds. Return a refusal, or None if valid."""
     if _NETWORK.fullmatch(client) is None:
         return Refusal(Code.INVALID, "a client must be an IP address or a CIDR network")
     if not 0 <= lasts <= BLOCK_SECONDS_MAX:

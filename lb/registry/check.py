@@ -1,7 +1,8 @@
-"""Whether a command makes sense by itself: form and bounds, before any state is looked at.
+"""
+Stateless validation of commands: formats and limits.
 
-The admin API and the config checker have looked at most of this before, each in its own words;
-here is the last word, which holds whatever proposed the command.
+The admin API and the config checker perform most of these checks earlier, with their own messages.
+The checks here are authoritative and apply regardless of where a command came from.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from lb.registry.plain import to_plain
 from lb.registry.values import BACKENDS_MAX, BackendEntry, Said
 
 WEIGHT_MAX = 1_000
-TTL_MIN = 5  # Seconds: a shorter lease would end by a change of leaders.
+TTL_MIN = 5  # Seconds. A shorter lease could expire during a leader change.
 TTL_MAX = 86_400
-LASTS_MIN = 1  # Seconds for which something may be said of a backend.
+LASTS_MIN = 1  # Shortest temporary override, in seconds.
 LASTS_MAX = 366 * 86_400
 EDITS_MAX = 1_000  # Backends that one PATCH of an upstream may change.
 LABELS_MAX = 32
@@ -42,9 +43,9 @@ NAME_LENGTH_MAX = 63
 ADDRESS_LENGTH_MAX = 300
 HOST_LENGTH_MAX = 253
 UNIX_PATH_MAX = 107
-KEY_LENGTH_MAX = 255  # Of an idempotency key.
-SHOWN_LENGTH_MAX = 80  # Of what is quoted in a refusal.
-ADDRESSES_KNOWN = 1_000  # The same backends are written to again and again.
+KEY_LENGTH_MAX = 255  # Applies to idempotency keys.
+SHOWN_LENGTH_MAX = 80  # Longest input quoted in an error message.
+ADDRESSES_KNOWN = 1_000  # LRU cache size; the same backends are written repeatedly.
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]+", re.ASCII)
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?(?:\.[A-Za-z0-9_-]+)*\.?", re.ASCII)
@@ -55,7 +56,7 @@ _HTTPS = "https://"
 
 
 def check_command(command: Command) -> Refusal | None:
-    """Return why the command can't be applied, whatever is there, or None."""
+    """Validate a command without reference to the state. Return a refusal, or None if valid."""
     problem = _check_common(command)
     if problem:
         return problem
@@ -76,7 +77,7 @@ def check_command(command: Command) -> Refusal | None:
 
 
 def check_address(address: str) -> Refusal | None:
-    """Return what is wrong with a backend's address, or None."""
+    """Validate a backend address. Return a refusal, or None if valid."""
     sound = is_text(address, ADDRESS_LENGTH_MAX)
     if not sound or not (
         _is_unix(address) or _is_service(address) or _is_host_port(address.removeprefix(_HTTPS))
@@ -90,7 +91,7 @@ def check_address(address: str) -> Refusal | None:
 
 
 def check_entry(entry: BackendEntry) -> Refusal | None:
-    """Return what is wrong with a backend that came from outside, as a whole, or None."""
+    """Validate a complete backend entry from outside, such as a backup. Return None if valid."""
     if entry.name is not None and not is_name(entry.name):
         return _invalid(f'"{_shown(entry.name)}" is not a valid backend name')
     if (
@@ -105,7 +106,7 @@ def check_entry(entry: BackendEntry) -> Refusal | None:
 
 
 def _check_intent(entry: BackendEntry) -> Refusal | None:
-    """A clock ends it later, on all members at once: what makes no sense must not get so far."""
+    """Validate a temporary override now, since all members will later apply its expiry."""
     back, until = entry.back, entry.until
     sound = (
         (type(until) in (int, float) or (until is None and not back))
@@ -119,7 +120,7 @@ def _check_intent(entry: BackendEntry) -> Refusal | None:
 
 
 def check_said(said: Iterable[Said]) -> Refusal | None:
-    """Return what is wrong with a file's list of backends, or None."""
+    """Validate the backend list of a config file. Return a refusal, or None if valid."""
     seen: set[str] = set()
     for backend in said:
         if backend.name is not None and not is_name(backend.name):
@@ -161,7 +162,7 @@ def _is_host_port(address: str) -> bool:
         if host.startswith("[") and host.endswith("]"):
             IPv6Address(host[1:-1])
         elif host.rstrip(".").rpartition(".")[2].isdigit():
-            IPv4Address(host)  # No name in DNS ends in a number.
+            IPv4Address(host)  # A DNS name never ends in a numeric label.
         else:
             return len(host) <= HOST_LENGTH_MAX and _HOST.fullmatch(host) is not None
     except ValueError:
@@ -186,13 +187,13 @@ def _check_common(command: Command) -> Refusal | None:
 
 
 def is_name(text: str) -> bool:
-    """Whether this may name an upstream or a backend; clients take `.` and `..` out of a path."""
+    """Whether `text` is a valid name. "." and ".." are not: clients strip them from URL paths."""
     fits = len(text) <= NAME_LENGTH_MAX and _NAME.fullmatch(text) is not None
     return fits and text not in {".", ".."}
 
 
 def are_networks(texts: Iterable[object]) -> bool:
-    """Whether these say where endpoints may be: each member compares their addresses by it."""
+    """Whether every item is an IP network or "unix". Members match endpoints against these."""
     try:
         return all(isinstance(text, str) and (text == "unix" or ip_network(text)) for text in texts)
     except ValueError:
@@ -200,12 +201,12 @@ def are_networks(texts: Iterable[object]) -> bool:
 
 
 def is_text(text: str, length_max: int) -> bool:
-    """Whether this can be written down as UTF-8, and is not too long."""
+    """Whether `text` has at most `length_max` characters and can be encoded as UTF-8."""
     if len(text) > length_max:
         return False
     try:
         text.encode()
-    except UnicodeEncodeError:  # Half a surrogate pair, from bytes that were no UTF-8.
+    except UnicodeEncodeError:  # A lone surrogate, decoded from invalid UTF-8.
         return False
     return True
 
@@ -259,7 +260,7 @@ def _check_ttl(ttl: float) -> Refusal | None:
 
 
 def _check_weight(weight: int) -> Refusal | None:
-    if type(weight) is not int or not 0 <= weight <= WEIGHT_MAX:  # A bool is no weight.
+    if type(weight) is not int or not 0 <= weight <= WEIGHT_MAX:  # `type` also rejects bool.
         return _invalid(f"weight must be an integer from 0 to {WEIGHT_MAX}")
     return None
 

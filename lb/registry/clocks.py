@@ -1,23 +1,26 @@
-"""When leases, locks and rollouts fall due, by the clock of the leader.
+"""
+The leader's expiry timers for leases, locks and rollouts.
 
-Renewals are written nowhere: only the leader knows of them. So whoever begins to lead gives all
-their whole time again, and more: a time is a lower bound. After a change of leaders something may
-last longer, never shorter. It begins when it is first seen here, which is after it was applied.
+Renewals are not written to the log, so only the leader knows about them. A new leader therefore
+restarts every timer with its full duration plus a margin. A TTL is a lower bound: a leader change
+can lengthen it but never shorten it. A timer starts when its item is first seen here, which is
+after the item was applied.
 
-What falls due is only proposed; whether it ends is decided where that is applied, by the term and
-by what exactly was due. From then on nobody renews it here: it may be over already.
+When a timer fires, the leader only proposes an expiry command. The state machine decides whether it
+takes effect, based on the term and on the exact lease, lock or stage that it names. Once an expiry
+is proposed, the item cannot be renewed here, because it may already have expired.
 
-What the caller owes:
+The caller must:
 
-- `watch` when the first entry of its own term is applied, not when it is elected: before that an
-  end that the leader before it proposed may still lie in the log.
-- To answer a renewal only when a quorum has confirmed, after it, that somebody leads, and
-  `still_leads` says that this was we, in that same term. Else the next leader, which knows nothing
-  of it, may have ended what was renewed.
-- `extend` after it stood still: nobody could renew meanwhile.
+- Call `watch` when the first entry of its own term is applied, not when it is elected. Until then,
+  the log may still contain an expiry that the previous leader proposed.
+- Acknowledge a renewal only after a majority has subsequently confirmed a leader, and `still_leads`
+  shows that it is this member in the same term. Otherwise a new leader, unaware of the renewal, may
+  have expired the item.
+- Call `extend` after a stall, during which clients could not renew.
 
-`now` is monotonic seconds of its process. What is said of backends for a while has another clock,
-see `intents`: that can't be renewed, and so need not begin anew.
+`now` is the process's monotonic time and `at` is wall-clock time, both in seconds. Temporary
+overrides use a separate timer in `intents`, because they cannot be renewed and so need no restart.
 """
 
 from __future__ import annotations
@@ -32,40 +35,46 @@ from lb.registry.rollouts import VOTE_SECONDS_MAX, ExpireRollout
 from lb.registry.state import Registry
 from lb.registry.values import By, Stage
 
-LOOK_SECONDS = 0.5  # Between two looks at what has changed, while nothing is due.
-GATHER_SECONDS = 1.0  # Leases that fall due so soon after the first go into one command.
-WITNESS_TTLS = 3  # So long others must have been renewed before suspects may end.
-CLAIM_SECONDS = 5.0  # Whoever is handed a lock renews it at once; else the next need not wait long.
-WAIT_SLACK = 5.0  # A wait is ended by the instance that was asked; here only if that is gone.
-DUE_MAX = 10_000  # Leases in one command; those of an upstream stay together, for its guard.
-ENDS_MAX = 1_000  # Locks in one command.
+LOOK_SECONDS = 0.5  # Interval between scans for registry changes while nothing is due.
+GATHER_SECONDS = 1.0  # Leases that expire within this time of the first share one command.
+WITNESS_TTLS = 3  # TTLs for which other leases must be renewed before a suspect may expire.
+# A waiter that is granted a lock must renew it within this time, so that a dead waiter does not
+# delay the next one for long.
+CLAIM_SECONDS = 5.0
+# Grace period in seconds. The instance that received a lock request normally ends its wait; the
+# leader does so only if that instance has exited.
+WAIT_SLACK = 5.0
+# Leases per command. Those of one upstream are never split, because the mass-expiry guard needs to
+# see them together.
+DUE_MAX = 10_000
+ENDS_MAX = 1_000  # Locks per command.
 
 Part = TypeVar("Part", bound=tuple[object, ...])
-Timed = Iterable[tuple[Part, float, float]]  # What, the time that it has if renewed, and at first.
-Held = tuple[str, str, int]  # A lock, a request, and the token that it holds; 0 while it waits.
+Timed = Iterable[tuple[Part, float, float]]  # (item, seconds after a renewal, initial seconds)
+Held = tuple[str, str, int]  # (lock name, request, fencing token or 0 while waiting)
 
 
 class Clock(Generic[Part]):
-    """What there is of one kind, by when it ends."""
+    """The deadlines of one kind of item. Expiry is delayed by `gather` seconds for batching."""
 
     def __init__(self, gather: float = 0.0) -> None:
         self.ends: dict[Part, float] = {}
-        self.claimed: dict[Part, float] = {}  # When their end was first proposed.
-        self._first = math.inf  # Nothing ends before.
+        self.claimed: dict[Part, float] = {}  # When each item's expiry was first proposed.
+        self._first = math.inf  # A lower bound on the earliest deadline.
         self._gather = gather
 
     def begin(self, parts: Timed[Part], now: float, extra: float) -> None:
-        """Give all their whole time from now, and `extra` on top."""
+        """Restart all timers with their full duration plus `extra` seconds."""
         self.claimed = {}
         self.ends = {part: now + whole + extra for part, whole, _ in parts}
         self._first = min(self.ends.values(), default=math.inf)
 
     def extend(self, parts: Timed[Part], now: float) -> None:
-        """Give all their whole time again, but for those whose end is proposed."""
+        """Restart all timers, except for items whose expiry has been proposed."""
         self.ends |= {part: now + whole for part, whole, _ in parts if part not in self.claimed}
 
     def follow(self, parts: Timed[Part], now: float) -> set[Part]:
-        """Take in what there is now; return what is new."""
+        """Track exactly the given items, keeping existing deadlines. Return the new items."""
         before = self.ends
         self.ends = {part: before.get(part, now + first) for part, _, first in parts}
         self.claimed = {part: at for part, at in self.claimed.items() if part in self.ends}
@@ -73,28 +82,28 @@ class Clock(Generic[Part]):
         return self.ends.keys() - before.keys()
 
     def renew(self, part: Part, whole: float, now: float) -> bool:
-        """Give it its whole time again. False: its end is proposed."""
+        """Restart one timer with `whole` seconds. Return False if its expiry has been proposed."""
         if part in self.claimed:
             return False
         self.ends[part] = now + whole
         return True
 
     def is_due(self, now: float) -> bool:
-        """Whether something may be: what was renewed since the last look is not."""
+        """Whether an item may have expired. It may also have been renewed since the last scan."""
         return self._first + self._gather <= now
 
     def due(self, now: float) -> list[Part]:
-        """Return what is over."""
+        """Return the expired items."""
         return [part for part, end in self.ends.items() if end <= now] if self.is_due(now) else []
 
     def claim(self, parts: Iterable[Part], now: float) -> None:
-        """Renew these no more: their end is proposed."""
+        """Mark the items' expiry as proposed, which prevents further renewals."""
         for part in parts:
             self.claimed.setdefault(part, now)
 
 
 class LeaderClocks:
-    """All of a leader's; `term` is the one in which they run, 0 while they stand."""
+    """All expiry timers of a leader. `term` is the term they run in, or 0 while stopped."""
 
     def __init__(self) -> None:
         self.term = 0
@@ -103,16 +112,21 @@ class LeaderClocks:
         self._leases: Clock[Due] = Clock(GATHER_SECONDS)
         self._locks: Clock[Held] = Clock()
         self._rollouts: Clock[tuple[int, Stage]] = Clock()
-        # By upstream: since when, and until when, leases were renewed without a gap.
+        # By upstream: the start and end of the latest period of uninterrupted lease renewals.
         self._renewed: dict[str, tuple[float, float]] = {}
 
     @property
     def are_busy(self) -> bool:
-        """Whether there is anything that may end."""
+        """Whether any timer is running."""
         return self.term != 0 and bool(self._leases.ends or self._locks.ends or self._rollouts.ends)
 
     def watch(self, leading: int, registry: Registry, now: float, extra: float) -> None:
-        """Begin to time, or end: `leading` is the term that we lead, 0 if we do not."""
+        """
+        Start or stop the timers when leadership changes.
+
+        `leading` is the term in which this member is leader, or 0. `extra` is the margin, in
+        seconds, that is added to every timer.
+        """
         if leading == self.term:
             return
         self.term, self._registry, self._renewed = leading, registry, {}
@@ -122,22 +136,22 @@ class LeaderClocks:
         self._rollouts.begin(_rollouts(seen), now, extra)
 
     def extend(self, now: float) -> None:
-        """Give all their whole time again: for a while nobody was here whom one could ask."""
+        """Restart all timers after a stall, during which clients could not renew."""
         self._renewed = {}
         self._leases.extend(_leases(self._registry), now)
         self._locks.extend(_locks(self._registry), now)
         self._rollouts.extend(_rollouts(self._registry), now)
 
     def still_leads(self, term: int, leading: int) -> bool:
-        """Whether what was extended in a term was so by who leads now; `leading` as in `watch`."""
+        """Whether this member still leads in `term`, the term of a renewal. See `watch`."""
         return term == leading != 0
 
     def follow(self, registry: Registry, now: float) -> None:
-        """Take in what has changed: what is new begins now."""
+        """Synchronise the timers with the registry, starting timers for new items."""
         before, self._registry, self._look_at = self._registry, registry, now + LOOK_SECONDS
         if registry.granted != before.granted or self._leases.is_due(now):
             for upstream, key, _ in self._leases.follow(_leases(registry), now):
-                # Whoever registers again and again is as good as renewed.
+                # Repeated registration counts as renewal.
                 self._note_renewal(upstream, registry.upstreams[upstream].backends[key].ttl, now)
         if registry.locks is not before.locks or self._locks.is_due(now):
             self._locks.follow(_locks(registry), now)
@@ -147,7 +161,7 @@ class LeaderClocks:
     # --- Renewals -----------------------------------------------------------------------------
 
     def renew_lease(self, registry: Registry, upstream: str, key: str, now: float) -> bool:
-        """Extend a lease by its whole time. False: only a `RenewLease` can decide that."""
+        """Renew a lease locally. Return False if only a `RenewLease` command can decide."""
         known = registry.upstreams.get(upstream)
         entry = known and known.backends.get(key)
         if not self.term or not entry or not entry.ttl or entry.suspect:
@@ -159,10 +173,11 @@ class LeaderClocks:
 
     def renew_lock(self, registry: Registry, name: str, token: int, now: float) -> bool:
         """
-        Extend a lock by its whole time; False: it is over, or about to be.
+        Renew a lock for its full TTL. Return False if it has expired or is about to.
 
-        To be asked twice: first so that it does not end meanwhile, and once more when a quorum has
-        confirmed that we lead. Others may have known before us that it was taken, or given up.
+        Call this twice: first so that the lock does not expire in the meantime, and again after a
+        majority has confirmed our leadership. Other members may have learned before us that the
+        lock was acquired or released.
         """
         lock = registry.locks.get(name)
         if not self.term or lock is None or lock.token != token:
@@ -173,24 +188,28 @@ class LeaderClocks:
         since, until = self._renewed.get(upstream, (now, now))
         self._renewed[upstream] = (since if now <= until + (ttl or 0.0) else now, now)
 
-    # --- What to propose ----------------------------------------------------------------------
+    # --- Expiry commands ----------------------------------------------------------------------
 
     def is_due(self, registry: Registry, now: float) -> bool:
-        """Take in what has changed, now and then; say whether there is anything to propose."""
+        """Periodically synchronise with the registry, and return whether an expiry may be due."""
         clocks = (self._leases, self._locks, self._rollouts)
         if now >= self._look_at or any(clock.is_due(now) for clock in clocks):
             self.follow(registry, now)
         return self.term != 0 and any(clock.is_due(now) for clock in clocks)
 
     def ends(self, registry: Registry, now: float, own: str, at: float) -> Iterator[Command]:
-        """Yield what ends all that is due; each only in our term, and never passed on."""
+        """
+        Yield the expiry commands that are due. `own` is this member's name.
+
+        The commands are valid only in the current term and must never be forwarded.
+        """
         if self.is_due(registry, now):
             for propose in (self.end_leases, self.end_locks, self.end_rollout):
                 if command := propose(now, own, at):
                     yield command
 
     def end_leases(self, now: float, own: str, at: float) -> ExpireLeases | None:
-        """Return what ends those leases that `is_due` has found."""
+        """Return the command that expires the leases found by `is_due`, or None."""
         due = sorted(self._leases.due(now))
         if not due:
             return None
@@ -204,14 +223,14 @@ class LeaderClocks:
             since, until = self._renewed.get(upstream, (now, now))
             if until - max(since, self._leases.claimed[part]) >= WITNESS_TTLS * ttl:
                 witnessed.append((upstream, key))
-            self._leases.ends[part] = now + ttl  # If the guard keeps it, it looks again then.
+            self._leases.ends[part] = now + ttl  # If the guard retains it, try again then.
         by = By(member=own, source="lease")
         return ExpireLeases(
             by=by, at=at, term=self.term, due=tuple(due), witnessed=tuple(witnessed)
         )
 
     def end_locks(self, now: float, own: str, at: float) -> EndLocks | None:
-        """Return what ends locks, and waits for them, likewise."""
+        """Return the command that ends expired locks and lock waits, or None."""
         due = self._locks.due(now)[:ENDS_MAX]
         self._locks.claim(due, now)
         ends = tuple((name, request) for name, request, _ in due)
@@ -219,7 +238,7 @@ class LeaderClocks:
         return EndLocks(by=by, at=at, term=self.term, ends=ends) if ends else None
 
     def end_rollout(self, now: float, own: str, at: float) -> ExpireRollout | None:
-        """Return what ends the rollout whose time is up, likewise."""
+        """Return the command that ends a rollout that has timed out, or None."""
         by = By(member=own, source="rollout")
         for id_, stage in self._rollouts.due(now):
             return ExpireRollout(by=by, at=at, term=self.term, rollout=id_, stage=stage)

@@ -1,8 +1,9 @@
-"""What may be asked of the registry, and what it answers.
+"""
+The commands that the registry accepts, and its replies.
 
-Commands are plain values: they travel through a log and are applied again after a restart, so
-each holds all that its outcome depends on, the time included. `command_to_plain` and
-`command_from_plain` are their JSON forms.
+Commands are stored in the log and replayed after a restart, so each one contains everything that
+its outcome depends on, including the time. `command_to_plain` and `command_from_plain` convert them
+to and from JSON values.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ from lb.registry.values import (
 )
 
 IfMatch = tuple[int, ...] | Literal["*"] | None
-Due = tuple[str, str, int]  # Upstream, key of a backend, generation of its lease.
+Due = tuple[str, str, int]  # (upstream, backend key, lease generation)
 
-LEASES = By(source="lease")  # By whom backends end that nobody renews.
-ROLLOUTS = By(source="rollout")  # By whom rollouts end that take too long.
+LEASES = By(source="lease")  # The author recorded for lease expiries.
+ROLLOUTS = By(source="rollout")  # The author recorded for rollout timeouts.
 
 
 @dataclass(frozen=True, slots=True)
 class Fields:
     """
-    What a write says of a backend; None is left unsaid.
+    The backend fields that a write sets. None means not specified.
 
-    `labels` of a PATCH are merged, and one that is None is taken away.
+    A PATCH merges `labels` into the existing ones, and removes labels whose value is None.
     """
 
     address: str | None = None
@@ -47,26 +48,30 @@ class Fields:
     ttl: float | None = None
 
 
-COMMANDS: dict[str, type[Command]] = {}  # By kind: all there are.
+COMMANDS: dict[str, type[Command]] = {}  # All command classes, by `kind`.
 SINCE = "since"
 
 
 def since(level: int, default: Any) -> Any:
-    """Make a field that members of an older feature level do not know: none is sent to them."""
+    """Declare a field that needs feature level `level` when it has a non-default value."""
     return field(default=default, metadata={SINCE: level})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
     """
-    Common to all commands. `upstream` is empty where one is about no single upstream.
+    Base class of all commands.
 
-    `if_match` holds the revisions one of which must be the upstream's or the backend's; an
-    empty tuple matches nothing, `"*"` whatever exists. `active_min` is the share of active
-    backends that the proposer's config wants kept. `force` passes both that and `would-empty`.
-
-    `needs_level`: nobody proposes it before the registry has that feature level, since a member
-    that does not know a command stops at it; of fields that came later, see `since`.
+    Attributes:
+        needs_level: The feature level that the registry must have before the command is proposed,
+            because a member stops at a command that it does not know. For fields that were added
+            later, see `since`.
+        upstream: The target upstream, or empty if the command is not about a single upstream.
+        at: The proposer's wall-clock time, in seconds.
+        force: Bypass the `active_min` and `would-empty` guards.
+        active_min: The fraction of backends that must stay active, from the proposer's config.
+        if_match: Revisions, one of which must equal the upstream's or the backend's. An empty tuple
+            matches nothing, and `"*"` matches anything that exists.
     """
 
     kind: ClassVar[str]
@@ -93,9 +98,9 @@ class Command:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PutBackend(Command):
     """
-    Add a backend, or replace one: what is unsaid gets its default, but `state` is kept.
+    Add or replace a backend. Unspecified fields get their defaults, but `state` is preserved.
 
-    `networks` bounds where its endpoints may be, however its name resolves.
+    `networks` restricts the backend's endpoints, regardless of what its name resolves to.
     """
 
     kind: ClassVar[str] = "put-backend"
@@ -108,7 +113,7 @@ class PutBackend(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PatchBackend(Command):
-    """Change what is said of one backend, and nothing else; perhaps for some seconds only."""
+    """Change the specified fields of one backend, for `lasts` seconds if that is set."""
 
     kind: ClassVar[str] = "patch-backend"
 
@@ -119,7 +124,7 @@ class PatchBackend(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveBackend(Command):
-    """Take a backend out."""
+    """Remove a backend."""
 
     kind: ClassVar[str] = "remove-backend"
 
@@ -128,7 +133,7 @@ class RemoveBackend(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PatchUpstream(Command):
-    """Change several backends in one revision; None for its fields takes a backend out."""
+    """Change several backends in one revision. An edit whose fields are None removes one."""
 
     kind: ClassVar[str] = "patch-upstream"
 
@@ -138,10 +143,11 @@ class PatchUpstream(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyFile(Command):
     """
-    One instance's file changed from `remembered` to `said`; see `lb.registry.file_view`.
+    Report that an instance's config file changed from `remembered` to `said`.
 
-    `remembered` is None on an instance without memory. `said` is None where the file names the
-    upstream and says nothing of backends: the upstream is made known, and that is all.
+    `remembered` is None if the instance has no record of its previous file. `said` is None if the
+    file declares the upstream without listing backends, in which case the command only creates the
+    upstream. See `lb.registry.file_view`.
     """
 
     kind: ClassVar[str] = "apply-file"
@@ -153,7 +159,7 @@ class ApplyFile(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncFile(Command):
-    """Make the file's view what this file says, whatever it was: `lb config sync`."""
+    """Unconditionally make this file the last-applied config (`lb config sync`)."""
 
     kind: ClassVar[str] = "sync-file"
 
@@ -163,7 +169,7 @@ class SyncFile(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveUpstream(Command):
-    """Forget an upstream. `named_by`: the live members whose config still names it."""
+    """Remove an upstream. `named_by` lists the live members whose config still declares it."""
 
     kind: ClassVar[str] = "remove-upstream"
 
@@ -173,10 +179,10 @@ class RemoveUpstream(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RenewLease(Command):
     """
-    Begin a backend's lease anew.
+    Renew a backend's lease through the log.
 
-    Only where the leader may not decide alone: the lease is suspect, which this ends, or its
-    end has been proposed already.
+    This is needed only if the leader cannot renew it locally: the backend is suspect (which this
+    command clears), or its expiry has already been proposed.
     """
 
     kind: ClassVar[str] = "renew-lease"
@@ -187,11 +193,11 @@ class RenewLease(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpireLeases(Command):
     """
-    End the leases that fell due. Proposed by the leader of `term`, and never passed on.
+    Expire leases. The leader of `term` proposes this command, and it is never forwarded.
 
-    `due` names each lease with its generation: one that was begun anew meanwhile stays.
-    `witnessed` has those, by upstream and key, in whose silence others were renewed all along:
-    it was not our trouble.
+    `due` includes each lease's generation, so a lease that was restarted in the meantime survives.
+    `witnessed` lists, as (upstream, key), the backends that stayed silent while others kept
+    renewing, which shows that the cluster was reachable.
     """
 
     kind: ClassVar[str] = "expire-leases"
@@ -207,9 +213,9 @@ class ExpireLeases(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndIntents(Command):
     """
-    Let backends be again as they were before what was said of them for a while.
+    Revert temporary overrides that have expired.
 
-    `due` names each by upstream and key, with the time at which it was to end.
+    `due` identifies each override as (upstream, backend key, scheduled end time).
     """
 
     kind: ClassVar[str] = "end-intents"
@@ -221,7 +227,7 @@ class EndIntents(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaiseLevel(Command):
-    """Let all use what needs feature level `level`: every member has said that it knows it."""
+    """Raise the feature level to `level`, once every member has reported that it supports it."""
 
     kind: ClassVar[str] = "raise-level"
     about_upstream: ClassVar[bool] = False
@@ -238,7 +244,7 @@ class RaiseLevel(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetElection(Command):
-    """Elect leaders by another rule from now on: the files of all members name it."""
+    """Switch the election algorithm, once the config files of all members specify it."""
 
     kind: ClassVar[str] = "set-election"
     about_upstream: ClassVar[bool] = False
@@ -249,7 +255,7 @@ class SetElection(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MoveMember(Command):
-    """Have the others reach a member at another address: its own config says so."""
+    """Change a member's peer address to the one in that member's config."""
 
     kind: ClassVar[str] = "move-member"
     about_upstream: ClassVar[bool] = False
@@ -262,9 +268,9 @@ class MoveMember(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restore(Command):
     """
-    Bring back what `content`, the plain form of a registry, has; see `restore`.
+    Restore from `content`, a registry in its JSON form. See the `restore` module.
 
-    Id, members, level, locks and remembered answers stay as they are.
+    The registry ID, members, feature level, locks and idempotency results are not changed.
     """
 
     kind: ClassVar[str] = "restore"
@@ -275,17 +281,17 @@ class Restore(Command):
 
 
 class Outcome(StrEnum):
-    """How a command ended."""
+    """The result of a command."""
 
     CREATED = "created"
     CHANGED = "changed"
-    QUEUED = "queued"  # It waits in line for a lock.
+    QUEUED = "queued"  # The request is waiting for a lock.
     UNCHANGED = "unchanged"
     REFUSED = "refused"
 
 
 class Code(StrEnum):
-    """Why a command was refused: the `code` of the problem that a person gets."""
+    """The reason for a refusal, which clients see as the `code` of the problem response."""
 
     WOULD_EMPTY = "would-empty"
     NOT_FOUND = "not-found"
@@ -303,7 +309,7 @@ class Code(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why not: one line, and the cure where there is one."""
+    """A command's error: a code, a one-line description and an optional hint on how to fix it."""
 
     code: Code
     detail: str
@@ -313,9 +319,10 @@ class Refusal:
 @dataclass(frozen=True, slots=True)
 class BackendChange:
     """
-    What a command did to one backend; `fields` names what differs where it was `changed`.
+    The effect of a command on one backend.
 
-    `upstream` is the backend's where the command names none, or several.
+    If `what` is "changed", `fields` lists the changed fields. `upstream` is set only if the command
+    is not about a single upstream.
     """
 
     key: str
@@ -327,14 +334,18 @@ class BackendChange:
 @dataclass(frozen=True, slots=True)
 class Reply:
     """
-    The answer to a command.
+    The reply to a command.
 
-    `revision` is the registry's after it, `etag` that of the backend or upstream that it was
-    about, where it was about one. `backend` is that backend as it then was. `stale` names
-    backends of a file that were skipped because the view has moved on without this instance
-    (`stale-file`); `differs` those where a file without memory differs from the view, which was
-    left alone. `repeated`: answered before, under the same key.
-    `locks` are those that the command was about, as they now are; None where nobody holds one.
+    Attributes:
+        revision: The registry's revision after the command.
+        etag: The revision of the target backend or upstream, if there is one.
+        backend: The target backend after the command.
+        stale: Backends of a config file that were skipped because the last-applied config has
+            changed without this instance (`stale-file`).
+        differs: Backends that differ from the last-applied config, which was left unchanged because
+            the instance had no record of its previous file.
+        repeated: The reply is a replay for a known idempotency key.
+        locks: The current state of the affected locks. None means that a lock is free.
     """
 
     outcome: Outcome
@@ -350,12 +361,12 @@ class Reply:
 
 
 def command_to_plain(command: Command) -> Plain:
-    """The command as JSON can hold it, tagged with its kind."""
+    """Convert a command to a JSON-compatible dict that is tagged with its kind."""
     return {"kind": command.kind, **to_plain(command)}
 
 
 def command_from_plain(plain: Plain) -> Command:
-    """Read a command; KeyError for a kind that this version does not know."""
+    """Build a command from its JSON form. Raise KeyError if its kind is unknown."""
     values = dict(plain)
     return from_plain(COMMANDS[values.pop("kind")], values)
 
@@ -375,10 +386,10 @@ def level_of(command: Command) -> int:
 
 def digest_of_command(command: Command) -> str:
     """
-    Name what the client asked for.
+    Return a digest of the client's request, to detect reuse of an idempotency key.
 
-    Left out is what a retry may rightly have otherwise: the time, the member asked, that
-    member's `active_min`, who names an upstream by then, and who is there to vote.
+    The digest omits values that may legitimately differ in a retry: the time, the receiving member,
+    that member's `active_min`, `named_by` and `voters`.
     """
     plain = command_to_plain(command)
     plain["by"] = {**plain.get("by", {}), "member": ""}

@@ -30,7 +30,7 @@ def as_deregistration(registry: Registry, command: Command) -> Command:
         return command
     forced = replace(command, force=True)
     answer = registry.answers.get(command.answer_key)
-    if answer is not None:  # A retry must equal the first attempt, though the backends are gone.
+    if answer is not None:  # A retry must equal the first attempt, even after the removal.
         return forced if answer.digest == digest_of_command(forced) else command
     upstream = registry.upstreams.get(command.upstream)
     entries = [upstream.backends.get(key) if upstream else None for key in keys]

@@ -1,7 +1,8 @@
-"""What a command would make of one upstream, before it is judged as a whole.
+"""
+Staged changes to one upstream, which are validated as a whole before they take effect.
 
-Only what is touched is held, beside what was there: an upstream of ten thousand backends costs
-one copy when something changed, and nothing when nothing did.
+A draft stores only the modified backends on top of the original. A large upstream is therefore
+copied once if something changed, and not at all otherwise.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from lb.registry.values import (
     View,
 )
 
-SHARE_UNITS = 10_000  # Shares are compared in whole units: 20 % of 5 is exactly 1.
+SHARE_UNITS = 10_000  # Compare fractions as integers, so that 20% of 5 is exactly 1.
 
 WRITTEN_FIELDS = (
     "address", "weight", "state", "backup", "source", "labels", "ttl", "suspect", "until",
@@ -32,7 +33,7 @@ WRITTEN_FIELDS = (
 
 
 class JudgedError(Exception):
-    """Ends the judging of one command; never leaves this package."""
+    """Aborts a command with a refusal. It never propagates out of this package."""
 
     def __init__(self, code: Code, detail: str, hint: str = "") -> None:
         super().__init__(detail)
@@ -41,10 +42,10 @@ class JudgedError(Exception):
 
 class Draft:
     """
-    One upstream on its way from `before` to what comes after.
+    The pending changes to one upstream, whose original state is `before`.
 
-    `granted` numbers leases, over all drafts of one command. `about` is the key of the backend
-    that the reply shows.
+    `granted` is the lease generation counter, carried across all drafts of one command. `about` is
+    the key of the backend to include in the reply.
     """
 
     __slots__ = (
@@ -76,12 +77,12 @@ class Draft:
         return self._touched[key] if key in self._touched else self.before.backends.get(key)
 
     def put(self, key: str, entry: BackendEntry | None) -> None:
-        """Write a backend; None takes it out."""
+        """Set a backend, or remove it if `entry` is None."""
         if self.get(key) is not entry:
             self._touched[key] = entry
 
     def take(self, judgement: Judgement, stamp: Changed) -> None:
-        """Write what of a file is to be applied."""
+        """Apply the accepted changes of a config file."""
         for change in judgement.apply:
             key = change[0]
             before, after = self.get(key), entry_after(self.get(key), change, stamp)
@@ -94,19 +95,19 @@ class Draft:
         self.differs = judgement.differs
 
     def grant(self) -> int:
-        """Number a new lease."""
+        """Allocate a new lease generation."""
         self.granted += 1
         return self.granted
 
     @property
     def size(self) -> int:
-        """How many backends there would be."""
+        """The number of backends after the changes."""
         before = self.before.backends
         grown = sum((entry is not None) - (key in before) for key, entry in self._touched.items())
         return len(before) + grown
 
     def loses_any(self) -> bool:
-        """Whether fewer would take traffic than before."""
+        """Whether fewer backends would receive traffic than before."""
         change = 0
         for key, entry in self._touched.items():
             old = self.before.backends.get(key)
@@ -115,7 +116,7 @@ class Draft:
         return change < 0
 
     def active(self) -> Iterator[BackendEntry]:
-        """Those that would take traffic, found as they are asked for."""
+        """Lazily yield the backends that would receive traffic after the changes."""
         for key, entry in self.before.backends.items():
             if key not in self._touched and entry.takes_traffic:
                 yield entry
@@ -124,7 +125,7 @@ class Draft:
                 yield touched
 
     def changes(self) -> tuple[BackendChange, ...]:
-        """What one would see of it, removals first. A lease that begins anew is not seen."""
+        """Return the visible changes, removals first. A lease renewal is not a visible change."""
         seen = [self._change(key, entry) for key, entry in self._touched.items()]
         removed = [change for change in seen if change and change.what == "removed"]
         return (*removed, *(change for change in seen if change and change.what != "removed"))
@@ -139,7 +140,7 @@ class Draft:
         return BackendChange(key, "changed", of) if of else None
 
     def finish(self, changes: tuple[BackendChange, ...], stamp: Changed) -> UpstreamEntry:
-        """Return the upstream with `stamp` on what changed; itself if nothing did at all."""
+        """Build the new upstream with `stamp` on its changes. Return `before` if there are none."""
         before, view = self.before, self.view
         touched = {
             key: entry for key, entry in self._touched.items() if entry != before.backends.get(key)
@@ -149,7 +150,7 @@ class Draft:
             if entry is not None:
                 touched[change.key] = replace(entry, changed=stamp)
         if view is not None and view.changed.revision > stamp.revision:
-            # Nothing that workers route by has changed, and so the next revision is not used up.
+            # Nothing that affects routing has changed, so the next revision is not consumed.
             view = replace(view, changed=stamp)
         if not (self.new or touched or view != before.view):
             return before
@@ -167,7 +168,7 @@ class Draft:
 
 
 def require_room(registry: Registry, drafts: Collection[Draft], gone: Collection[str] = ()) -> None:
-    """Refuse what would make the registry too large; `gone` are upstreams that go."""
+    """Raise `JudgedError` if a size limit would be exceeded. `gone` lists removed upstreams."""
     for draft in drafts:
         if draft.size > BACKENDS_MAX:
             raise JudgedError(
@@ -184,11 +185,11 @@ def require_room(registry: Registry, drafts: Collection[Draft], gone: Collection
 
 def require_enough(draft: Draft, active_min: float) -> None:
     """
-    Refuse what takes backends out and leaves none, or too few, active.
+    Raise `JudgedError` if the draft reduces the active backends to none or below `active_min`.
 
-    A share is one of what the upstream had before, or has now if that is more: else a list
-    cut down to one backend would leave all of them active. What takes none out may pass
-    whatever is left: it makes nothing worse.
+    The fraction is relative to the larger of the old and new backend counts. Otherwise a list cut
+    down to one backend would count as 100% active. A draft that does not reduce the number of
+    active backends always passes, because it makes nothing worse.
     """
     if not draft.loses_any():
         return
@@ -199,7 +200,7 @@ def require_enough(draft: Draft, active_min: float) -> None:
         )
     units = round(active_min * SHARE_UNITS)
     if not units:
-        return  # Nobody needs them counted.
+        return  # No minimum is set, so skip counting.
     left, of = len(list(draft.active())), max(len(draft.before.backends), draft.size)
     if left * SHARE_UNITS < units * of:
         raise JudgedError(

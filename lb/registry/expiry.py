@@ -1,12 +1,15 @@
-"""The guard of leases: of those that fell due, which end, and which are kept as suspects.
+"""
+The mass-expiry guard: decides which overdue leases expire and which become suspects.
 
-Backends that vanish one by one have been stopped, or died. Where many vanish at once it is more
-likely that they cannot reach us: then all stay, as suspects, subject to health as before.
+Backends that disappear one at a time have been stopped or have crashed. If many disappear together,
+it is more likely that they cannot reach the cluster. They are then retained as suspects, and health
+checks continue to apply to them.
 
-One may always end, unless it is the last active one. If what ended or was suspect within the
-last TTL passes `GUARD_PERCENT` of the upstream's leased backends, the due ones are suspect.
-A suspect that is due again, when the share has fallen, ends. So it does where the leader has
-witnessed that others were renewed all along: then only so many end within a TTL.
+A single backend may always expire, unless it is the last active one. If the backends that are
+overdue, are suspect or expired within the last TTL exceed `GUARD_PERCENT` of the upstream's leased
+backends, the overdue ones become suspects. A suspect expires when it is next due and the percentage
+has dropped. It also expires if the leader saw other backends renew throughout, but then only a
+limited number expire per TTL.
 """
 
 from __future__ import annotations
@@ -18,12 +21,12 @@ from lb.frozen import dataclass
 from lb.registry.values import BackendEntry, Expired, UpstreamEntry
 
 GUARD_PERCENT = 30
-PAST_EXPIRIES_MAX = 100  # Remembered of an upstream; more are added up.
+PAST_EXPIRIES_MAX = 100  # Expiry records kept per upstream; older ones are merged.
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Keys of backends by what becomes of them, and what the guard remembers afterwards."""
+    """The keys of the backends that expire or become suspect, and the updated expiry history."""
 
     ended: tuple[str, ...]
     suspect: tuple[str, ...]
@@ -36,17 +39,26 @@ def judge_due(
     at: float,
     witnessed: Collection[str] = (),
 ) -> Verdict:
-    """Decide about leases of one upstream, by key and generation; others have begun anew."""
+    """
+    Decide what happens to the overdue leases of one upstream.
+
+    Args:
+        upstream: The upstream before the expiry.
+        due: (backend key, lease generation) pairs. Leases that were since restarted are skipped.
+        at: The wall-clock time of the command, in seconds.
+        witnessed: Keys of backends that stayed silent while others kept renewing.
+    """
     fallen = dict(_still_leased(upstream, due))
     past = tuple(gone for gone in upstream.expired if abs(at - gone.at) < gone.ttl)
     leased = [entry for entry in upstream.backends.values() if entry.ttl is not None]
     ended_lately = sum(gone.count for gone in past)
     lost = ended_lately + sum(entry.suspect or entry.key in fallen for entry in leased)
-    # Those that ended lately count among the leased, or each that ends would tighten the guard.
+    # Include recently expired backends in the total, or each expiry would tighten the guard.
     share = GUARD_PERCENT * (len(leased) + ended_lately) // 100
     waiting: tuple[str, ...] = ()
     if lost > 1 and lost > share:
-        # All wait; but those that were suspect before may go, if it was not our trouble.
+        # Retain all of them, except existing suspects that did not renew while the cluster was
+        # reachable.
         before = [key for key, entry in fallen.items() if entry.suspect and key in witnessed]
         going = before[: max(0, max(1, share) - ended_lately)]
         waiting = tuple(key for key in fallen if key not in going)
@@ -76,7 +88,7 @@ def _others_active(upstream: UpstreamEntry, fallen: dict[str, BackendEntry]) -> 
 
 
 def _bounded(expired: tuple[Expired, ...]) -> tuple[Expired, ...]:
-    """Add up the two oldest until there is room: together they count as long as either would."""
+    """Merge the oldest records to fit the limit. A merged record lasts as long as either would."""
     while len(expired) > PAST_EXPIRIES_MAX:
         one, other, *rest = expired
         both = Expired(max(one.at, other.at), max(one.ttl, other.ttl), one.count + other.count)

@@ -1,21 +1,25 @@
-"""What a changed file may still change: three lists are compared, backend by backend.
+"""
+Three-way merge of a config file's backend list into the registry.
 
-Every instance carries the same file, at its own time: some late, some again after a crash,
-some with an old disk image. A change in it must act once. So an instance proposes what its
-file said before and says now, and both are held against the file's view, what any file last
-said:
+All instances get the same file, but at different times: some late, some again after a crash, some
+from an old disk image. Each edit must nevertheless take effect only once. An instance therefore
+proposes both its previous ("remembered") list and its current list, and these are compared with the
+view, which is the last list applied by any instance:
 
-1. No file has spoken yet, or the instance remembers just the view: its file is the newest.
-   All of its change is applied, and the view becomes what it says.
-2. Else the instance was behind. If its file says what the view is, or once was, it is only
-   catching up, and nothing is applied. (Not so if what it remembers was merged by rule 3: then
-   the view holds what no other file says, and only this instance can take it out again. And if
-   what it remembers was the view more lately than what it says, that is reported as stale.)
-3. Else each backend is judged. The view says so already: nothing to do. The view is what the
-   instance remembers: applied. Otherwise others have moved on: skipped, and reported as stale.
+1. If there is no view yet, or the remembered list equals the view, this file is the newest. The
+   whole change is applied and the current list becomes the view.
+2. Otherwise the instance was behind. If its current list equals the view or a past view, it is
+   only catching up and nothing is applied. If the remembered list was the view more recently
+   than the current list, the differences are reported as stale. Past views are ignored if rule 3
+   merged the remembered list, because the view then holds entries that only this instance can
+   remove.
+3. Otherwise each changed backend is considered separately. If the view already has the new value,
+   there is nothing to do. If the view has the remembered value, the change is applied. If it has
+   neither, the change is skipped and reported as stale.
 
-An instance without memory takes the view as what it remembers if its file has a higher serial
-than the files that made the view; if not, nothing is applied and the differences are reported.
+An instance with no remembered list uses the view in its place, provided that its file has a higher
+serial than the files that produced the view. If not, nothing is applied and the differences are
+reported.
 """
 
 from __future__ import annotations
@@ -25,15 +29,15 @@ from collections.abc import Iterator, Mapping
 from lb.frozen import dataclass, replace
 from lb.registry.values import PAST_VIEWS_MAX, BackendEntry, Changed, Said, Source, View, digest_of
 
-FIELDS = ("address", "weight", "backup")  # What a file may change of a backend it named before.
+FIELDS = ("address", "weight", "backup")  # Fields that a file can change on an existing backend.
 
 SaidByKey = Mapping[str, Said]
-SaidChange = tuple[str, Said | None, Said | None]  # Key, what the file said before, says now.
+SaidChange = tuple[str, Said | None, Said | None]  # (key, old file entry, new file entry)
 
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """What of a file is to be applied, and the view after it."""
+    """The result of a merge: the changes to apply and the new view."""
 
     apply: tuple[SaidChange, ...]
     view: View
@@ -43,7 +47,7 @@ class Judgement:
 
 @dataclass(frozen=True, slots=True)
 class Speech:
-    """What a file says of one upstream now; `stamp` is put on what it changes."""
+    """A file's current backend list for one upstream, its serial, and the stamp for changes."""
 
     says: SaidByKey
     version: int
@@ -51,7 +55,7 @@ class Speech:
 
 
 def judge(view: View | None, remembered: SaidByKey | None, speech: Speech) -> Judgement:
-    """Decide by the rules above."""
+    """Merge a file's change into the view, using the rules in the module docstring."""
     says = speech.says
     if view is None:
         return take_whole(view, speech)
@@ -64,7 +68,7 @@ def judge(view: View | None, remembered: SaidByKey | None, speech: Speech) -> Ju
         return take_whole(view, speech)
     if says == view.said:
         return Judgement((), view)
-    # What was merged may have left in the view what only this file, no view, has ever said.
+    # A partial merge may have added entries to the view that only this file ever contained.
     if digest_of(says) in view.past and digest_of(remembered) not in view.merged:
         return _catch_up(view, remembered, says)
     return _judge_each(view, remembered, speech)
@@ -72,11 +76,12 @@ def judge(view: View | None, remembered: SaidByKey | None, speech: Speech) -> Ju
 
 def _catch_up(view: View, remembered: SaidByKey, says: SaidByKey) -> Judgement:
     """
-    Apply nothing: others have brought the view through this change already.
+    Apply nothing, because other instances have already applied this change.
 
-    Unless the view was what this file remembers after it was what it says. Then it may be an
-    old file come back, which must undo nothing, or a change that nobody else has made, since
-    they skipped a file of the row. Nobody can tell, so a person is told.
+    If the remembered list was the view more recently than the current list, the case is ambiguous.
+    An old file may have come back, which must not undo anything, or this may be a change that the
+    other instances never made because they skipped a version of the file. The differences are then
+    reported to the operator as stale.
     """
     latest = {digest: at for at, digest in enumerate(view.past)}
     if latest[digest_of(says)] > latest.get(digest_of(remembered), -1):
@@ -86,7 +91,7 @@ def _catch_up(view: View, remembered: SaidByKey, says: SaidByKey) -> Judgement:
 
 
 def take_whole(view: View | None, speech: Speech) -> Judgement:
-    """Make the view what the file says, and apply all that differs."""
+    """Make the file's list the view, and apply all differences."""
     says = speech.says
     if view is None:
         return Judgement(tuple(differences({}, says)), View(says, speech.stamp, speech.version))
@@ -97,7 +102,7 @@ def take_whole(view: View | None, speech: Speech) -> Judgement:
 
 
 def differences(before: SaidByKey, after: SaidByKey) -> Iterator[SaidChange]:
-    """What changed from one list to the other: what is gone, then the rest as the file has it."""
+    """Yield the changes between two lists: removals first, then the rest in file order."""
     for key, said in before.items():
         if key not in after:
             yield key, said, None
@@ -110,10 +115,10 @@ def entry_after(
     entry: BackendEntry | None, change: SaidChange, stamp: Changed
 ) -> BackendEntry | None:
     """
-    Return a backend as one change of a file leaves it; None if there is none then.
+    Return the backend after one file change, or None if it no longer exists.
 
-    What the file changed is written and nothing else, so a weight set through the API is not
-    undone by an edit of `backup`. A backend put through the API is not the file's to remove.
+    Only the fields that changed in the file are written, so editing `backup` does not undo a weight
+    set through the API. A file cannot remove a backend that was added through the API.
     """
     _, before, now = change
     if now is None:

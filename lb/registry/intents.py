@@ -1,11 +1,13 @@
-"""What is said of a backend for a while only: it ends by itself, whoever leads then.
+"""
+Temporary backend overrides ("intents"), which revert automatically under any leader.
 
-Whatever is said of the same field meanwhile, for good, stays; what is said for another while leads
-back to what was before both. All that is said of a backend for a while has one end, the latest:
-nobody's drain is cut short by another's weight.
+A permanent write to an overridden field cancels that field's override. A second override of the
+same field reverts to the value from before both. All overrides of one backend share a single end
+time, the latest, so that a short weight override cannot cut a drain short.
 
-That end is `until`, by the clock of the instance that was asked: it is what people are shown, and
-what the group knows an intent by. When it has come is for the leader to say; see `IntentClock`.
+That end time is `until`, taken from the wall clock of the instance that received the request. It is
+shown to users and identifies the override within the cluster. The leader decides when it has been
+reached; see `IntentClock`.
 """
 
 from __future__ import annotations
@@ -19,16 +21,17 @@ from lb.registry.commands import Fields, PatchBackend
 from lb.registry.state import Registry
 from lb.registry.values import BackendEntry
 
-LASTING_FIELDS = ("state", "weight", "backup")  # Those that may be said for a while.
+LASTING_FIELDS = ("state", "weight", "backup")  # The fields that can be overridden temporarily.
 
-DUE_MAX = 1_000  # Of one command; the rest comes next.
-MEASURED_MAX = 10_000  # Backends; of more, those of the oldest intents go by the wall clock.
+DUE_MAX = 1_000  # Overrides ended per command; the rest follow in the next one.
+# Backends timed by the monotonic clock. Beyond this limit, the oldest overrides use the wall clock.
+MEASURED_MAX = 10_000
 
-Intent = tuple[str, str, float]  # Upstream, key, and when it ends.
+Intent = tuple[str, str, float]  # (upstream, backend key, `until`)
 
 
 def begin(before: BackendEntry, after: BackendEntry, said: Fields, until: float) -> BackendEntry:
-    """Return a backend of which something is said until a time."""
+    """Return `after` with the fields in `said` set to revert at wall-clock time `until`."""
     names = _names(said)
     back = {name: _plain(getattr(before, name)) for name in names}
     if before.until is not None and set(before.back) - set(names):
@@ -37,7 +40,7 @@ def begin(before: BackendEntry, after: BackendEntry, said: Fields, until: float)
 
 
 def settle(entry: BackendEntry, names: Iterable[str]) -> BackendEntry:
-    """Return a backend of which these fields are said for good."""
+    """Return the backend with the named fields made permanent."""
     if entry.until is None:
         return entry
     back = {name: value for name, value in entry.back.items() if name not in names}
@@ -45,7 +48,7 @@ def settle(entry: BackendEntry, names: Iterable[str]) -> BackendEntry:
 
 
 def end(entry: BackendEntry) -> BackendEntry:
-    """Return a backend as it was before; with what was said for good meanwhile."""
+    """Return the backend with its overrides reverted. Permanent changes are preserved."""
     back = dict(entry.back)
     if "state" in back:
         back["state"] = State(back["state"])
@@ -53,7 +56,7 @@ def end(entry: BackendEntry) -> BackendEntry:
 
 
 def intents(registry: Registry) -> Iterator[Intent]:
-    """All there are."""
+    """Yield all overrides in the registry."""
     for name, upstream in registry.upstreams.items():
         for key, entry in upstream.backends.items():
             if entry.until is not None:
@@ -62,24 +65,24 @@ def intents(registry: Registry) -> Iterator[Intent]:
 
 class IntentClock:
     """
-    When intents are over, as one member measures it. `now` is monotonic seconds of its process.
+    One member's timers for overrides. `now` is the process's monotonic time, in seconds.
 
-    Whoever was asked may have a clock that is wrong by hours. So each member counts from when it
-    applied what was said, and a new leader goes on by its own count. What was said while it was
-    away, or before a restart, ends at `until` by the clock on the wall: to count anew would make
-    an hour of half an hour.
+    The wall clock of the instance that received the request may be wrong by hours. Each member
+    therefore counts from the moment it applied the override, and a new leader continues with its
+    own count. An override made while the member was down, or before it restarted, ends at `until`
+    by the wall clock, because restarting the count could double its duration.
     """
 
     def __init__(self) -> None:
-        # By upstream and key: `until`, and when that is here.
+        # (upstream, key) -> (`until`, local monotonic deadline)
         self._ends: dict[tuple[str, str], tuple[float | None, float]] = {}
 
     def begin(self, said: PatchBackend, after: BackendEntry, now: float) -> None:
-        """Count from now on: this was just applied, and the backend is as in `after`."""
+        """Start the timer for an override that was just applied and resulted in `after`."""
         assert said.lasts is not None, "the change must be temporary"
         name, end = (said.upstream, said.key), now + said.lasts
         known = self._ends.pop(name, None)
-        if set(after.back) - set(_names(said.fields)):  # Said before, and it has the same end.
+        if set(after.back) - set(_names(said.fields)):  # An earlier override shares the end time.
             if known is None:
                 return
             end = max(end, known[1])
@@ -88,7 +91,7 @@ class IntentClock:
             del self._ends[next(iter(self._ends))]
 
     def due(self, lasting: Iterable[Intent], now: float, wall: float) -> tuple[Intent, ...]:
-        """Return those that are over, as many as one command may end."""
+        """Return up to `DUE_MAX` expired overrides. `wall` is the wall-clock time in seconds."""
         return tuple(islice((each for each in lasting if self._is_over(each, now, wall)), DUE_MAX))
 
     def _is_over(self, intent: Intent, now: float, wall: float) -> bool:

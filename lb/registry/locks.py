@@ -1,11 +1,12 @@
-"""Locks: who may be the only one to do something, and who is next.
+"""
+Distributed locks with wait queues and fencing tokens.
 
-A lock has one holder, and ends when that gives it up or does not renew it for its TTL. Those who
-wait stand in line here, so that they are served in order whoever leads. The token of a holder
-is the revision at which it took the lock: a resource that refuses tokens smaller than the
-largest it has seen is safe from a holder whose lock has ended without its knowing.
+A lock has one holder, and is freed when the holder releases it or fails to renew it within its TTL.
+The wait queue is replicated, so waiters are served in order across leader changes. The fencing
+token is the revision at which the lock was acquired. A resource that rejects tokens lower than the
+highest it has seen is safe from a holder that does not know its lock has expired.
 
-Not here: time. `lb.registry.clocks` has a leader's.
+The leader's expiry timers are in `lb.registry.clocks`.
 """
 
 from __future__ import annotations
@@ -22,18 +23,18 @@ from lb.registry.state import Registry
 from lb.registry.values import Asker, By, Lock
 
 LOCKS_MAX = 20_000
-WAITING_MAX = 256  # For one lock.
+WAITING_MAX = 256  # Per lock.
 WAIT_SECONDS_MAX = 3_600
 OWNER_LENGTH_MAX = 255
 
 _OWN: Final = re.compile(r"acme-[0-9a-f]{32}")
 
-End = tuple[str, str]  # A lock, and the request whose part in it ends.
+End = tuple[str, str]  # (lock name, request that stops holding or waiting)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TakeLock(Command):
-    """Take a lock, or stand in line for it for at most `wait` seconds. It needs a key."""
+    """Acquire a lock, waiting up to `wait` seconds. An idempotency key is required."""
 
     kind: ClassVar[str] = "take-lock"
     about_upstream: ClassVar[bool] = False
@@ -46,13 +47,13 @@ class TakeLock(Command):
 
     @property
     def request(self) -> str:
-        """What this is known by, here and when it is repeated."""
+        """The identifier of this request, which is the same for its retries."""
         return f"{self.by.token}/{self.idempotency_key}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReleaseLock(Command):
-    """Give a lock up: the one with this token, or with `force` whosever it is."""
+    """Release a lock if `token` is its fencing token, or unconditionally with `force`."""
 
     kind: ClassVar[str] = "release-lock"
     about_upstream: ClassVar[bool] = False
@@ -65,9 +66,10 @@ class ReleaseLock(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndLocks(Command):
     """
-    End what these requests have, a lock or a place in line: nobody is there any more.
+    Remove abandoned requests, whether they hold a lock or are waiting for it.
 
-    With a `term` it was proposed because of that leader's clock, and is never passed on.
+    If `term` is set, the timer of that term's leader triggered the command, and it is never
+    forwarded.
     """
 
     kind: ClassVar[str] = "end-locks"
@@ -83,21 +85,22 @@ LockCommand = TakeLock | ReleaseLock | EndLocks
 
 
 def lock_of_order(name: str) -> str:
-    """Return the lock by which members agree who of them orders the certificate for a name."""
+    """Return the name of the lock that selects which member obtains a certificate for `name`."""
     return f"acme-{blake2b(name.encode(), digest_size=16).hexdigest()}"
 
 
 def is_own(lock: str) -> bool:
-    """Whether a lock is for members alone: whoever else had it could keep them from ordering."""
+    """Whether the lock is reserved for members. Another holder could block certificate orders."""
     return _OWN.fullmatch(lock) is not None
 
 
 def apply_to_locks(registry: Registry, command: LockCommand, term: int) -> tuple[Registry, Reply]:
-    """Apply one command; `term` is that of its entry."""
+    """Apply a lock command. `term` is the term of its log entry."""
     match command:
         case TakeLock():
             if _has_part(registry.locks.get(command.lock), command.request):
-                # Its first answer is forgotten, after many others; what it has is not.
+                # This is a retry whose result was evicted from the idempotency cache, but the
+                # request still holds or awaits the lock.
                 return registry, take_again(registry, command, None)
             return _take(registry, command)
         case ReleaseLock():
@@ -107,14 +110,14 @@ def apply_to_locks(registry: Registry, command: LockCommand, term: int) -> tuple
 
 
 def _has_part(lock: Lock | None, request: str) -> bool:
-    """Whether a request has a lock already, or waits for it."""
+    """Whether the request already holds the lock or is waiting for it."""
     return lock is not None and any(
         each.request == request for each in (lock.holder, *lock.waiting)
     )
 
 
 def take_again(registry: Registry, command: TakeLock, refusal: Refusal | None) -> Reply:
-    """Answer a request that was answered before: by what it has now, not by what it had."""
+    """Reply to a retried request with its current status instead of its original result."""
     lock = registry.locks.get(command.lock)
     told = {command.lock: lock}
     if lock is not None:
@@ -164,7 +167,7 @@ def _release(registry: Registry, command: ReleaseLock) -> tuple[Registry, Reply]
 def _end(registry: Registry, command: EndLocks, term: int) -> tuple[Registry, Reply]:
     touched: dict[str, Lock | None] = {}
     if command.term not in (0, term):
-        # Due by the clock of one that leads no more; who leads now asks its own.
+        # A former leader's timer triggered this. The current leader uses its own timers.
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
     for name, request in command.ends:
         lock = touched[name] if name in touched else registry.locks.get(name)
@@ -180,7 +183,7 @@ def _end(registry: Registry, command: EndLocks, term: int) -> tuple[Registry, Re
 
 
 def _next(registry: Registry, lock: Lock, at: float) -> Lock | None:
-    """Hand a lock to whoever is first in line; None: nobody is."""
+    """Pass the lock to the first waiter. Return None if the queue is empty."""
     if not lock.waiting:
         return None
     first, *others = lock.waiting
@@ -190,7 +193,7 @@ def _next(registry: Registry, lock: Lock, at: float) -> Lock | None:
 def _settle(
     registry: Registry, touched: Mapping[str, Lock | None], outcome: Outcome
 ) -> tuple[Registry, Reply]:
-    """Write locks down; a new holder, or none, takes a revision."""
+    """Store the changed locks. The revision increases only if a lock changes holder or is freed."""
     if not touched:
         return registry, Reply(outcome, registry.revision)
     new = registry.revision + 1
@@ -212,7 +215,7 @@ def _refuse(
 
 
 def held(name: str, lock: Lock) -> Refusal:
-    """Say that somebody else has it."""
+    """Build the refusal for a lock that another owner holds."""
     return Refusal(
         Code.LOCK_HELD,
         f"{name} is held by {lock.holder.owner}, with token {lock.token}",
@@ -221,7 +224,7 @@ def held(name: str, lock: Lock) -> Refusal:
 
 
 def lost(name: str, token: int, lock: Lock | None) -> Refusal:
-    """Say that a token is of no use any more."""
+    """Build the refusal for a fencing token that does not hold the lock."""
     now = f"{lock.holder.owner} holds it, with token {lock.token}" if lock else "nobody holds it"
     return Refusal(
         Code.LOCK_LOST,

@@ -1,8 +1,9 @@
-"""The replicated machine: one command in, the next registry and a reply out.
+"""
+The replicated state machine: applies a command and returns the next registry and a reply.
 
-It decides alone, from its own state and the command, and so alike on every member: no clock,
-no random source, no disk. What cannot be done is refused and leaves the registry as it was;
-no command raises.
+The result depends only on the state and the command, never on a clock, a random source or the disk,
+so it is the same on every member. An invalid command is refused and has no effect; no command
+raises an exception.
 """
 
 from __future__ import annotations
@@ -65,14 +66,14 @@ ENCODE = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
 def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry, Reply]:
     """
-    Apply one command; `term` is the one in which its entry came into the log.
+    Apply one command. `term` is the term of its log entry.
 
-    Returned is the same registry, not a copy, where nothing at all changed. With an idempotency
-    key the answer is remembered, a refusal too: a retry must not succeed where the first try was
-    told no, or a late duplicate could act after its sender gave up.
+    If nothing changed, the same registry object is returned. If the command has an idempotency key,
+    its result is recorded, even if it is a refusal. Otherwise a late duplicate of a refused command
+    could succeed after its sender had given up.
     """
     if registry.moved and not isinstance(command, MoveRegistry):
-        return registry, refuse_moved(registry)  # And not remembered: it may be repeated there.
+        return registry, refuse_moved(registry)  # Not recorded: it may be retried in the new store.
     if command.idempotency_key is None:
         return _apply_once(registry, command, term)
     key = command.answer_key
@@ -84,7 +85,7 @@ def apply(registry: Registry, command: Command, term: int = 0) -> tuple[Registry
         return (
             after,
             reply,
-        )  # Not remembered: repeated, it is refused again, and its key may be what is invalid.
+        )  # Not recorded: a retry is refused again anyway, and the key itself may be invalid.
     answers = registry.answers.with_answer(key, _answer(command, reply))
     return replace(after, answers=answers), reply
 
@@ -108,7 +109,7 @@ def _apply_once(registry: Registry, command: Command, term: int) -> tuple[Regist
 
 
 def _apply_apart(registry: Registry, command: Command, term: int) -> tuple[Registry, Reply] | None:
-    """Apply what is not about backends, or not about them alone; None for all else."""
+    """Apply a command that has a dedicated handler. Return None for any other command."""
     match command:
         case TakeLock() | ReleaseLock() | EndLocks():
             return apply_to_locks(registry, command, term)
@@ -165,7 +166,7 @@ def _put(draft: Draft, command: PutBackend, stamp: Changed) -> None:
         changed=before.changed if before else stamp,
         name=None if address == key else key,
         weight=1 if fields.weight is None else fields.weight,
-        # Unsaid, it is kept: registering again must not undo a drain.
+        # Keep the state unless specified, so that re-registering does not undo a drain.
         state=fields.state or (before.state if before else State.ACTIVE),
         backup=bool(fields.backup),
         source=Source.API,
@@ -173,7 +174,7 @@ def _put(draft: Draft, command: PutBackend, stamp: Changed) -> None:
         networks=command.networks,
     )
     if before is not None and fields.state is None:
-        # Its state is kept, and so is when that ends; all else is said for good.
+        # A temporary override of the state continues. The other fields become permanent.
         entry = replace(entry, until=before.until, back=before.back)
         entry = intents.settle(entry, ("weight", "backup"))
     draft.put(key, _leased(draft, entry, fields.ttl or 0.0))
@@ -182,10 +183,10 @@ def _put(draft: Draft, command: PutBackend, stamp: Changed) -> None:
 
 def _leased(draft: Draft, entry: BackendEntry, ttl: float) -> BackendEntry:
     """
-    Return it with a lease that begins now; without one where `ttl` is 0.
+    Return the backend with a new lease, or with no lease if `ttl` is 0.
 
-    It gets a number of its own though nothing else may change: what the leader has proposed
-    about the lease before must not end this one.
+    The lease gets a new generation even if nothing else changes, so that an expiry already proposed
+    for the previous lease cannot end this one.
     """
     if not ttl:
         return replace(entry, ttl=None, suspect=False, lease=0) if entry.ttl else entry
@@ -195,7 +196,7 @@ def _leased(draft: Draft, entry: BackendEntry, ttl: float) -> BackendEntry:
 def _edit(
     draft: Draft, key: str, fields: Fields | None, at: float, lasts: float | None = None
 ) -> None:
-    """Change or remove one backend that must be there."""
+    """Change an existing backend, or remove it if `fields` is None."""
     before = _present(draft, key)
     if fields is None:
         draft.put(key, None)
@@ -244,7 +245,7 @@ def _present(draft: Draft, key: str) -> BackendEntry:
 
 
 def _require_address(key: str, address: str) -> None:
-    """A backend is known by its name, or else by its address and no other."""
+    """Require that a backend's key is either a name with a separate address, or its address."""
     if not is_name(key) and address != key:
         raise JudgedError(
             Code.INVALID,
@@ -261,14 +262,14 @@ def _require_address(key: str, address: str) -> None:
 
 def _take_file(draft: Draft, command: ApplyFile, stamp: Changed) -> None:
     if command.said is None:
-        return  # The file only names the upstream.
+        return  # The file declares the upstream without listing backends.
     remembered = None if command.remembered is None else said_by_key(command.remembered)
     speech = file_view.Speech(said_by_key(command.said), command.version, stamp)
     draft.take(file_view.judge(draft.view, remembered, speech), stamp)
 
 
 def _expire(registry: Registry, command: ExpireLeases, term: int) -> list[Draft]:
-    """What is due by the clock of a leader that leads no more is not due any more."""
+    """Expire leases, unless the command was proposed by the leader of a different term."""
     if command.term != term:
         return []
     due: dict[str, list[tuple[str, int]]] = {}
@@ -292,7 +293,7 @@ def _expire(registry: Registry, command: ExpireLeases, term: int) -> list[Draft]
 
 
 def _end_intents(registry: Registry, command: EndIntents) -> Iterator[Draft]:
-    """What would leave an upstream without an active backend stays, for good."""
+    """Revert overrides. One becomes permanent if reverting would leave no active backend."""
     due: dict[str, list[tuple[str, float]]] = {}
     for name, key, until in command.due:
         due.setdefault(name, []).append((key, until))
@@ -304,7 +305,7 @@ def _end_intents(registry: Registry, command: EndIntents) -> Iterator[Draft]:
             entry = draft.before.backends.get(key)
             if entry is not None and entry.until == until:
                 draft.put(key, intents.end(entry))
-                if not any(draft.active()) and draft.loses_any():  # The first is soon found.
+                if not any(draft.active()) and draft.loses_any():  # `any` usually stops early.
                     draft.put(key, intents.settle(entry, entry.back))
         yield draft
 
@@ -314,7 +315,7 @@ def _restore(registry: Registry, command: Restore) -> tuple[Registry, Reply]:
     after, reply = _settle(base, command, drafts, gone)
     if base is registry:
         return after, reply
-    # Perhaps no backend changed, but something else has, or may have since the backup.
+    # Even if no backend changed, other state has, or may have changed since the backup.
     revision = base.revision + 1
     after = replace(after, revision=revision)
     if not is_ours(registry, content):
@@ -325,9 +326,9 @@ def _restore(registry: Registry, command: Restore) -> tuple[Registry, Reply]:
 def _settle(
     registry: Registry, command: Command, drafts: list[Draft], gone: Sequence[str] = ()
 ) -> tuple[Registry, Reply]:
-    """Judge the end state, then make it the registry's in one revision; `gone`: upstreams."""
+    """Validate the drafts and commit them in one revision. `gone` lists removed upstreams."""
     require_room(registry, drafts, gone)
-    if not isinstance(command, ExpireLeases | EndIntents):  # Those have guards of their own.
+    if not isinstance(command, ExpireLeases | EndIntents):  # These have their own guards.
         for draft in drafts:
             if not command.force:
                 require_enough(draft, command.active_min)
@@ -378,12 +379,12 @@ def _outcome(command: Command, new: bool, changes: tuple[BackendChange, ...]) ->
 
 
 def _require_match(command: Command, upstream: UpstreamEntry, key: str | None) -> None:
-    """Hold `if_match` against the upstream's revision and, where one is meant, the backend's."""
+    """Check `if_match` against the upstream's revision and, given a `key`, the backend's."""
     if command.if_match is None:
         return
     entry = None if key is None else upstream.backends.get(key)
     if entry is None and not isinstance(command, PutBackend | PatchUpstream):
-        return  # It is answered that there is no such backend.
+        return  # The caller reports that the backend does not exist.
     if command.if_match == "*":
         if key is None or entry is not None:
             return
@@ -472,7 +473,7 @@ def _answer_again(registry: Registry, command: Command, answer: RecordedAnswer) 
     if answer.backend:
         backend = from_plain(BackendEntry, json.loads(answer.backend))
     elif upstream is not None and isinstance(command, PutBackend | PatchBackend | RenewLease):
-        backend = upstream.backends.get(command.key)  # A large one is shown as it is by now.
+        backend = upstream.backends.get(command.key)  # Too large to record: use its current state.
     return Reply(
         Outcome(answer.outcome),
         answer.revision,

@@ -1,7 +1,8 @@
-"""Who the members are, by name and address: what a change of members does to the registry.
+"""
+Records the names and addresses of cluster members in the registry.
 
-Whether a change makes sense is judged by `lb.raft.members`, which counts votes by it. Here it
-is only written down, for people and for those that must find each other.
+`lb.raft.members` validates membership changes and uses them to count votes. This module only
+records them, for operators and for members that need each other's addresses.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from lb.registry.state import Registry
 from lb.registry.values import REMOVED_MAX, By, Changed, Member
 from lb.registry.wire import UnknownCommandError
 
-NOTE_LENGTH_MAX = 200  # Of a note that goes with a change: its entry has little room.
+NOTE_LENGTH_MAX = 200  # Notes are truncated because a membership entry has a small size limit.
 
 
 def encode_member(name: str, address: str, by: By, at: float) -> bytes:
-    """Make the context of a change. Only `add` needs name and address."""
+    """Encode the `context` of a membership change. Only "add" needs a name and an address."""
     cut = replace(by, note=by.note[:NOTE_LENGTH_MAX])
     plain = {"name": name, "address": address, "by": to_plain(cut), "at": at}
     return json.dumps(plain, separators=(",", ":")).encode()
@@ -26,9 +27,10 @@ def encode_member(name: str, address: str, by: By, at: float) -> bytes:
 
 def change_member(registry: Registry, what: str, member: int, context: bytes) -> Registry:
     """
-    Return the registry after a change: `add`, `promote` or `remove`. It takes one revision.
+    Apply a membership change ("add", "promote" or "remove") in one revision.
 
-    UnknownCommandError: a change, or a context, that this version does not know.
+    Raises:
+        UnknownCommandError: This version does not understand the change or its context.
     """
     name, address, stamp = _read(context, registry.revision + 1)
     members, removed = dict(registry.members), registry.removed
@@ -47,12 +49,12 @@ def change_member(registry: Registry, what: str, member: int, context: bytes) ->
 
 
 def made_by(context: bytes) -> Changed:
-    """Say by whom a change was made, and when; of one who was removed nothing else tells."""
+    """Return the author and time of a change. For a removal, this is the only record of them."""
     return _read(context, 0)[2]
 
 
 def member_named(registry: Registry, name: str) -> Member | None:
-    """Return the member of this name; of several, the one that came last."""
+    """Return the most recently added member with this name, or None."""
     named = [member for member in registry.members.values() if member.name == name]
     return named[-1] if named else None
 

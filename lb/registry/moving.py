@@ -1,4 +1,4 @@
-"""A registry that moves to where another log is kept: from then on it is written to there."""
+"""Store migration: marks a registry as moved, after which writes must go to the new store."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PLACE_LENGTH_MAX = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MoveRegistry(Command):
-    """Take no more writes here, as all goes on in `to`; empty: it stays here after all."""
+    """Reject further writes because the registry has moved to `to`. An empty `to` undoes this."""
 
     kind: ClassVar[str] = "move-registry"
     about_upstream: ClassVar[bool] = False
@@ -24,7 +24,7 @@ class MoveRegistry(Command):
 
 
 def move(registry: Registry, command: MoveRegistry) -> tuple[Registry, Reply]:
-    """Apply one command."""
+    """Apply a `MoveRegistry` command."""
     if not is_text(command.to, PLACE_LENGTH_MAX):
         refusal = Refusal(Code.INVALID, "the migration destination is not valid")
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
@@ -35,7 +35,7 @@ def move(registry: Registry, command: MoveRegistry) -> tuple[Registry, Reply]:
 
 
 def refuse_moved(registry: Registry) -> Reply:
-    """Refuse whatever would be written to a registry that has moved."""
+    """Build the reply that refuses a write to a registry that has moved."""
     refusal = Refusal(
         Code.MOVED,
         f"the registry has moved to {registry.moved}",

@@ -1,8 +1,9 @@
-"""Values as JSON can hold them, and back: by the fields of their classes.
+"""
+Converts dataclasses to and from JSON-compatible ("plain") values, using their type hints.
 
-What has its default is left out. So a field that comes later, with a default, changes neither how
-older values are read nor how they are written, and two versions give the same state the same hash.
-No default may ever change, and no field its name: `tests/registry/recorded.json` holds them.
+Fields that have their default value are omitted. Adding a field with a default therefore does not
+change how older values are read or written, and different versions compute the same hash for the
+same state. Defaults and field names must never change; `tests/registry/recorded.json` pins them.
 """
 
 from __future__ import annotations
@@ -17,24 +18,28 @@ from typing import Annotated, Any, Literal, TypeVar, cast, get_args, get_origin,
 
 Plain = dict[str, Any]
 Turn = Callable[[Any], Any]
-Turns = tuple[Turn | None, Turn | None]  # How to write a value, and to read it; None: as it is.
+Turns = tuple[Turn | None, Turn | None]  # (encoder, decoder); None means no conversion.
 T = TypeVar("T")
 
 
 def to_plain(value: Any) -> Plain:
-    """Return its fields by name, but for those that have their default."""
+    """Convert a dataclass instance to a dict, omitting fields that have their default value."""
     kind: Any = type(value)
     return cast(Plain, _writer(kind, whole=False)(value))
 
 
 def whole_plain(value: Any) -> Plain:
-    """Return all of its fields, for those who look at it from outside."""
+    """Convert a dataclass instance to a dict with all of its fields, for external consumers."""
     kind: Any = type(value)
     return cast(Plain, _writer(kind, whole=True)(value))
 
 
 def from_plain(kind: type[T], plain: Plain) -> T:
-    """Read what `to_plain` wrote; KeyError, TypeError, ValueError, AttributeError if it did not."""
+    """
+    Build an instance of `kind` from the result of `to_plain`.
+
+    Malformed input raises KeyError, TypeError, ValueError or AttributeError.
+    """
     return cast(T, _reader(cast(Any, kind))(plain))
 
 
@@ -76,7 +81,7 @@ def _reader(kind: type) -> Turn:
 
 
 def _fields(kind: type, *, whole: bool) -> list[tuple[str, Any, Turns]]:
-    """Return each field's name, its default, and how it is written and read."""
+    """Return the name, default value and (encoder, decoder) of each field."""
     hints = get_type_hints(kind, include_extras=True)
     found = []
     for each in fields(kind):
@@ -97,7 +102,7 @@ def _turns(hint: Any, whole: bool) -> Turns:
         return _writer(cast(type, hint), whole=whole), _reader(cast(type, hint))
     if hasattr(hint, "from_plain"):
         return hint.to_plain, hint.from_plain
-    is_word = isinstance(hint, type) and issubclass(hint, StrEnum)  # JSON has it as a text.
+    is_word = isinstance(hint, type) and issubclass(hint, StrEnum)  # Serialised as a string.
     return None, hint if is_word else None
 
 
@@ -105,7 +110,7 @@ def _turns_of_mapping(hint: Any, whole: bool) -> Turns:
     if get_origin(hint) is Mapping:
         write, read = _turns(get_args(hint)[1], whole)
         return write and _by_key(write), _by_key(read) if read else dict
-    mapping, name = get_args(hint)  # By what its values know themselves: a list of them will do.
+    mapping, name = get_args(hint)  # Keyed by an attribute of its values, so stored as a list.
     one, key = get_args(mapping)[1], attrgetter(name)
     write, read = _writer(one, whole=whole), _reader(one)
     return (

@@ -1,4 +1,4 @@
-"""Kept answers that nobody may give any more: of what was asked for before, on all instances."""
+"""Cache purges, which invalidate responses to earlier requests on all instances."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
 from lb.registry.state import Registry
 from lb.registry.values import Purge
 
-TAGS_MAX = 100  # Of one write.
+TAGS_MAX = 100  # Per command.
 TAG_LENGTH_MAX = 256
 PATH_LENGTH_MAX = 1_024
-_TAG = re.compile(r"[ -~]+")  # What a header can hold whose spelling is not in doubt.
+_TAG = re.compile(r"[ -~]+")  # Printable ASCII, whose encoding in a header is unambiguous.
 _PATH = re.compile(r"=?/[!-~]*")
 _HOST = re.compile(r"[a-z0-9_.:*\[\]-]*")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PurgeCache(Command):
-    """Void kept answers that have one of these tags, and fit all else that is said."""
+    """Invalidate cached responses that have any of `tags` and match all other given filters."""
 
     kind: ClassVar[str] = "purge-cache"
     needs_level: ClassVar[int] = 2
@@ -36,7 +36,7 @@ class PurgeCache(Command):
 
 
 def purge_cache(registry: Registry, command: PurgeCache) -> tuple[Registry, Reply]:
-    """Apply one command. The same purge again takes the place of the one before."""
+    """Apply a `PurgeCache` command. A purge replaces any earlier one with the same scope."""
     if refusal := check_purge(command):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     revision = registry.revision + 1
@@ -51,14 +51,14 @@ def purge_cache(registry: Registry, command: PurgeCache) -> tuple[Registry, Repl
 
 
 def in_words(command: PurgeCache) -> str:
-    """Say which answers are meant."""
+    """Describe the purge's filters in human-readable form."""
     tags = f"tag {' or '.join(command.tags)}" if command.tags else ""
     said = {"host": command.host, "path": command.path, "route": command.route}
     return ", ".join(filter(None, (tags, *(f"{key} {text}" for key, text in said.items() if text))))
 
 
 def check_purge(command: PurgeCache) -> Refusal | None:
-    """Return why nothing can be purged so, or None."""
+    """Validate a purge. Return a refusal, or None if valid."""
     tags, host, path, route = command.tags, command.host, command.path, command.route
     if not (tags or host or path or route):
         hint = 'specify a tag, host, path or route; to purge everything, use the path "/"'

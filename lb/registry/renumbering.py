@@ -1,8 +1,9 @@
-"""Revisions are never given twice, though a registry may be an older one than it was.
+"""
+Bumps the revision after a rollback to an older state, so that revisions are never reused.
 
-An ETag and a lock's fencing token are revisions. Whoever goes on from a backup, an image or what
-one survivor knows can't tell which revisions were given since. So it goes on far above, and by how
-much hangs on the clock: two that go on from the same state give different ones.
+ETags and fencing tokens are revisions. A cluster that resumes from a backup, a disk image or a
+single survivor cannot know which revisions were issued since, so it skips far ahead. The distance
+depends on the time, so two recoveries from the same state issue different revisions.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from lb.registry.state import Registry
 from lb.registry.values import UpstreamEntry
 
 LEAP = 1_000_000
-PER_SECOND = 1_000  # As many revisions a group may have given; none gives so many for long.
+PER_SECOND = 1_000  # Assumed upper bound on a cluster's sustained rate of revisions.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Renumber(Command):
-    """Go on far above `told`, the newest revision that anybody remembers; no ETag holds then."""
+    """Bump the revision well past `told`, the highest one known. This invalidates all ETags."""
 
     kind: ClassVar[str] = "renumber"
     about_upstream: ClassVar[bool] = False
@@ -31,13 +32,13 @@ class Renumber(Command):
 
 
 def beyond(registry: Registry, at: float, told: int = 0) -> int:
-    """Return a revision that nobody was given, as of a time, after this state was the newest."""
+    """Return a revision above any issued between this state and wall-clock time `at`."""
     since = max(0.0, at - max(_times(registry), default=at))
     return max(registry.revision, told) + LEAP + int(since * PER_SECOND)
 
 
 def _times(registry: Registry) -> Iterator[float]:
-    """Yield when parts of it were changed: it is no older than the newest of them."""
+    """Yield the modification times in the state, which is at least as recent as the latest."""
     for upstream in registry.upstreams.values():
         yield from (entry.changed.at for entry in upstream.backends.values())
         if upstream.view is not None:
@@ -49,13 +50,13 @@ def _times(registry: Registry) -> Iterator[float]:
 
 
 def renumber(registry: Registry, command: Renumber) -> tuple[Registry, Reply]:
-    """Apply one command."""
+    """Apply a `Renumber` command."""
     revision = beyond(registry, command.at, command.told)
     return stamped_anew(registry, revision), Reply(Outcome.CHANGED, revision)
 
 
 def stamped_anew(registry: Registry, revision: int) -> Registry:
-    """Return it with that revision on all that has an ETag: none of before holds any more."""
+    """Set `revision` on the registry and everything with an ETag, invalidating older ETags."""
 
     def restamp(upstream: UpstreamEntry) -> UpstreamEntry:
         backends = {

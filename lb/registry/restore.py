@@ -1,12 +1,13 @@
-"""Contents back from a backup: what a registry must become.
+"""
+Restores the contents of a registry from a backup.
 
-Upstreams, their backends and how routes are shared out become what the backup says. Clients that
-it has as blocked are blocked again, beside those that are now. Rollouts come back where there is
-none, as after all disks were lost. All else is about who agrees, and not what on: it stays.
+Upstreams, backends and traffic splits are replaced by those in the backup. Its client blocks are
+added to the current ones. Rollouts are restored only if the registry has none, as after the loss of
+all disks. The remaining state concerns the cluster itself and is preserved.
 
-What is as the backup has it stays as it is, with its revision. All else is stamped with that of
-the restore, which is far above all that may have been given since; see `renumbering`. Leases
-begin anew, and nobody is suspect.
+Items that already match the backup keep their revision. The others get the revision of the restore,
+which is higher than any that may have been issued since (see `renumbering`). Restored backends get
+new leases and are not suspect.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ from lb.registry.values import (
     View,
 )
 
-# Kinds that stay; an entry has only so much room.
+# These fields are never restored, so they are omitted to keep the log entry small.
 UNNEEDED = ("answers", "locks", "purges", "removed")
 
 
 def needed_of(backup: dict[str, Any]) -> dict[str, Any]:
-    """Return what of a backup a `Restore` has to say."""
+    """Return the parts of a backup that a `Restore` command needs."""
     return {kind: value for kind, value in backup.items() if kind not in UNNEEDED}
 
 
@@ -47,9 +48,15 @@ def restore(
     registry: Registry, command: Restore
 ) -> tuple[Registry, list[Draft], list[str], Registry]:
     """
-    Return the registry but for its upstreams; a draft of each; those to forget; and the backup.
+    Validate a backup and stage its restoration.
 
-    It is the same registry where the backup says nothing else and nothing newer than it has.
+    Returns:
+        The registry with everything except upstreams restored, a draft for each upstream in the
+            backup, the names of the upstreams to remove, and the parsed backup. The first item is
+            `registry` itself if the backup is from its own history and changes nothing.
+
+    Raises:
+        JudgedError: The backup is invalid or exceeds a limit.
     """
     content = _read(command.content, registry.level)
     revision = beyond(content, command.at, registry.revision)
@@ -75,7 +82,7 @@ def restore(
 
 
 def is_ours(registry: Registry, content: Registry) -> bool:
-    """Whether a backup is of what a registry was before, so that their revisions are of one row."""
+    """Whether the backup is an earlier state of this registry, with comparable revisions."""
     return content.id == registry.id and content.revision <= registry.revision
 
 
@@ -99,7 +106,7 @@ def _blocks(registry: Registry, content: Registry, stamp: Changed) -> dict[str, 
 
 
 def _rollouts(content: Registry) -> tuple[Rollout, ...]:
-    """What was being voted on is over: those who were to vote may not be there."""
+    """Return the backup's rollouts except those still voting, whose voters may be gone."""
     return tuple(each for each in content.rollouts if each.stage is not Stage.VOTING)
 
 
@@ -152,7 +159,7 @@ def _read(plain: Any, level: int) -> Registry:
 
 
 def _check_others(content: Registry) -> None:
-    """Look at what is not about upstreams."""
+    """Validate the backup's traffic splits and client blocks."""
     splits = (check_shares(route, split.shares) for route, split in content.splits.items())
     blocks = (
         check_block(client, max(0.0, block.until - block.changed.at))

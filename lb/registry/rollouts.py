@@ -1,14 +1,14 @@
-"""Rollouts: one config for all instances, in two phases and without a coordinator.
+"""
+Config rollouts: atomically applies one config to all instances, without a coordinator.
 
-Two-phase commit asks everybody, then tells everybody what came of it; who dies in between, after
-a yes, leaves the others waiting. Here, as in Paxos Commit (Gray and Lamport, "Consensus on
-Transaction Commit", 2006), each vote is itself agreed on: it is an entry of the log, and the
-outcome is what the votes make of it, alike on every member. Nobody has to be asked for it, so
-nobody's death keeps it from the others. Who never votes is waited for until the deadline, which
-is an entry as well: whichever of the two comes first in the log, holds.
+Classic two-phase commit blocks if the coordinator fails between collecting the votes and announcing
+the outcome. Here, as in Paxos Commit (Gray and Lamport, "Consensus on Transaction Commit", 2006),
+each vote is a log entry, and every member derives the same outcome from the votes. No single
+failure can therefore withhold the outcome. A missing vote is awaited until the deadline, which is
+also a log entry; whichever comes first in the log wins.
 
-The last yes brings the config in force and moves the file's view of all upstreams, in one
-revision. What it took the place of is kept, for whoever takes it back.
+The last yes vote activates the config and updates the last-applied backend lists of all its
+upstreams in one revision. The state that it replaces is retained for rollback.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from lb.registry.values import (
     said_by_key,
 )
 
-VOTE_SECONDS_MAX = 20.0  # For all to have voted.
-CONFIG_BYTES_MAX = 1024 * 1024  # A config file has as much.
-NAME_LENGTH_MAX = 255  # Of the file's.
+VOTE_SECONDS_MAX = 20.0  # Deadline for all votes.
+CONFIG_BYTES_MAX = 1024 * 1024  # The same as the limit for a config file.
+NAME_LENGTH_MAX = 255  # Applies to the file name.
 REASON_LENGTH_MAX = 4_000
-CONFIRM_MIN = 1.0  # Seconds: who confirms has to see something first.
+CONFIRM_MIN = 1.0  # Seconds. The operator needs time to see the effect before confirming.
 CONFIRM_MAX = 86_400.0
 VOTERS_MAX = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OfferRollout(Command):
-    """Have all `voters` look at a config, and vote on it; see above."""
+    """Start a rollout by asking all `voters` to validate a config and vote on it."""
 
     kind: ClassVar[str] = "offer-rollout"
     about_upstream: ClassVar[bool] = False
@@ -63,10 +63,10 @@ class OfferRollout(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoteOnRollout(Command):
     """
-    What `by.member` says to a rollout: `no` is its reason, empty for a yes.
+    The vote of `by.member` on a rollout. `no` is the reason for rejection, or empty for yes.
 
-    `digest` names the lists of backends that it reads in the config. Whoever offered the rollout
-    brings the lists themselves, as `says`.
+    `digest` is the digest of the backend lists that the voter parsed from the config. The instance
+    that offered the rollout also supplies the lists themselves in `says`.
     """
 
     kind: ClassVar[str] = "vote-on-rollout"
@@ -81,7 +81,7 @@ class VoteOnRollout(Command):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndRollout(Command):
-    """What an operator wants of a rollout: `confirm`, `rollback` or `release`."""
+    """An operator's action on a rollout. `how` is "confirm", "rollback" or "release"."""
 
     kind: ClassVar[str] = "end-rollout"
     about_upstream: ClassVar[bool] = False
@@ -94,9 +94,9 @@ class EndRollout(Command):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpireRollout(Command):
     """
-    A rollout's time is up. Proposed by the leader of `term`, and never passed on.
+    Time out a rollout. The leader of `term` proposes this command, and it is never forwarded.
 
-    `stage` is the one that took too long: by now the rollout may have come further.
+    `stage` is the stage that timed out. The command is ignored if the rollout has since left it.
     """
 
     kind: ClassVar[str] = "expire-rollout"
@@ -113,7 +113,7 @@ RolloutCommand = OfferRollout | VoteOnRollout | EndRollout | ExpireRollout
 
 
 def apply_rollout(registry: Registry, command: RolloutCommand, term: int) -> tuple[Registry, Reply]:
-    """Apply one command. RefusedError: it makes no sense, or not as things stand."""
+    """Apply a rollout command. Raise `JudgedError` if it is invalid or not currently allowed."""
     stamp = Changed(command.by, registry.revision + 1, command.at)
     match command:
         case OfferRollout():
@@ -155,11 +155,11 @@ def _offer(registry: Registry, command: OfferRollout, stamp: Changed) -> Rollout
 
 
 def _vote(registry: Registry, command: VoteOnRollout, stamp: Changed) -> tuple[Registry, Reply]:
-    """Take a vote in; the last yes, and the first no, decide."""
+    """Record a vote. The first no aborts the rollout, and the last yes commits it."""
     _check_vote(command)
     rollout, voter = _known(registry, command.rollout), command.by.member
     if rollout.stage is not Stage.VOTING or rollout.votes.get(voter) is not None:
-        return _unchanged(registry)  # Decided without it, or it is told again.
+        return _unchanged(registry)  # The rollout is already decided, or this is a duplicate vote.
     if voter not in rollout.votes:
         raise JudgedError(Code.INVALID, f"{voter} is not a voter for {name_of(rollout)}")
     if command.says is None and not command.no and voter == rollout.offered.by.member:
@@ -182,7 +182,7 @@ def _vote(registry: Registry, command: VoteOnRollout, stamp: Changed) -> tuple[R
 
 
 def _commit(registry: Registry, rollout: Rollout, stamp: Changed) -> tuple[Registry, Reply]:
-    """Bring it in force, its backends included; RefusedError if it can't be."""
+    """Activate the rollout and apply its backends. Raise `JudgedError` if that is not possible."""
     says = rollout.says
     assert says is not None, "without them its offerer has not voted"
     digest = says.digest()
@@ -207,7 +207,7 @@ def _commit(registry: Registry, rollout: Rollout, stamp: Changed) -> tuple[Regis
         rollout,
         over=before.id
         if before
-        else 0,  # What was in force at the offer may have been released since.
+        else 0,  # The rollout that was active at the offer may have been released since.
         stage=Stage.UNCONFIRMED if rollout.confirm_within else Stage.IN_FORCE,
         since=stamp,
         says=None,
@@ -219,7 +219,7 @@ def _commit(registry: Registry, rollout: Rollout, stamp: Changed) -> tuple[Regis
 
 
 def _undo_of(draft: Draft) -> Undo | None:
-    """Keep what a draft changes by its view."""
+    """Return the data needed to roll back a draft, or None if its view is unchanged."""
     view = draft.before.view
     if view is draft.view:
         return None
@@ -255,7 +255,7 @@ def _end(registry: Registry, command: EndRollout, stamp: Changed) -> tuple[Regis
 def _expire(
     registry: Registry, command: ExpireRollout, term: int, stamp: Changed
 ) -> tuple[Registry, Reply]:
-    """End what took too long, by the clock of a leader that still leads."""
+    """Abort or revert a rollout that timed out, unless the term or stage has changed."""
     rollout = registry.rollout(command.rollout)
     if command.term != term or rollout is None or rollout.stage is not command.stage:
         return _unchanged(registry)
@@ -272,10 +272,10 @@ def _revert(
     registry: Registry, rollout: Rollout, stamp: Changed, why: str
 ) -> tuple[Registry, Reply]:
     """
-    Go back to what was in force before. It was good then, so nobody votes and nothing refuses it.
+    Roll back to the previous config. It was valid before, so no vote or guard applies.
 
-    Backends become what they were where this rollout changed them; their state stays, which is
-    a person's intent, and so does what nobody but the API has written.
+    Backend changes made by this rollout are reverted. Backend states, which operators set, are
+    preserved, and so is anything that was written only through the API.
     """
     before = registry.rollout(rollout.over)
     if rollout.over and (before is None or not before.config):
@@ -307,17 +307,17 @@ def _undone(registry: Registry, name: str, undo: Undo, stamp: Changed) -> Draft:
         if now is not None and was is not None:
             draft.put(key, _as_it_was(was, draft.before.backends.get(key), stamp))
     if undo.said is None:
-        draft.view = None  # The next file that speaks of it is the first.
+        draft.view = None  # The next file that lists this upstream's backends counts as the first.
     return draft
 
 
 def _as_it_was(was: BackendEntry, now: BackendEntry | None, stamp: Changed) -> BackendEntry:
-    if now is None:  # It was removed meanwhile, and its lease with it.
+    if now is None:  # The backend has been removed, and its lease with it.
         return replace(was, changed=stamp, ttl=None, suspect=False, lease=0)
     return replace(now, address=was.address, weight=was.weight, backup=was.backup)
 
 
-# Whether it makes sense by itself
+# Stateless validation
 
 
 def _check_offer(command: OfferRollout) -> None:
@@ -352,13 +352,13 @@ def _require(kept: bool, rule: str) -> None:
         raise JudgedError(Code.INVALID, rule)
 
 
-# Writing it down
+# State updates
 
 
 def _noted(
     registry: Registry, rollout: Rollout | None, stamp: Changed, drafts: Iterable[Draft] = ()
 ) -> tuple[Registry, Reply]:
-    """Return the registry with a rollout as it is now, and with what it did, in one revision."""
+    """Store the updated rollout and its backend changes in one revision."""
     changes: list[BackendChange] = []
     upstreams: dict[str, UpstreamEntry] = {}
     for draft in drafts:
@@ -383,7 +383,7 @@ def _put(registry: Registry, rollout: Rollout) -> Registry:
 
 
 def _tidied(rollouts: tuple[Rollout, ...]) -> tuple[Rollout, ...]:
-    """Forget the oldest, and the texts that nobody can go back to."""
+    """Drop the oldest rollouts, and the configs that are no longer needed for rollback."""
     needed = {each.id for each in rollouts if each.is_active or each.stage is Stage.VOTING}
     needed |= {each.over for each in rollouts if each.is_active}
     surplus = len(rollouts) - ROLLOUTS_MAX
@@ -416,16 +416,17 @@ def _unchanged(registry: Registry) -> tuple[Registry, Reply]:
 
 def unsettled(registry: Registry, goes_by: int, failed: int | None) -> int | None:
     """
-    Return the rollout that an instance has yet to go by, 0 for its own file; None: it does.
+    Return the rollout that an instance must switch to, 0 for its own file, or None if current.
 
-    `failed` is one that it could not take: that one is not tried again, and the next one is.
+    `goes_by` is the rollout that the instance uses now. `failed` is one that it failed to load,
+    which is not retried, although a later rollout is tried.
     """
     wanted = registry.in_force.id if registry.in_force else 0
     return None if wanted in (goes_by, failed) else wanted
 
 
 def about_rollout(command: Command, registry: Registry) -> Rollout | None:
-    """Return the rollout that a command was about, as it is after it; None if it was about none."""
+    """Return the rollout that a command affected, or None. `registry` is the state after it."""
     match command:
         case OfferRollout():
             return registry.rollout(registry.revision)
@@ -436,7 +437,7 @@ def about_rollout(command: Command, registry: Registry) -> Rollout | None:
 
 
 def name_of(rollout: Rollout) -> str:
-    """Name a rollout to a person: what, and whose."""
+    """Describe a rollout for messages, with its ID, file name and author."""
     by = rollout.offered.by
     whose = f"{by.token} on {by.member}" if by.token else by.member
     return f"rollout {rollout.id} ({rollout.name}, by {whose})"

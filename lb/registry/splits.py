@@ -1,4 +1,4 @@
-"""How a route's requests are shared out, where that was set live instead of in the file."""
+"""Traffic splits that are set at runtime and override a route's split in the config file."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from lb.registry.state import Registry
 from lb.registry.values import Changed, Split
 
 SPLITS_MAX = 4_096
-SHARES_MAX = 64  # Of one route.
-ROUNDING = 1e-6  # By so much shares may miss the whole.
+SHARES_MAX = 64  # Per route.
+ROUNDING = 1e-6  # Tolerance when checking that the shares sum to 1.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetSplit(Command):
-    """Share a route's requests out among upstreams; no shares: as the file says again."""
+    """Split a route's traffic among upstreams. Empty `shares` reverts to the config file."""
 
     kind: ClassVar[str] = "set-split"
     about_upstream: ClassVar[bool] = False
@@ -29,7 +29,7 @@ class SetSplit(Command):
 
 
 def set_split(registry: Registry, command: SetSplit) -> tuple[Registry, Reply]:
-    """Apply one command."""
+    """Apply a `SetSplit` command."""
     route, before = command.route, registry.splits.get(command.route)
     if refusal := _check_match(command, before) or check_shares(route, command.shares):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
@@ -59,7 +59,7 @@ def _check_match(command: SetSplit, before: Split | None) -> Refusal | None:
 
 
 def check_shares(route: str, said: Sequence[tuple[str, float]]) -> Refusal | None:
-    """Return why a route can't be shared out so, or None."""
+    """Validate (upstream, fraction) pairs for a route. Return a refusal, or None if valid."""
     names = [name for name, _ in said]
     shares = [share for _, share in said]
     if not is_name(route) or not all(map(is_name, names)):

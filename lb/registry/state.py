@@ -1,4 +1,4 @@
-"""The registry itself: all that members agree on, its plain form, and a name for the whole."""
+"""The `Registry` class, which holds all replicated state, with its JSON form and state hash."""
 
 from __future__ import annotations
 
@@ -24,23 +24,22 @@ from lb.registry.values import (
     encode,
 )
 
-PIECE_LEVELS = 4  # As deep as to one backend of an upstream.
+PIECE_LEVELS = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 
 
 @dataclass(frozen=True, slots=True)
 class Registry:
     """
-    The replicated state. `lb.registry.apply` makes the next one; nothing changes in place.
+    The immutable replicated state. `lb.registry.apply` returns the next version.
 
-    `revision` grows by one with each command that changed an upstream or a backend, or who holds
-    a lock, and with each change of members. The file's view, the remembered answers, leases that
-    begin anew and who waits for a lock move without it.
-
-    `granted` counts the leases that were ever granted, and so numbers them.
-    `rollouts` are the newest, in the order of their offers; of those at most one is being voted
-    on and at most one in force.
-    `removed` holds ids of members that left, the newest last, at most `REMOVED_MAX`. `level` is
-    the feature level: what a member must know to be one.
+    Attributes:
+        revision: Increases by one for each change to an upstream, a backend, a lock holder or the
+            membership. Changes to the last-applied config, idempotency results, lease renewals and
+            lock queues do not increase it.
+        removed: The IDs of the last `REMOVED_MAX` removed members, newest last.
+        level: The feature level that every member must support.
+        granted: The number of leases ever granted, used as the lease generation counter.
+        rollouts: Recent rollouts in offer order. At most one is voting and at most one is active.
     """
 
     id: str
@@ -54,28 +53,29 @@ class Registry:
     locks: Mapping[str, Lock] = field(default_factory=dict)
     rollouts: tuple[Rollout, ...] = ()
     splits: Mapping[str, Split] = field(default_factory=dict)  # By route.
-    blocks: Mapping[str, Block] = field(default_factory=dict)  # By client; some may be over.
-    purges: tuple[Purge, ...] = ()  # Of each scope the last, the newest last.
-    election: ElectionRule = "raft"  # Settled when the group is founded.
-    moved: str = ""  # Where it is written to instead; see `moving`.
+    # By client; may include expired ones.
+    blocks: Mapping[str, Block] = field(default_factory=dict)
+    purges: tuple[Purge, ...] = ()  # The latest purge of each scope, newest last.
+    election: ElectionRule = "raft"  # Initially set when the cluster is bootstrapped.
+    moved: str = ""  # The store that the registry has moved to; see `moving`.
 
     def rollout(self, id_: int) -> Rollout | None:
-        """Return a rollout by its id; None if there is none, or it is forgotten."""
+        """Return the rollout with this ID, or None if it is unknown or no longer retained."""
         return next((each for each in self.rollouts if each.id == id_), None)
 
     @property
     def voting(self) -> Rollout | None:
-        """The rollout that is being voted on."""
+        """The rollout that is being voted on, if any."""
         return next((each for each in self.rollouts if each.stage is Stage.VOTING), None)
 
     @property
     def in_force(self) -> Rollout | None:
-        """The rollout that all instances go by; None: each goes by its own file."""
+        """The active rollout, or None if each instance uses its own config file."""
         return next((each for each in self.rollouts if each.is_active), None)
 
 
 def registry_from_plain(plain: Plain) -> Registry:
-    """Read what `to_plain` wrote of one; ValueError if it needs a newer version."""
+    """Build a registry from its JSON form. Raise ValueError if it needs a newer version."""
     if (level := plain.get("level", 1)) > LEVEL:
         raise ValueError(
             f"the registry has feature level {level}, but this version supports up to {LEVEL}"
@@ -85,10 +85,10 @@ def registry_from_plain(plain: Plain) -> Registry:
 
 def state_hash(registry: Registry) -> str:
     """
-    A name for the whole state: members that applied the same commands have the same one.
+    Return a hash of the whole state, equal on all members that applied the same commands.
 
-    It is the digest of the plain form, taken piece by piece: made as one, that would hold up
-    the other threads of a process for as long as it takes.
+    The JSON form is hashed in chunks, because serialising it in one call would block the process's
+    other threads for the duration.
     """
     plain = to_plain(replace(registry, answers=Answers()))
     if registry.answers:
@@ -97,7 +97,7 @@ def state_hash(registry: Registry) -> str:
 
 
 def _pieces(plain: Any, levels: int) -> Iterator[str]:
-    """Yield the text that `digest` takes: what lies deeper than so many levels in one piece."""
+    """Yield the JSON that `digest` hashes, split into chunks down to a depth of `levels`."""
     if isinstance(plain, Answers):
         yield from plain.pieces()
         return

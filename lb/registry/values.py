@@ -1,9 +1,10 @@
-"""What the registry holds: immutable values. `plain` has their JSON forms.
+"""
+The immutable values stored in the registry. `plain` converts them to and from JSON.
 
-Every value is deterministic to build, to compare and to write down, since the same commands
-must give the same bytes on every member. Mappings keep the order in which things were added.
+Building, comparing and serialising a value must be deterministic, because the same commands must
+produce the same bytes on every member. Mappings preserve insertion order.
 
-Not here: health, which each instance finds out for itself and never shares.
+Backend health is not stored here. Each instance determines it locally and does not share it.
 """
 
 from __future__ import annotations
@@ -20,19 +21,19 @@ from lb.model import State
 from lb.registry.plain import to_plain
 
 UPSTREAMS_MAX = 10_000
-BACKENDS_MAX = 10_000  # Of one upstream.
+BACKENDS_MAX = 10_000  # Per upstream.
 PAST_VIEWS_MAX = 100
-REMOVED_MAX = 1_000  # Ids of members that left; whoever still uses one is told so.
-ROLLOUTS_MAX = 30  # Remembered, the newest; of most of them only how they ended.
-# The newest feature level that this version knows. Whoever adds what an older version would stop
-# at makes it one more, says here what came with it, and asks for it: see `Command.needs_level`.
-# 2: purges of kept answers.
+REMOVED_MAX = 1_000  # IDs of removed members, retained to tell such a member that it was removed.
+ROLLOUTS_MAX = 30  # Recent rollouts retained, most of them without their config.
+# The highest feature level that this version supports. If you add something that an older version
+# cannot apply, increment this, list the feature here and set `Command.needs_level`.
+# Level 2: cache purges.
 LEVEL = 2
-DIGEST_LENGTH = 32  # Hexadecimal digits kept of a SHA-256.
+DIGEST_LENGTH = 32  # Hexadecimal digits kept from a SHA-256 digest.
 
 
 class Source(StrEnum):
-    """Who brought a backend in. The file removes only what is still its own."""
+    """How a backend was added. A config file can remove only backends whose source is FILE."""
 
     FILE = "file"
     API = "api"
@@ -40,7 +41,7 @@ class Source(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class By:
-    """Whose write it was: the token's name, the member asked, by which way, and why."""
+    """The author of a write: the API token's name, the receiving member, the source and a note."""
 
     token: str = ""
     member: str = ""
@@ -50,7 +51,7 @@ class By:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """The write that left a backend as it is. `at` is the proposer's wall time, in seconds."""
+    """The last write to an item. `at` is the proposer's wall-clock time, in seconds."""
 
     by: By
     revision: int
@@ -60,16 +61,18 @@ class Changed:
 @dataclass(frozen=True, slots=True)
 class BackendEntry:
     """
-    One backend of one upstream, as the group has agreed on it.
+    The replicated record of one backend of an upstream.
 
-    With a `ttl` it is leased: it ends when nobody renews it for so many seconds. `lease` is the
-    number of the lease, never given twice; who ends a lease names it, and so ends no newer one.
-    A `suspect` should have ended, but too many at once would have; see `lb.registry.expiry`.
-
-    What somebody said for a while only ends at `until`, a wall time: then the fields in `back`
-    are again what they were.
-
-    `networks`: where its endpoints may be, if a register token brought it; see `ipc.reach`.
+    Attributes:
+        ttl: If set, the backend is leased and expires after this many seconds without a renewal.
+        suspect: The lease ran out, but the mass-expiry guard retained the backend. See
+            `lb.registry.expiry`.
+        lease: The lease generation, which is never reused. An expiry names the generation, so it
+            cannot end a newer lease.
+        until: The wall-clock time at which a temporary override ends.
+        back: The field values to restore at `until`.
+        networks: The networks that its endpoints must be in, if it was added with a register token.
+            See `ipc.reach`.
     """
 
     address: str
@@ -89,7 +92,7 @@ class BackendEntry:
 
     @property
     def key(self) -> str:
-        """The backend's identity, in URLs, metrics and hashing."""
+        """The backend's identifier in URLs, metrics and hashing."""
         return self.name or self.address
 
     @property
@@ -99,13 +102,13 @@ class BackendEntry:
 
     @property
     def takes_traffic(self) -> bool:
-        """Active, as `would-empty` and `active_min` count: new requests may go there."""
+        """Whether the backend may receive new requests, as counted by the removal guards."""
         return self.state is State.ACTIVE and self.weight > 0
 
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """What a file says of one backend: never its state, which is a person's intent of the day."""
+    """A backend as declared in a config file. It has no state, which operators set at runtime."""
 
     address: str
     name: str | None = None
@@ -114,7 +117,7 @@ class Said:
 
     @property
     def key(self) -> str:
-        """As the backend's key in the registry."""
+        """The backend's key, the same as `BackendEntry.key`."""
         return self.name or self.address
 
 
@@ -122,24 +125,26 @@ SaidList = tuple[Said, ...]
 
 
 def said_by_key(said: Iterable[Said]) -> dict[str, Said]:
-    """Index what a file says; of two that share a key the last counts."""
+    """Index a file's backends by key. If a key is duplicated, the last entry wins."""
     return {backend.key: backend for backend in said}
 
 
 def digest_of(said: Mapping[str, Said]) -> str:
-    """Name a list by its contents; the order in the file is of no importance."""
+    """Return a digest of a backend list that does not depend on its order."""
     return digest([to_plain(said[key]) for key in sorted(said)])
 
 
 @dataclass(frozen=True, slots=True)
 class View:
     """
-    The file's view of one upstream: what a file last said, whichever instance applied it.
+    The last-applied config of one upstream: the backend list last applied by any instance.
 
-    `changed` is the write that last moved it, by which an instance that crashed knows its own.
-    `version` is the highest top-level `serial` of the files that moved it, 0 if none had one.
-    `past` holds digests of what the view has been, the newest last, at most `PAST_VIEWS_MAX`;
-    `merged` as many of lists that were not taken whole, but in part.
+    Attributes:
+        changed: The write that last updated the view. An instance uses it after a crash to
+            recognise its own write.
+        version: The highest top-level `serial` of the files that updated it, or 0 if none had one.
+        past: Digests of up to `PAST_VIEWS_MAX` previous views, newest last.
+        merged: Digests of up to `PAST_VIEWS_MAX` lists that were only partly applied.
     """
 
     said: Annotated[Mapping[str, Said], "key"]
@@ -149,14 +154,14 @@ class View:
     merged: tuple[str, ...] = ()
 
     def moved(self, said: Mapping[str, Said], changed: Changed, version: int) -> View:
-        """The view after it has been told something new."""
+        """Return the view with a new backend list, adding the current list to `past`."""
         past = (*self.past, digest_of(self.said))[-PAST_VIEWS_MAX:]
         return View(said, changed, max(self.version, version), past, self.merged)
 
 
 @dataclass(frozen=True, slots=True)
 class Expired:
-    """How many leases of `ttl` seconds ended at a time: the guard counts them for one TTL."""
+    """A record that `count` leases of `ttl` seconds expired. The guard counts it for one TTL."""
 
     at: float
     ttl: float
@@ -166,9 +171,9 @@ class Expired:
 @dataclass(frozen=True, slots=True)
 class UpstreamEntry:
     """
-    One upstream's backends by key, and the file's view of them: None until a file spoke.
+    An upstream's backends by key, and its last-applied config (None until a file sets it).
 
-    `expired` is what the guard of leases remembers, the newest last.
+    `expired` is the history that the mass-expiry guard uses, newest last.
     """
 
     revision: int
@@ -180,9 +185,10 @@ class UpstreamEntry:
 @dataclass(frozen=True, slots=True)
 class Asker:
     """
-    Who asked for a lock: `owner` is what it calls itself, `request` its idempotency key.
+    A lock holder or waiter.
 
-    It waits for at most `wait` seconds.
+    `owner` is the name that the client gave, `request` identifies the request by its idempotency
+    key, and `wait` is the longest that it waits, in seconds.
     """
 
     owner: str
@@ -195,9 +201,10 @@ class Asker:
 @dataclass(frozen=True, slots=True)
 class Lock:
     """
-    A lock that is held, since `at`, and who waits for it, the first one first.
+    A lock that has been held since wall-clock time `at`, with its waiters in queue order.
 
-    `token` is the revision at which it was taken: a later holder has a larger one.
+    `token` is the fencing token: the revision at which the lock was acquired. A later holder always
+    has a higher one.
     """
 
     holder: Asker
@@ -208,7 +215,7 @@ class Lock:
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """How a route's requests are shared out, instead of what the file says: shares of 1."""
+    """A runtime traffic split for a route, as (upstream, fraction) pairs that sum to 1."""
 
     shares: tuple[tuple[str, float], ...]
     changed: Changed
@@ -216,7 +223,7 @@ class Split:
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A client's requests are refused `until` then, by the clock on the wall."""
+    """A block that rejects a client's requests until the wall-clock time `until`."""
 
     until: float
     changed: Changed
@@ -225,9 +232,10 @@ class Block:
 @dataclass(frozen=True, slots=True)
 class Purge:
     """
-    Kept answers are void that were asked for before it, and fit all that is said here.
+    A purge, which invalidates cached responses to earlier requests that match all its filters.
 
-    Empty is not said. `path` is a prefix of whole segments, or `=` and one path.
+    An empty filter matches everything. `path` is a prefix of whole segments, or `=` followed by an
+    exact path.
     """
 
     revision: int
@@ -239,13 +247,13 @@ class Purge:
 
     @property
     def scope(self) -> tuple[str, str, str, str]:
-        """What it is about, whenever it was."""
+        """The purge's filters, without its time or revision."""
         return self.tag, self.host, self.path, self.route
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One instance of the group. `id` is never given twice; a learner is no `voter` yet."""
+    """A cluster member. `id` is never reused, and `voter` is False for a learner."""
 
     id: int
     name: str
@@ -257,10 +265,10 @@ class Member:
 @dataclass(frozen=True, slots=True)
 class Membership:
     """
-    What a config says of membership.
+    The backend lists that a config declares.
 
-    `upstreams` holds each upstream's list of backends, None where the config says nothing of
-    them; `active_min` the share of each upstream that has one.
+    `upstreams` maps each upstream to its list, or to None if the config lists no backends for it.
+    `active_min` has the minimum active fraction of each upstream that sets one.
     """
 
     upstreams: Mapping[str, SaidList | None]
@@ -268,7 +276,7 @@ class Membership:
     active_min: Mapping[str, float] = field(default_factory=dict)
 
     def digest(self) -> str:
-        """Name the lists by their contents."""
+        """Return a digest of the backend lists."""
         return digest(
             {
                 name: None if said is None else digest_of(said_by_key(said))
@@ -278,15 +286,15 @@ class Membership:
 
 
 class Stage(StrEnum):
-    """How far a rollout has come."""
+    """The stage of a rollout."""
 
     VOTING = "voting"
-    UNCONFIRMED = "unconfirmed"  # In force, and taken back unless somebody confirms it.
+    UNCONFIRMED = "unconfirmed"  # Active, but rolled back unless confirmed in time.
     IN_FORCE = "in-force"
-    ABORTED = "aborted"  # Never in force.
+    ABORTED = "aborted"  # Never became active.
     REVERTED = "reverted"
-    REPLACED = "replaced"  # By the next one.
-    RELEASED = "released"  # Each instance goes by its own file again.
+    REPLACED = "replaced"  # Superseded by a later rollout.
+    RELEASED = "released"  # Each instance uses its own config file again.
 
 
 ACTIVE_STAGES = (Stage.UNCONFIRMED, Stage.IN_FORCE)
@@ -294,7 +302,7 @@ ACTIVE_STAGES = (Stage.UNCONFIRMED, Stage.IN_FORCE)
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """One instance's: `no` is the reason, empty for a yes; `digest` names the backends it read."""
+    """A rollout vote. `no` is the reason (empty for yes); `digest` covers the backend lists."""
 
     no: str = ""
     digest: str = ""
@@ -303,9 +311,9 @@ class Vote:
 @dataclass(frozen=True, slots=True)
 class Undo:
     """
-    What a rollout took the place of in one upstream: the view, and backends as they were.
+    The rollback data of one upstream: its previous view and the previous backend entries.
 
-    `said` is None where no file had spoken of it before.
+    `said` is None if the upstream had no view before the rollout.
     """
 
     said: SaidList | None
@@ -315,12 +323,18 @@ class Undo:
 @dataclass(frozen=True, slots=True)
 class Rollout:
     """
-    One config offered to all instances. `id` is the revision of the offer, `offered` its stamp.
+    A config that is offered to all instances.
 
-    `votes` has every instance that must agree, None until it has voted. `over` is the rollout
-    that this one replaced, 0 for the instances' own files. `since` is the write that brought it
-    in force, `ended` the one that ended it, and `why` the reason. `config`, `says` and `undo` are
-    kept only while somebody may need them.
+    `config`, `says` and `undo` are retained only while they may still be needed.
+
+    Attributes:
+        id: The revision of the offer.
+        offered: The write that offered it.
+        votes: Every instance that must agree, with None until it has voted.
+        over: The ID of the rollout that this one replaced, or 0 for the instances' own files.
+        since: The write that activated it.
+        ended: The write that ended it.
+        why: The reason why it ended.
     """
 
     id: int
@@ -340,17 +354,17 @@ class Rollout:
 
     @property
     def is_active(self) -> bool:
-        """Whether instances go by it."""
+        """Whether the instances use this rollout's config."""
         return self.stage in ACTIVE_STAGES
 
     @property
     def awaited(self) -> list[str]:
-        """Who has not voted."""
+        """The names of the instances that have not voted yet."""
         return [name for name, vote in self.votes.items() if vote is None]
 
 
 def digest(plain: Any) -> str:
-    """Name a plain value by its contents. Not orjson: its bytes may differ between versions."""
+    """Hash a JSON-compatible value. Avoids orjson, whose output may differ between versions."""
     return digest_of_pieces([encode(plain)])
 
 
@@ -358,7 +372,7 @@ encode = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
 def digest_of_pieces(pieces: Iterable[str]) -> str:
-    """Return what `digest` does of the value whose text this is."""
+    """Return the same result as `digest`, given the value's JSON text in chunks."""
     hashed = hashlib.sha256()
     for piece in pieces:
         hashed.update(piece.encode())

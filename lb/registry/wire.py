@@ -1,7 +1,8 @@
-"""Commands as bytes, for the log: one byte that names the form, then JSON, packed if it is long.
+"""
+Encodes commands for the log: a format byte followed by JSON, which is compressed if long.
 
-A member that cannot read a command must stop applying: whoever skipped it would have another
-state than the rest from there on, and not know it.
+A member that cannot decode a command must stop applying entries. If it skipped the command, its
+state would silently diverge from that of the other members.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ JSON: Final = 1
 PACKED: Final = 2  # JSON, compressed with zlib.
 
 PACK_FROM_BYTES: Final = 16 << 10
-COMMAND_BYTES_MAX = 64 << 20  # Of the JSON, however small it was packed.
+COMMAND_BYTES_MAX = 64 << 20  # Limit on the JSON after decompression.
 
 _ENCODE: Final = json.JSONEncoder(separators=(",", ":")).encode
 _DECODE: Final = json.JSONDecoder().decode
 
 
 class UnknownCommandError(OperatorError):
-    """An entry of the log that this version cannot read, and so must not pass over."""
+    """This version cannot decode a log entry, and must not skip it."""
 
     def __init__(self, why: str) -> None:
         super().__init__(
@@ -34,7 +35,7 @@ class UnknownCommandError(OperatorError):
 
 
 def encode_command(command: Command) -> bytes:
-    """Make the data of an entry."""
+    """Serialise a command as the data of a log entry."""
     text = _ENCODE(command_to_plain(command)).encode()
     if len(text) < PACK_FROM_BYTES:
         return bytes([JSON]) + text
@@ -42,7 +43,7 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(data: bytes) -> Command:
-    """Read what `encode_command` made, this version's or an older one's; UnknownCommandError."""
+    """Decode a command from this or an older version. Raise `UnknownCommandError` on failure."""
     try:
         return command_from_plain(_DECODE(_text_of(data).decode()))
     except KeyError as error:
@@ -52,7 +53,7 @@ def decode_command(data: bytes) -> Command:
 
 
 def unpack(data: bytes, most: int) -> bytes:
-    """Undo `zlib.compress`. ValueError where that is cut short, or makes more bytes than these."""
+    """Decompress zlib data. Raise ValueError if it is invalid, truncated or over `most` bytes."""
     unpacker = zlib.decompressobj()
     try:
         unpacked = unpacker.decompress(data, most)

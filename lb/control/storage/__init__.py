@@ -1,1 +1,1 @@
-"""The log and the snapshots on disk."""
+"""Durable storage: the data directory, the write-ahead log (WAL) and snapshots."""

@@ -1,7 +1,8 @@
-"""Small files that after any crash are the old one or the new one, whole.
+"""
+Atomic replacement of small files: after a crash, a file has its old or its new contents.
 
-The steps of writing are methods of their own, in the order of `replace`: tests stop the
-machine, as it were, before each of them. A sealed file is JSON with a checksum around it.
+Each step of `Disk.replace` is a separate method, so that tests can simulate a crash before it. A
+"sealed" file is JSON wrapped with a format version and a checksum.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from typing import Any
 
 import orjson
 
-FILE_MODE = 0o600  # What we keep may name tokens and notes: nobody else's business.
+FILE_MODE = 0o600  # Owner only: the files may contain token names and notes.
 
 
 class UnsettledError(Exception):
-    """A file has been replaced, but not for sure: a power cut may bring the old one back."""
+    """A file was replaced, but not durably: a power failure may bring back the old one."""
 
 
 class Disk:
-    """The few calls by which the control plane touches its data_dir."""
+    """The file operations that the control plane performs in its data_dir."""
 
     def read(self, path: Path) -> bytes | None:
-        """The file's contents, or None if there is no such file."""
+        """Return the file's contents, or None if it does not exist."""
         try:
             return path.read_bytes()
         except FileNotFoundError:
@@ -34,17 +35,18 @@ class Disk:
 
     def replace(self, path: Path, data: bytes) -> None:
         """
-        Put `data` in the place of the file at `path`.
+        Atomically and durably replace the file at `path` with `data`.
 
-        OSError: the old one is still there. UnsettledError: the new one is, but the machine may
-        yet lose it.
+        Raises:
+            OSError: The old file is still in place.
+            UnsettledError: The new file is in place, but may not survive a power failure.
         """
         spare = spare_path(path)
         try:
             self.write(spare, data)
             self.rename(spare, path)
         except OSError:
-            with contextlib.suppress(OSError):  # The first error is the one to report.
+            with contextlib.suppress(OSError):  # Report the original error instead.
                 self.remove(spare)
             raise
         try:
@@ -53,11 +55,11 @@ class Disk:
             raise UnsettledError(str(error)) from error
 
     def remove(self, path: Path) -> None:
-        """Take a file away, if it is there."""
+        """Delete a file if it exists."""
         path.unlink(missing_ok=True)
 
     def write(self, path: Path, data: bytes) -> None:
-        """Write a file and wait until it is on the disk."""
+        """Write a file and fsync it."""
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
         with open(descriptor, "wb", buffering=0) as file:
             rest = memoryview(data)
@@ -72,7 +74,7 @@ class Disk:
         os.replace(source, target)
 
     def sync_directory(self, path: Path) -> None:
-        """Wait until the directory's names are on the disk: a rename alone is not."""
+        """Fsync a directory. A rename is not durable without this."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             self.sync(descriptor)
@@ -81,22 +83,22 @@ class Disk:
 
 
 def spare_path(path: Path) -> Path:
-    """Where a new version is written before it takes the old one's name."""
+    """Return the temporary path to which a new version is written before the rename."""
     return path.with_name(path.name + ".new")
 
 
 class DamagedError(Exception):
-    """A sealed file is not whole; the text says what is wrong with it."""
+    """A sealed file is corrupt. The message describes the problem."""
 
 
 def seal(form: int, body: Any) -> bytes:
-    """Make a JSON file that shows by itself whether it is whole. `form` numbers its format."""
+    """Serialise `body` as JSON with a checksum and the format version `form`."""
     data = orjson.dumps(body)
     return b'{"format":%d,"crc":"%08x","body":%b}\n' % (form, _checksum(form, data), data)
 
 
 def unseal(data: bytes) -> tuple[int, Any]:
-    """Return format and body of what `seal` made; DamagedError unless every byte is as it was."""
+    """Return the (format version, body) of a sealed file. Raise `DamagedError` if corrupt."""
     if not data:
         raise DamagedError("the file is empty")
     parts = _SEALED.fullmatch(data)

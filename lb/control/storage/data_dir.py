@@ -1,7 +1,8 @@
-"""The directory in which an instance keeps what must outlive it: made, locked, and named.
+"""
+Creates and locks the instance's data directory, and stores the instance's name in it.
 
-One daemon at a time: two would write the same files. The lock is the kernel's, so it is gone
-with the process that held it, however that ended; the file itself is never removed.
+The lock prevents two daemons from writing the same files. It is an flock, so the kernel releases it
+however the process exits. The lock file is never deleted.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from lb.errors import StartError, reason_of
 LOCK_FILE = "lock"
 NODE_FILE = "node.json"
 NODE_FORMAT = 1
-LOCK_WAIT = 5.0  # Seconds: a predecessor that is being replaced lets go in less.
+LOCK_WAIT = 5.0  # Seconds. A process that is being replaced releases the lock sooner.
 LOCK_RETRY = 0.05
 DIRECTORY_MODE = 0o700
 OURS = (
@@ -30,18 +31,18 @@ OURS = (
     "raft/*",
     "acme",
     "acme/*",
-)  # What is written there: by one user, always.
-HOLDER_BYTES_MAX = 32  # Two lines: the controller's process and its supervisor's.
+)  # The files that the daemon writes, always as the same user.
+HOLDER_BYTES_MAX = 32  # The lock file has two lines: the controller's and supervisor's PIDs.
 
 
 class DataDirLock:
-    """A data_dir that is ours until `release`, or until this process ends."""
+    """An exclusive lock on a data_dir, held until `release` or process exit."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def release(self) -> None:
-        """Let another have it. Once is enough, more does no harm."""
+        """Release the lock. Calling this again has no effect."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -62,10 +63,13 @@ def lock_data_dir(
     path: str | Path, wait: float = LOCK_WAIT, *, serving: bool = False
 ) -> DataDirLock:
     """
-    Make the directory if need be, and lock it, waiting up to `wait` seconds for its holder.
+    Create the directory if necessary and lock it, blocking for up to `wait` seconds.
 
-    Blocks meanwhile. StartError, with the cure, if it is held or cannot be used. For an instance
-    that is `serving` one that can only be read will do: so the kernel leaves a disk that fails.
+    If `serving` is true, a read-only file system is accepted, because the kernel remounts a failing
+    disk read-only.
+
+    Raises:
+        StartError: The directory is locked by another process or cannot be used.
     """
     directory = Path(path).absolute()
     descriptor = _open_lock(directory, serving=serving)
@@ -88,7 +92,7 @@ def lock_data_dir(
             os.close(descriptor)
             raise _unusable(directory, error) from error
         break
-    with contextlib.suppress(OSError):  # A full disk: the lock holds, only its label is missing.
+    with contextlib.suppress(OSError):  # On a full disk, the lock works without the PIDs.
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, b"%d\n%d\n" % (os.getpid(), os.getppid()), 0)
     return DataDirLock(descriptor)
@@ -96,10 +100,10 @@ def lock_data_dir(
 
 def settle_name(data_dir: str | Path, wanted: str) -> tuple[str, str | None]:
     """
-    Return the instance's name and a warning, if there is one to give.
+    Return the instance's name, and a warning if it differs from `wanted`.
 
-    The name kept in the data_dir wins over the wanted one: what lies there belongs to it. At
-    the first start the wanted name is kept.
+    The first start stores `wanted` in the data_dir. After that the stored name takes precedence,
+    because the data in the directory belongs to that name.
     """
     disk = Disk()
     path = Path(data_dir) / NODE_FILE
@@ -139,7 +143,7 @@ def _open_lock(directory: Path, *, serving: bool) -> int:
         descriptor = os.open(directory / LOCK_FILE, flags, 0o600)
     except OSError as error:
         if serving and error.errno == errno.EROFS:
-            with contextlib.suppress(OSError):  # The first error is the one to tell.
+            with contextlib.suppress(OSError):  # Report the original error instead.
                 return os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
         raise _unusable(directory, error) from error
     if not os.access(directory, os.W_OK | os.X_OK):

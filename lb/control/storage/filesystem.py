@@ -1,15 +1,16 @@
-"""The system calls by which a member's log and snapshots reach the disk, and no others.
+"""
+The file system interface that the WAL and snapshot code uses for all I/O.
 
-The log's code takes a `FileSystem`. In production that is `RealFileSystem`; in tests and in
-the simulator it is a disk that forgets, tears and fails. Paths are plain strings. Any call may
-raise OSError; what a call did before it raised is unknown.
+Production uses `RealFileSystem`. Tests and the simulator use a fake that loses data, tears writes
+and returns errors. Paths are strings. Any call may raise OSError, in which case its effect is
+unknown.
 
-What holds after which call, on the real one as on the fake:
+Both implementations give the same guarantees:
 
-- what was written is sure to be there once `File.sync` returned, not before;
-- a name made, changed or taken away by `open`, `rename` or `unlink` is sure to be so once
-  `sync_directory` returned, not before;
-- `rename` puts a file in another's place at once: nobody ever sees neither.
+- Written data is durable only after `File.sync` returns.
+- A directory change made by `open`, `rename` or `unlink` is durable only after `sync_directory`
+  returns.
+- `rename` replaces its target atomically.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ log = logging.getLogger(__name__)
 DIRECTORY_MODE = 0o700
 NO_DESCRIPTOR: Final = (errno.EMFILE, errno.ENFILE)
 DESCRIPTOR_AGAIN_SECONDS: Final = 0.1
-# Where room can't be asked for: by a filter of system calls, or musl beside a plain file system.
+# Errors that mean fallocate is unavailable: it is blocked by a system call filter, or the file
+# system lacks it and libc (musl) does not emulate it.
 _NO_FALLOCATE: Final = REFUSED | {errno.EOPNOTSUPP}
 ZEROS_AT_ONCE: Final = 1 << 20
 
@@ -38,61 +40,61 @@ T = TypeVar("T")
 
 
 class File(Protocol):
-    """An open file, written at offsets that its owner keeps."""
+    """An open file. The caller tracks the write offset."""
 
     def pwrite(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`."""
 
     def sync(self) -> None:
-        """Wait until all that was written, and the size, is on the disk (fdatasync)."""
+        """Block until the written data and the file size are durable (fdatasync)."""
 
     def preallocate(self, size: int) -> None:
-        """Make the file at least `size` bytes long, in room that is sure to be there, zeroed."""
+        """Extend the file to at least `size` bytes with allocated, zeroed space."""
 
     def close(self) -> None:
-        """Let go of the file; once is enough, more does no harm."""
+        """Close the file. Calling this again has no effect."""
 
 
 class FileSystem(Protocol):
-    """Files and names."""
+    """File and directory operations."""
 
     def open(self, path: str, create: bool = False) -> File:
-        """Open for writing what is there; with `create`, a new empty file (it must not be)."""
+        """Open an existing file for writing. With `create`, create one, which must not exist."""
 
     def read(self, path: str) -> bytes:
-        """All of a file."""
+        """Return the entire contents of a file."""
 
     def exists(self, path: str) -> bool:
-        """Whether there is a file or directory of that name."""
+        """Whether a file or directory exists at `path`."""
 
     def list_directory(self, path: str) -> list[str]:
-        """The names in a directory, sorted; none if there is no such directory."""
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
 
     def make_directory(self, path: str) -> None:
-        """Make a directory, which must not be there."""
+        """Create a directory, which must not exist."""
 
     def rename(self, source: str, target: str) -> None:
-        """Give a file another name, in the place of what had it."""
+        """Rename a file, atomically replacing any existing target."""
 
     def unlink(self, path: str) -> None:
-        """Take a file's name away."""
+        """Delete a file."""
 
     def sync_directory(self, path: str) -> None:
-        """Wait until a directory's names are on the disk."""
+        """Block until the directory's entries are durable."""
 
     def lock(self, path: str) -> File:
-        """Make or open a file and lock it for us alone, until it is closed; BlockingIOError."""
+        """Open or create a file and lock it until it is closed. Raise BlockingIOError if held."""
 
 
 class RealFile:
-    """A descriptor."""
+    """A `File` backed by a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
 
     def pwrite(self, data: bytes, offset: int) -> None:
         rest = memoryview(data)
-        while rest:  # A short write is followed up: that finishes it, or says what is wrong.
+        while rest:  # Continue after a short write, which either completes it or raises the error.
             written = os.pwrite(self._descriptor, rest, offset)
             if not written:
                 raise OSError(errno.EIO, "the disk accepted no data")
@@ -102,7 +104,7 @@ class RealFile:
         os.fdatasync(self._descriptor)
 
     def preallocate(self, size: int) -> None:
-        """Have the file system set room aside, so that no later write can lack it."""
+        """Allocate disk space in advance, so that later writes cannot run out of it."""
         try:
             os.posix_fallocate(self._descriptor, 0, size)
         except OSError as error:
@@ -120,10 +122,10 @@ class RealFile:
 
 def _with_descriptor(take: Callable[[], T]) -> T:
     """
-    Return what was taken, as soon as there is a descriptor for it.
+    Call `take`, retrying for as long as no file descriptor is available.
 
-    That none is left, in a flood perhaps, says nothing of the disk. Told as an error of it, it
-    would condemn a log that is whole.
+    Descriptor exhaustion, for example during a connection flood, is not a disk failure. Reporting
+    it as one would mark an intact log as unusable.
     """
     told = False
     while True:
@@ -148,7 +150,7 @@ def _open(path: str, flags: int, mode: int = 0) -> int:
 
 
 class RealFileSystem:
-    """The kernel's."""
+    """The `FileSystem` of the operating system."""
 
     def open(self, path: str, create: bool = False) -> RealFile:
         flags = os.O_WRONLY | (os.O_CREAT | os.O_EXCL if create else 0)
@@ -162,14 +164,14 @@ class RealFileSystem:
         return os.path.lexists(path)
 
     def list_directory(self, path: str) -> list[str]:
-        """The names, sorted: no order but ours may decide anything."""
+        """Return the names sorted, so that behaviour does not depend on directory order."""
         try:
             return sorted(_with_descriptor(lambda: os.listdir(path)))
         except FileNotFoundError:
             return []
 
     def make_directory(self, path: str) -> None:
-        """Make a directory that only we may look into."""
+        """Create a directory that only its owner can access."""
         os.mkdir(path, DIRECTORY_MODE)
 
     def rename(self, source: str, target: str) -> None:
@@ -186,7 +188,7 @@ class RealFileSystem:
             os.close(descriptor)
 
     def lock(self, path: str) -> RealFile:
-        """Lock, without waiting; the kernel lets go when this process ends."""
+        """Take a non-blocking flock, which the kernel releases when the process exits."""
         descriptor = _open(path, os.O_RDWR | os.O_CREAT, FILE_MODE)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

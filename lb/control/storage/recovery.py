@@ -1,7 +1,8 @@
-"""What a member's directory says: read, judged, and told apart from damage. Changes nothing.
+"""
+Reads and validates a member's WAL and snapshots, without modifying anything.
 
-`read_log` is what a start, `lb wal verify` and `lb wal dump` have in common; `storage`
-then makes good what a power cut may leave undone.
+Startup, `lb wal verify` and `lb wal dump` all use `read_log`. At startup, `storage` then repairs
+what a power failure left incomplete.
 """
 
 from __future__ import annotations
@@ -15,48 +16,52 @@ from lb.control.storage.wal import DamagedLog, Identity, Replay, Segment, read_s
 from lb.errors import StartError
 from lb.raft.messages import ConfState, Entry, HardState, SnapMeta, Snapshot
 
-LOG_DIRECTORY = "raft"  # In the data_dir.
+LOG_DIRECTORY = "raft"  # Relative to the data_dir.
 SEGMENT_PREFIX = "wal-"
 BROKEN_SUFFIX = ".broken"
 UNFINISHED_SUFFIX = ".tmp"
-CONDEMNED_FILE = "condemned"  # Says that what can be read here may not be on the disk at all.
+CONDEMNED_FILE = "condemned"  # Marks a failed fsync: readable data may not be durable.
 RESERVE_FILE = "reserve"
 
 
 class NoLogError(StartError):
-    """There is no log in this directory: a member that has promised nothing yet, or no member."""
+    """The directory has no log: the member has not persisted anything yet, or is not a member."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What a member knew when it stopped, and what the reader of its log has to tell."""
+    """The state that a member had when it stopped, and notes on its recovery."""
 
     identity: Identity
     hard: HardState
-    conf: ConfState  # as of the snapshot; entries after it may change it
-    snapshot: SnapMeta  # index 0: there has been none yet
-    data: bytes | None  # the snapshot's state; None at index 0
-    base_index: int  # entries begin after it; at most snapshot.index
+    conf: ConfState  # as of the snapshot; later entries may change it
+    snapshot: SnapMeta  # index 0 if there is no snapshot
+    data: bytes | None  # the snapshot's contents, or None if there is no snapshot
+    base_index: int  # the index before the first entry; at most snapshot.index
     base_term: int
     entries: tuple[Entry, ...]
-    notes: tuple[str, ...]  # what was repaired or done without, for the log
+    notes: tuple[str, ...]  # repairs and fallbacks, to be logged
 
 
 @dataclass(slots=True)
 class FoundLog:
-    """All that lies in the directory, whole."""
+    """The validated contents of a log directory."""
 
     path: str
     segments: list[Segment]
     recovered: Recovered
-    mark: SnapMeta  # The newest snapshot that counts; `recovered` may have had to use an older.
+    mark: SnapMeta  # The latest marked snapshot. `recovered` may use an older one.
 
 
 def read_log(files: FileSystem, path: str, *, condemned: bool = False) -> FoundLog:
     """
-    Read a member's log and its snapshot; one that is `condemned` only if that is said.
+    Read a member's log and its snapshot.
 
-    NoLogError: there is none. DamagedLog: not all is there that this member promised to keep.
+    A log that is marked as condemned after a failed fsync is read only if `condemned` is true.
+
+    Raises:
+        NoLogError: The directory has no log.
+        DamagedLog: Data that should be durable is missing or corrupt, or the log is condemned.
     """
     names = files.list_directory(path)
     if not condemned:
@@ -91,7 +96,7 @@ def read_log(files: FileSystem, path: str, *, condemned: bool = False) -> FoundL
 
 
 def read_file(files: FileSystem, path: str) -> bytes:
-    """Read a file of the log; what the disk can't give back is damage too."""
+    """Read a file of the log. A missing file or an I/O error raises `DamagedLog`."""
     try:
         return files.read(path)
     except OSError as error:
@@ -109,7 +114,7 @@ def _check_not_condemned(files: FileSystem, path: str, names: list[str]) -> None
 
 
 def segment_files(names: list[str]) -> list[str]:
-    """The segments among the names in a log's directory, in order."""
+    """Return the segment files among the names in a log directory, preserving their order."""
     return [name for name in names if name.startswith(SEGMENT_PREFIX) and "." not in name]
 
 
@@ -132,7 +137,7 @@ def _choose_snapshot(
     replay: Replay,
     notes: list[str],
 ) -> Snapshot | None:
-    """Read the newest snapshot that counts, or an older one from which the log leads on."""
+    """Read the marked snapshot or, if it is corrupt, an older one that the log continues from."""
     if mark.index == 0:
         return None
     file = f"{path}/{snapshot_name(mark)}"
@@ -155,7 +160,7 @@ def _choose_snapshot(
 
 
 def _leads_on(replay: Replay, mark: SnapMeta, position: tuple[int, int]) -> bool:
-    """Whether the log has all from an older snapshot up to the mark and fits both."""
+    """Whether the log has all entries from an older snapshot to the mark, with matching terms."""
     term, index = position
     if index >= mark.index or not replay.entries:
         return False
@@ -179,7 +184,8 @@ def _recovered(
     entries = replay.entries
     base_index, base_term = meta.index, meta.term
     if entries and entries[0].index <= meta.index:
-        # What stays for others that lag. The first gives its place and term as a beginning.
+        # Entries before the snapshot are kept for lagging followers. The first one only supplies
+        # the base index and term.
         base_index, base_term = entries[0].index, entries[0].term
         entries = entries[1:]
         if base_index == 1:

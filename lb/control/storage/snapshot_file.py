@@ -1,7 +1,8 @@
-"""The form of a snapshot's file: a header with a checksum of its own, then the state's bytes.
+"""
+The snapshot file format: a checksummed header followed by the serialised state.
 
-No system calls here; see `storage`. A file is written under another name and renamed when all of
-it is on the disk, so one that has its name and is not whole was damaged later.
+`storage` does the I/O. It writes the file under a temporary name and renames it once it is durable,
+so an incomplete file with its final name must have been corrupted later.
 """
 
 from __future__ import annotations
@@ -14,26 +15,26 @@ from lb.raft.messages import ConfState, SnapMeta, Snapshot
 
 SNAPSHOT_MAGIC = b"accrdsnp"
 
-# magic, format, checksum kind, group, member, index, term, voters, learners, length of the
-# state, its checksum; ids follow, and the header's checksum
+# magic, format, checksum type, cluster ID, member ID, index, term, voter count, learner count,
+# state length, state checksum; followed by the member IDs and the header checksum
 _HEAD = struct.Struct("<8sHH4x16sQQQHH4xQI")
 _CRC = struct.Struct("<I")
 _NAME = re.compile(r"snap-(\d{16})-(\d{16})")
 
 
 def snapshot_name(meta: SnapMeta) -> str:
-    """The file of this snapshot; names sort as terms and indexes do."""
+    """Return the snapshot's file name. Names sort by term and then by index."""
     return f"snap-{meta.term:016d}-{meta.index:016d}"
 
 
 def snapshot_position(name: str) -> tuple[int, int] | None:
-    """Term and index of the snapshot in the file of that name, if it is one's name."""
+    """Parse (term, index) from a snapshot file name. Return None for any other name."""
     parts = _NAME.fullmatch(name)
     return (int(parts[1]), int(parts[2])) if parts else None
 
 
 def encode_head(identity: Identity, snapshot: Snapshot) -> bytes:
-    """Make what stands before the state's bytes."""
+    """Encode the header that precedes the snapshot's data."""
     meta = snapshot.meta
     voters, learners = sorted(meta.conf.voters), sorted(meta.conf.learners)
     head = _HEAD.pack(
@@ -53,7 +54,7 @@ def encode_head(identity: Identity, snapshot: Snapshot) -> bytes:
 
 
 def decode_snapshot(name: str, data: bytes, identity: Identity) -> Snapshot:
-    """Read a snapshot's file; DamagedLog unless every byte is as it was."""
+    """Parse a snapshot file. Raise `DamagedLog` if it is corrupt or is not the expected one."""
     if len(data) < _HEAD.size:
         raise DamagedLog(name, len(data), "the file header is truncated")
     magic, form, kind, group, member, index, term, voters, learners, length, crc = (

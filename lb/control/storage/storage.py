@@ -1,24 +1,25 @@
-"""A member's log and snapshots on its disk: what is promised here outlives a power cut.
+"""
+Durable storage of a member's write-ahead log and snapshots.
 
-Used by one thread at a time, and never by the event loop: see `storage_thread`. The form of
-what is written is in `wal` and `snapshot_file`; all system calls go through `FileSystem`, so
-that the simulator runs this very code on a disk that forgets, tears and fails.
+A `Storage` is used by one thread at a time and never by the event loop; see `storage_thread`. The
+file formats are in `wal` and `snapshot_file`. All I/O goes through `FileSystem`, so the simulator
+can run this same code on a faulty disk.
 
-Order, each step sure before the next begins:
+In each of these sequences, a step is durable before the next one begins:
 
-- a frame: written, synced; then it may be told.
-- a new segment: written and synced under another name, renamed, its directory synced; only
-  then does the next frame go into it.
-- a snapshot: its file written, synced, renamed, its directory synced; a mark in the log, synced;
-  then older snapshots and segments may go, the oldest segment first, each for sure.
+- Frame: write and sync it, then acknowledge it.
+- New segment: write and sync it under a temporary name, rename it and sync the directory. Only then
+  is the next frame written to it.
+- Snapshot: write, sync and rename the file, sync the directory, then write and sync a mark in the
+  log. Older snapshots and segments may then be deleted, segments one at a time from the oldest.
 
-An error of the disk is final: it is kept, every later call fails alike, and the process has to
-end. A sync that failed may have dropped what it was to write, and the next would succeed. So
-the directory is also condemned: what can be read there may not be on the disk at all.
+A disk error is fatal: every later call raises the same error, and the process must exit. A failed
+sync may have discarded its data even though the next sync would succeed. The directory is therefore
+also marked as "condemned", because data that can be read from it may not be on disk.
 
-A full disk is foreseen instead. The next segment is made ahead of its need, and a reserve is
-kept. When either cannot be, `full` says so: proposals are refused then, while votes and what a
-leader sends still find room.
+A full disk is handled in advance, by preallocating the next segment and a reserve file. If either
+allocation fails, `full` is set. Proposals are then rejected, while votes and entries from the
+leader still have space.
 """
 
 from __future__ import annotations
@@ -60,22 +61,22 @@ from lb.raft.messages import ConfState, Entry, HardState, Persist, SnapMeta, Sna
 LOCK_FILE = "lock"
 SPARE_FILE = "spare" + UNFINISHED_SUFFIX
 SNAPSHOTS_KEPT = 2
-WRITE_BYTES_MAX = 1 << 20  # Of a snapshot, in one call.
+WRITE_BYTES_MAX = 1 << 20  # Largest single write of snapshot data.
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
-ROUGHLY = 64 << 10  # More than a frame takes beside its entries.
+ROUGHLY = 64 << 10  # An upper bound on a frame's size excluding its entries.
 
 
 class StorageFailedError(AccordError):
-    """The disk failed: nothing more can be promised, and this process has to end."""
+    """The disk failed. Durability can no longer be guaranteed, so the process must exit."""
 
 
 class DiskFullError(AccordError):
-    """There is no room for a snapshot. Nothing was promised, nothing is broken."""
+    """There is no space for a snapshot. Nothing was acknowledged or damaged."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much room is taken ahead."""
+    """Preallocation sizes, in bytes."""
 
     segment: int = 8 << 20
     reserve: int = 32 << 20
@@ -83,19 +84,19 @@ class Sizes:
 
 @dataclass(slots=True)
 class _Kept:
-    """A segment on the disk, and the highest index in it that may still be wanted."""
+    """A segment on disk, and the highest index in it that may still be needed."""
 
     name: str
     last_index: int
 
 
 class Storage:
-    """One member's disk. Made by `create` or `open`."""
+    """The log directory of one member. Use `create` or `open` to get an instance."""
 
     def __init__(self, files: FileSystem, path: str, identity: Identity, sizes: Sizes) -> None:
         self.path = path
         self.identity = identity
-        self.full = False  # Refuse proposals: what is left of the disk is for promises.
+        self.full = False  # Reject proposals: the remaining space is for votes and replication.
         self.failed: StorageFailedError | None = None
         self._files = files
         self._sizes = sizes
@@ -103,7 +104,7 @@ class Storage:
         self._spare: File | None = None
         self._spare_size = 0
         self._reserve = False
-        self._segments: list[_Kept] = []  # The last is the one being written.
+        self._segments: list[_Kept] = []  # The last one is being written.
         self._file: File | None = None
         self._header = SegmentHeader(identity, 0, 0, 1, Link(0, 0))
         self._salt = 0
@@ -111,10 +112,10 @@ class Storage:
         self._link = Link(0, 0)
         self._hard = self._sure_hard = HardState(0, 0, 0)
         self._mark = self._sure_mark = SnapMeta(0, 0, ConfState(frozenset(), frozenset()))
-        self._sound_index = 0  # Of the newest snapshot whose file is known to be whole.
-        self.last_index = 0  # The last entry's, or the snapshot's if nothing follows it.
+        self._sound_index = 0  # Index of the latest snapshot whose file is known to be intact.
+        self.last_index = 0  # Index of the last entry, or of the snapshot if no entry follows it.
 
-    # --- Beginning and end --------------------------------------------------------------------
+    # --- Opening and closing ------------------------------------------------------------------
 
     @classmethod
     def create(
@@ -125,9 +126,10 @@ class Storage:
         conf: ConfState,
         sizes: Sizes | None = None,
     ) -> Storage:
-        """Begin the log of a member that has promised nothing yet, with the group it starts from.
+        """
+        Create an empty log for a new member, with the initial configuration `conf`.
 
-        A power cut before the end leaves no log at all.
+        A power failure before the first segment is durable leaves no log at all.
         """
         storage = cls(files, path, identity, sizes or Sizes())
         with storage._starting():
@@ -146,9 +148,12 @@ class Storage:
         cls, files: FileSystem, path: str, sizes: Sizes | None = None
     ) -> tuple[Storage, Recovered]:
         """
-        Go on with a log: read it, make good what a power cut left undone, and make that sure.
+        Open an existing log, repair any interrupted write, and make the result durable.
 
-        NoLogError: there is none. DamagedLog: see there; nothing was changed.
+        Raises:
+            NoLogError: The directory has no log.
+            DamagedLog: The log is corrupt. It has not been modified.
+            StartError: The log is locked or cannot be accessed.
         """
         if not files.exists(path):
             raise NoLogError(f"there is no log in {path}")
@@ -164,24 +169,24 @@ class Storage:
         return storage, found.recovered
 
     def close(self) -> None:
-        """Let go of files and lock. All that was promised is on the disk already."""
+        """Close the files and release the lock. All acknowledged writes are already durable."""
         for file in (self._file, self._spare, self._lock):
             if file is not None:
                 file.close()
         self._file = self._spare = self._lock = None
 
-    # --- What a member asks for ---------------------------------------------------------------
+    # --- Operations ---------------------------------------------------------------------------
 
     def has_room_for(self, persists: Sequence[Persist], *marks: SnapMeta) -> bool:
         """
-        See that what is to be written next finds room, in a segment made for it if need be.
+        Ensure that there is space for these writes, preallocating a segment if necessary.
 
-        False: the disk has none. Nothing has changed, and there may be some later.
+        Return False if the disk is full. The log is then unchanged, and the call can be retried.
         """
         self._check()
         data = sum(entry.size for persist in persists for entry in persist.entries)
         if self._offset + data + ROUGHLY <= self._header.size and not marks:
-            return True  # Nearly always, and then it is not worth a closer look.
+            return True  # The common case, which avoids computing the exact size.
         marks += tuple(persist.snapshot for persist in persists if persist.snapshot)
         records: list[Record] = [self._hard, *(Mark(mark, restart=True) for mark in marks)]
         records += [entry for persist in persists for entry in persist.entries]
@@ -200,10 +205,10 @@ class Storage:
 
     def write(self, persists: Sequence[Persist]) -> None:
         """
-        Make all of these sure, in order, by one frame and one sync.
+        Make the writes durable, in order, with one frame and one sync.
 
-        What need not be sure yet (`must_sync` false) waits for the next frame that must be
-        written. The file of a snapshot that one of them names has been `put_snapshot` before.
+        If none of them has `must_sync` set, their changes are deferred to the next frame. Any
+        snapshot that they refer to must already have been stored with `put_snapshot`.
         """
         self._check()
         records: list[Record] = []
@@ -218,9 +223,12 @@ class Storage:
 
     def put_snapshot(self, snapshot: Snapshot) -> None:
         """
-        Make a snapshot's file sure. It counts once `write` or `mark_snapshot` has named it.
+        Write a snapshot file durably. This may run concurrently with `write`.
 
-        DiskFullError: there is no room; nothing has changed. May run beside `write`.
+        The snapshot takes effect only once `write` or `mark_snapshot` records it in the log.
+
+        Raises:
+            DiskFullError: There is no space. The log and existing snapshots are unchanged.
         """
         self._check()
         file = f"{self.path}/{snapshot_name(snapshot.meta)}"
@@ -234,15 +242,15 @@ class Storage:
             self._sync_directory()
 
     def make_room_for(self, snapshot: Snapshot) -> bool:
-        """Give the reserve up for a snapshot, if it has room for that and for a segment too."""
+        """Release the reserve if it fits the snapshot and two segments. Return True if released."""
         with self._latched():
             fits = len(snapshot.data) + 2 * self._sizes.segment <= self._sizes.reserve
             return fits and self._release_reserve()
 
     def mark_snapshot(self, meta: SnapMeta) -> None:
-        """Let a snapshot that this member took itself stand for all up to its index."""
+        """Record in the log that a locally taken snapshot covers all entries up to its index."""
         self._check()
-        if meta.index > self._mark.index:  # Else one that the leader sent has overtaken it.
+        if meta.index > self._mark.index:  # Otherwise the leader has sent a newer one.
             with self._latched():
                 self._mark = meta
                 self._hard = _at_least(self._hard, meta.index)
@@ -252,27 +260,28 @@ class Storage:
             self._sound_index = meta.index
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
-        """Put a snapshot of our own and mark it."""
+        """Write a locally taken snapshot and mark it in the log."""
         self.put_snapshot(snapshot)
         self.mark_snapshot(snapshot.meta)
 
     def compact(self, index: int) -> None:
-        """Release the segments in which no entry after `index` lies; a snapshot has the rest."""
+        """Delete the segments that have no entry after `index` and are covered by a snapshot."""
         self._check()
         index = min(index, self._sound_index)
         with self._latched():
             while len(self._segments) > 1 and self._segments[0].last_index <= index:
                 self._files.unlink(f"{self.path}/{self._segments[0].name}")
-                # One by one: names may go in any order, and a gap in the middle is damage.
+                # Sync after each deletion. Otherwise they could become durable out of order, and a
+                # gap between segments counts as corruption.
                 self._sync_directory()
                 del self._segments[0]
 
     def tend(self) -> None:
         """
-        Make ahead what will be needed: the next segment, and the reserve. Judge if it is `full`.
+        Preallocate the next segment and the reserve, and update `full`.
 
-        To be called after each `write`, when the answers are on their way, and while `full`
-        again and again.
+        Call this after each `write`, once its acknowledgements have been dispatched, and
+        periodically while `full` is set.
         """
         self._check()
         if self._spare is not None and self._reserve and not self.full:
@@ -295,9 +304,9 @@ class Storage:
     # --- Frames and segments ------------------------------------------------------------------
 
     def _take_in(self, persist: Persist) -> list[Record]:
-        """Turn one into records, and know from now on what they say."""
+        """Convert a `Persist` to records, and update the in-memory state to match."""
         records: list[Record] = []
-        # It may be of a write in the same frame: they get to the disk together.
+        # This may come from an earlier write in the same frame; both become durable together.
         before = self._hard
         if persist.snapshot is not None:
             meta = persist.snapshot
@@ -340,7 +349,7 @@ class Storage:
         newest.last_index = max(newest.last_index, *indexes, 0)
 
     def _begin_segment(self, need: int, first_index: int) -> None:
-        """Go on in a new segment. It opens with what must be known when the older ones are gone."""
+        """Start a new segment. Its first frame repeats the state needed to delete older ones."""
         file = self._take_spare(self._room_with(need))
         number = self._header.number + 1
         header = SegmentHeader(self.identity, number, self._spare_size, first_index, self._link)
@@ -361,7 +370,7 @@ class Storage:
         return [Mark(self._sure_mark, restart=False), self._sure_hard]
 
     def _room_with(self, need: int) -> int:
-        """Return how large a segment has to be whose first frame after the opening is so long."""
+        """Return the segment size needed for the opening frame plus a frame of `need` bytes."""
         opening_bytes = len(encode_frame(0, self._link, self._opening())[0])
         return max(self._sizes.segment, padded(SECTOR + opening_bytes + need))
 
@@ -372,7 +381,7 @@ class Storage:
         return spare
 
     def _have_spare(self, room: int) -> None:
-        """Make the next segment if it is not there yet, at the price of the reserve if need be."""
+        """Ensure that the next segment is preallocated, releasing the reserve if necessary."""
         try:
             self._make_spare(room)
         except OSError as error:
@@ -382,7 +391,7 @@ class Storage:
             self._make_spare(room)
 
     def _make_spare(self, room: int) -> None:
-        """Have a file of zeros of at least this size, to be the next segment."""
+        """Preallocate a zeroed file of at least `room` bytes to become the next segment."""
         path = f"{self.path}/{SPARE_FILE}"
         if self._spare is not None and self._spare_size >= room:
             return
@@ -398,7 +407,7 @@ class Storage:
         self._sync(self._spare)
         self._spare_size = room
 
-    # --- Room kept back -----------------------------------------------------------------------
+    # --- Reserved space -----------------------------------------------------------------------
 
     def _make_reserve(self) -> None:
         path = f"{self.path}/{RESERVE_FILE}"
@@ -414,7 +423,7 @@ class Storage:
         self._reserve = True
 
     def _release_reserve(self) -> bool:
-        """Give the reserve up, if it is still there."""
+        """Delete the reserve file. Return False if there is none."""
         if not self._reserve:
             return False
         self._files.unlink(f"{self.path}/{RESERVE_FILE}")
@@ -425,10 +434,10 @@ class Storage:
     # --- Snapshots ----------------------------------------------------------------------------
 
     def _write_new(self, path: str, data: bytes) -> None:
-        """Make a file and be sure of it; DiskFullError, and no file, if there is no room."""
+        """Create and sync a file. If there is no space, remove it and raise `DiskFullError`."""
         file = None
         try:
-            file = self._files.open(path, create=True)  # Inodes run out, too.
+            file = self._files.open(path, create=True)  # This can fail for lack of inodes.
             file.preallocate(len(data))
             for at in range(0, len(data), WRITE_BYTES_MAX):
                 file.pwrite(data[at : at + WRITE_BYTES_MAX], at)
@@ -445,7 +454,12 @@ class Storage:
         file.close()
 
     def _prune_snapshots(self) -> None:
-        """Remove all but the newest that count. What a power cut brings back goes at the start."""
+        """
+        Keep only the latest `SNAPSHOTS_KEPT` snapshots up to the mark.
+
+        The deletions are not synced, because a file that reappears after a power failure is removed
+        again later.
+        """
         with self._latched():
             names = self._files.list_directory(self.path)
             found = [(position, name) for name in names if (position := snapshot_position(name))]
@@ -453,11 +467,11 @@ class Storage:
             for _, name in found[:-SNAPSHOTS_KEPT]:
                 self._files.unlink(f"{self.path}/{name}")
 
-    # --- Start ----------------------------------------------------------------------------------
+    # --- Startup --------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _starting(self) -> Iterator[None]:
-        """Say what keeps a member from starting, and leave nothing open then."""
+        """Convert disk errors to `StartError`, and close all files on any failure."""
         try:
             yield
         except (OSError, StorageFailedError) as error:
@@ -486,7 +500,7 @@ class Storage:
         self._reserve = self._files.exists(f"{self.path}/{RESERVE_FILE}")
 
     def _go_on_with(self, found: FoundLog) -> None:
-        """Cut off a torn tail, make sure of all that was read, and stand where it ends."""
+        """Truncate a torn tail, sync the recovered data, and position the writer at its end."""
         newest, recovered = found.segments[-1], found.recovered
         self._header, self._salt = newest.header, newest.header.salt
         self._offset, self._link = newest.end, newest.link
@@ -502,16 +516,16 @@ class Storage:
         if newest.torn is not None:
             self._keep_broken(newest.name, newest.torn.offset, newest.torn.stop)
             self._file.pwrite(bytes(newest.header.size - newest.torn.offset), newest.torn.offset)
-        # What was read may so far be in the page cache only: the process ended, not the machine.
+        # After a process crash, the data that was read may exist only in the page cache.
         self._sync(self._file)
         self._remove_orphans(found)
         self._sync_directory()
-        if not newest.frames:  # Its opening was cut off; older segments still said it.
+        if not newest.frames:  # The opening frame was torn; older segments supplied its state.
             with self._latched():
                 self._append([Mark(self._mark, restart=False), self._hard])
 
     def _keep_broken(self, name: str, start: int, stop: int) -> None:
-        """Keep a copy of what is cut off, for whoever wonders; not at the price of a start."""
+        """Save a copy of the truncated bytes for diagnosis. A failure does not prevent startup."""
         path = name + BROKEN_SUFFIX
         with contextlib.suppress(OSError):
             if self._files.exists(path):
@@ -521,7 +535,7 @@ class Storage:
             file.close()
 
     def _remove_orphans(self, found: FoundLog) -> None:
-        """Take snapshots out of the way that were never marked, or are damaged."""
+        """Delete snapshots that were never marked, and rename a corrupt one."""
         damaged = found.mark.index if found.recovered.snapshot != found.mark else None
         for name in self._files.list_directory(self.path):
             position = snapshot_position(name)
@@ -533,7 +547,7 @@ class Storage:
             elif position[1] == damaged:
                 self._files.rename(path, path + BROKEN_SUFFIX)
 
-    # --- What may fail --------------------------------------------------------------------------
+    # --- Error handling -------------------------------------------------------------------------
 
     def _check(self) -> None:
         if self.failed is not None:
@@ -541,7 +555,7 @@ class Storage:
 
     @contextlib.contextmanager
     def _latched(self) -> Iterator[None]:
-        """Let an error of the disk be the last word."""
+        """Make any disk error permanent, so that all later calls fail with it."""
         self._check()
         try:
             yield
@@ -567,7 +581,7 @@ class Storage:
             raise
 
     def _condemn(self, error: OSError) -> None:
-        """Leave word for the next start, as far as that is still possible."""
+        """Try to write a marker file that tells the next startup that a sync failed."""
         note = (
             f"fsync failed ({error.strerror}): data that is still readable may not have reached "
             "the disk"

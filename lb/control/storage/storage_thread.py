@@ -1,12 +1,13 @@
-"""The threads that wait for the disk, so that the event loop never does.
+"""
+Runs storage I/O in background threads, so that the event loop never blocks on the disk.
 
-One writes, first come first served. It takes all that has queued up while it was waiting and
-makes it sure by one sync: many small promises cost as much as one. A second one writes the
-files of snapshots, which are large, beside it; only their marks go through the queue.
+The writer thread handles requests in FIFO order with group commit: everything that queued up during
+one sync is made durable by the next. A second thread writes the large snapshot files concurrently,
+and only their marks go through the writer's queue.
 
-The callbacks run where `call_soon` puts them, which is the event loop. An error of the disk
-ends the process, here and at once: whoever still waits for an answer must not get one. Where the
-disk is full that is no error: what finds no room waits for some, and nobody is told of it.
+Callbacks are scheduled on the event loop with `call_soon`. A disk error terminates the process
+immediately, so that no pending write is acknowledged. A full disk is not an error: writes wait for
+space and are not acknowledged until they succeed.
 """
 
 from __future__ import annotations
@@ -30,19 +31,20 @@ from lb.raft.messages import Persist, Snapshot
 
 log = logging.getLogger(__name__)
 
-QUEUED_MAX = 4096  # Writes waiting. The core's own bounds are lower; more is a bug.
+QUEUED_MAX = 4096  # Queued writes. The core's own limits are lower, so exceeding this is a bug.
 SNAPSHOTS_QUEUED_MAX = 4
-GROUP_MAX = 512  # Writes in one frame.
+GROUP_MAX = 512  # Writes per frame.
 GROUP_BYTES_MAX = 4 << 20
-TEND_EVERY = 1.0  # Seconds between looks for room on a full disk.
-SILENT_SECONDS = 5.0  # No disk that works takes as long for one write.
+TEND_EVERY = 1.0  # Seconds between checks for free space on a full disk.
+SILENT_SECONDS = 5.0  # A write that takes longer means that the disk is hung.
 
 
 def end_process(error: BaseException) -> NoReturn:
     """
-    End at once: nothing that runs in this process may promise anything any more.
+    Exit immediately, so that this process cannot acknowledge anything else.
 
-    Only where the disk has failed is the log in doubt for whoever comes next.
+    The exit status is `EXIT_DISK_FAILED` only for a disk failure, the one case in which the next
+    process cannot trust the log.
     """
     sys.stderr.write(f"lb: {error}\n")
     sys.stderr.flush()
@@ -51,7 +53,7 @@ def end_process(error: BaseException) -> NoReturn:
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """What one sync made sure, and how long the disk took for it."""
+    """The writes that one sync made durable, and the time it took."""
 
     persists: tuple[Persist, ...]
     seconds: float
@@ -61,7 +63,7 @@ Work = Persist | Callable[[], None]
 
 
 class StorageThread:
-    """Stands between an event loop and a `Storage`, which from now on is this thread's."""
+    """Connects an event loop to a `Storage`, and takes exclusive ownership of the latter."""
 
     def __init__(
         self,
@@ -71,36 +73,37 @@ class StorageThread:
         on_failed: Callable[[BaseException], None] = end_process,
     ) -> None:
         self._storage = storage
-        self._call_soon = call_soon  # A loop's call_soon_threadsafe.
+        self._call_soon = call_soon  # The event loop's call_soon_threadsafe.
         self._on_synced = on_synced
-        self._on_failed = on_failed  # Called in the thread that failed, not in the loop.
+        self._on_failed = on_failed  # Called in the failing thread, not on the event loop.
         self._queue: SimpleQueue[Work] = SimpleQueue()
-        self._left: deque[Work] = deque()  # Taken from it, and not done; at most `QUEUED_MAX`.
-        self._snapshots: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None: no more.
+        self._left: deque[Work] = deque()  # Dequeued but not yet done; at most `QUEUED_MAX`.
+        # None stops the thread.
+        self._snapshots: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._closing = self._ended = False
-        self._began = math.inf  # When the write that is under way did.
-        self.waits_for_room = False  # On a disk that is full, with the reserve gone.
-        self._told = ""  # What the log last said of the disk.
+        self._began = math.inf  # Monotonic start time of the write in progress.
+        self.waits_for_room = False  # The disk is full and the reserve is used up.
+        self._told = ""  # The disk problem that was last logged.
         self._writer = threading.Thread(target=self._guarded, args=(self._write,), name="storage")
         self._copier = threading.Thread(target=self._guarded, args=(self._copy,), name="snapshots")
 
     def start(self) -> None:
-        """Start both threads. Whatever forks must do so before."""
+        """Start both threads. Any fork must happen before this call."""
         self._writer.start()
         self._copier.start()
 
     @property
     def full(self) -> bool:
-        """The disk is nearly full: refuse proposals, go on with everything else."""
+        """Whether the disk is nearly full, in which case only proposals must be rejected."""
         return self._storage.full
 
     @property
     def silent(self) -> bool:
-        """The disk has not come back from a write: it hangs, as one of a network may for hours."""
+        """Whether a write is hung, which can last for hours on a network file system."""
         return time.monotonic() > self._began + SILENT_SECONDS
 
     def watch(self) -> None:
-        """Tell the log when the disk takes nothing any more, and when it does again."""
+        """Log a message when the disk stops accepting writes, and when it recovers."""
         why = f"has not responded for {SILENT_SECONDS:.0f} s" if self.silent else ""
         why = "is full" if self.waits_for_room else why
         if why == self._told:
@@ -117,24 +120,24 @@ class StorageThread:
 
     @property
     def queued(self) -> int:
-        """How many writes wait."""
+        """The number of queued writes."""
         return self._queue.qsize() + len(self._left)
 
     def submit(self, persist: Persist) -> None:
-        """Have this made sure after all that was submitted before; `on_synced` tells."""
+        """Queue a write after all earlier ones. `on_synced` is called once it is durable."""
         self._check_open()
         self._enqueue(persist)
 
     def compact(self, index: int) -> None:
-        """Have the log up to `index` released, when what was submitted before is sure."""
+        """Queue compaction of the log up to `index`, to run after all earlier writes."""
         self._check_open()
         self._enqueue(lambda: self._storage.compact(index))
 
     def put_snapshot(self, snapshot: Snapshot, done: Callable[[bool], None]) -> None:
         """
-        Have the file of a snapshot that was sent made sure, to be named by a `submit` later.
+        Durably write a snapshot received from the leader. A later `submit` refers to it.
 
-        `done` is told True, or False if the disk has no room for it.
+        `done` is called with True on success, or False if the disk has no space.
         """
 
         def work() -> None:
@@ -145,9 +148,10 @@ class StorageThread:
 
     def save_snapshot(self, snapshot: Snapshot, done: Callable[[bool], None]) -> None:
         """
-        Have a snapshot of our own made sure and marked in the log; `done` as above.
+        Durably write a locally taken snapshot and mark it in the log.
 
-        On a full disk it gets the reserve: it frees more room than it takes.
+        On a full disk it may use the reserve, because it frees more space than it takes. `done` is
+        called as for `put_snapshot`.
         """
 
         def mark() -> None:
@@ -159,7 +163,7 @@ class StorageThread:
         def work() -> None:
             self._enqueue(mark if self._put_file(snapshot) else last_resort)
 
-        def last_resort() -> None:  # In the thread that writes: the reserve is its own.
+        def last_resort() -> None:  # Runs in the writer thread, which owns the reserve.
             if self._storage.make_room_for(snapshot) and self._put_file(snapshot):
                 mark()
             else:
@@ -169,14 +173,14 @@ class StorageThread:
 
     def close(self) -> None:
         """
-        Finish all that was submitted, end the threads, and let go of the files. Blocks.
+        Block until all submitted work is done, then stop the threads and close the files.
 
-        What finds no room on the disk is left out: nobody was told of it.
+        Writes for which there is no space are discarded; they were never acknowledged.
         """
         self._closing = True
         self._snapshots.put(None)
         self._copier.join()
-        self._queue.put(self._end)  # Nothing follows: no snapshot is under way any more.
+        self._queue.put(self._end)  # The last item, since the snapshot thread has exited.
         self._writer.join()
         self._storage.close()
 
@@ -194,14 +198,14 @@ class StorageThread:
         assert self._snapshots.qsize() < SNAPSHOTS_QUEUED_MAX, "one snapshot at a time"
         self._snapshots.put(work)
 
-    # --- In the threads -----------------------------------------------------------------------
+    # --- Background threads -------------------------------------------------------------------
 
     def _guarded(self, run: Callable[[], None]) -> None:
         try:
             run()
         except StorageFailedError as error:
             self._on_failed(error)
-        except BaseException as error:  # A bug: no answer may leave, and it must be seen.
+        except BaseException as error:  # A bug: stop acknowledging writes, and report it.
             self._on_failed(error)
             raise
 
@@ -226,17 +230,18 @@ class StorageThread:
 
     def _finds_room(self, work: tuple[Persist, ...]) -> bool:
         """
-        Return once the disk has room for these; False: we are to end.
+        Wait until the disk has space for these writes. Return False on shutdown.
 
-        What comes meanwhile and is no write goes first: a snapshot, and the end of the log that it
-        stands for, are what makes room.
+        Queued work other than writes runs in the meantime, because snapshots and log compaction are
+        what frees space.
         """
         while not self._storage.has_room_for(work):
             self._began, self.waits_for_room = math.inf, True
             if self._ended:
                 return False
             with suppress(Empty):
-                # What ended the group that waits was put back, and may be what makes room.
+                # The call that ended this batch was put back, and it may be the one that frees
+                # space.
                 put_back = bool(self._left) and callable(self._left[0])
                 other = self._take() if put_back else self._queue.get(timeout=TEND_EVERY)
                 if callable(other):
@@ -251,7 +256,7 @@ class StorageThread:
             work()
 
     def _next(self) -> tuple[Persist, ...] | Callable[[], None]:
-        """Take what can be done in one go: a group of writes, one call, or, at times, nothing."""
+        """Return a batch of writes, a single call, or an empty batch on timeout."""
         try:
             work = self._take(timeout=TEND_EVERY if self._storage.full else None)
         except Empty:

@@ -1,21 +1,22 @@
-"""The form of a member's log on disk: segments, frames and records, written and read back.
+"""
+The on-disk format of the write-ahead log: segments, frames and records.
 
-No system calls here: bytes in, bytes out. `storage` does the calls, on a real disk or a fake.
+This module only encodes and decodes bytes; `storage` does the I/O.
 
-A segment is a file of one size, zeroed beforehand: a header in its first sector, then frames.
-A frame is all that one fdatasync makes sure, and starts at a sector of its own, so that writing
-one never touches a sector that is sure already. Its header has a checksum of its own, which
-makes its length one to be trusted, and the checksum of the frame before: a chain. The next
-frame is written only after the sync of this one returned, so a frame that follows a bad one
-proves that the bad one was once sure.
+A segment is a fixed-size, pre-zeroed file with a header in its first sector, followed by frames. A
+frame holds everything that one fdatasync makes durable. It starts on a sector boundary, so writing
+it never touches a sector that is already durable. The frame header has its own checksum, so its
+length field can be trusted, and it includes the previous frame's checksum, which chains the frames.
+A frame is written only after the previous one has been synced, so a frame that follows a bad one
+proves that the bad one was once durable.
 
-Reading therefore knows two kinds of bad frames. A *torn tail* is what a power cut leaves of a
-write that nobody was told of: the last frame of the last segment, with a sector missing. It is
-cut off, and nothing is lost. Anything else is *damage* to what was promised: `DamagedLog`, and
-this member must not vote again, since it may have forgotten a vote.
+The reader therefore distinguishes two kinds of bad frame. A *torn tail* is an unacknowledged write
+interrupted by a power failure: the last frame of the last segment, with a sector missing. It can be
+truncated without loss. Anything else is corruption of acknowledged data and raises `DamagedLog`.
+The member must then not vote again, because it may have forgotten a vote.
 
-Not here: ordinary CRC-32 for machines without CRC-32C in hardware. The package has a form in
-plain Python for those, and one checksum is easier to trust than two.
+There is no CRC-32 fallback for machines without hardware CRC-32C. The checksum library has a pure
+Python implementation for them, and a single algorithm is easier to trust than two.
 """
 
 from __future__ import annotations
@@ -31,28 +32,28 @@ from lb.raft.messages import ConfState, Entry, EntryKind, HardState, SnapMeta
 
 SECTOR = 512
 FORMAT = 1
-CRC32C = 1  # The kind of checksum, in a segment's header. There is no other yet.
+CRC32C = 1  # The checksum type in a segment header; currently the only one.
 
 SEGMENT_MAGIC = b"accrdwal"
 FRAME_MAGIC = int.from_bytes(b"lbfr", "little")
 
-# magic, format, checksum kind, size, group, member, number, first frame's seq, first index,
-# checksum of the last frame of the segment before
+# magic, format, checksum type, size, cluster ID, member ID, segment number, first frame's seq,
+# first index, checksum of the previous segment's last frame
 _SEGMENT = struct.Struct("<8sHH4xQ16sQQQQI")
-# magic, body length, body's checksum, checksum of what precedes, natural zero sectors, reserved,
-# seq, first index, format, flags
+# magic, body length, body checksum, previous frame's checksum, number of all-zero sectors as
+# written, reserved, seq, first index, format, flags
 _FRAME = struct.Struct("<IIIIIIQQBB6x")
 _CRC = struct.Struct("<I")
-FRAME_HEAD = _FRAME.size + _CRC.size  # And then the header's own checksum.
+FRAME_HEAD = _FRAME.size + _CRC.size  # Includes the header's own checksum.
 
 _HARD = struct.Struct("<BQQQ")  # 1, term, vote, commit
 _ENTRY = struct.Struct("<BQQBI")  # 2, index, term, kind, length; data follows
-_MARK = struct.Struct("<BQQBHH")  # 3, index, term, restart, voters, learners; ids follow
+_MARK = struct.Struct("<BQQBHH")  # 3, index, term, restart, voters, learners; member IDs follow
 _ZEROS = bytes(SECTOR)
 
 
-class DamagedLog(StartError):  # noqa: N818  # It says what was found, not what went wrong here.
-    """What this member promised to keep is not all there. It must not vote under its old id."""
+class DamagedLog(StartError):  # noqa: N818  # Names a finding, not a failed operation.
+    """Acknowledged data is missing or corrupt. The member must not vote under its old ID."""
 
     def __init__(self, file: str, offset: int, why: str) -> None:
         super().__init__(
@@ -67,7 +68,7 @@ class DamagedLog(StartError):  # noqa: N818  # It says what was found, not what 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Whose log it is: the group's random id and the member's."""
+    """The owner of a log: the cluster's random ID and the member's ID."""
 
     group: bytes
     member: int
@@ -75,9 +76,10 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """From here on the snapshot of `meta` stands for all up to its index.
+    """
+    A record that the snapshot `meta` now covers all entries up to its index.
 
-    `restart`: what the log held was not what the snapshot holds, and none of it counts.
+    If `restart` is set, the snapshot replaces the log, and all earlier entries are discarded.
     """
 
     meta: SnapMeta
@@ -89,7 +91,7 @@ Record = HardState | Entry | Mark
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """Where the chain stands: the number and checksum that the next frame continues from."""
+    """A frame's sequence number and checksum, to which the next frame is chained."""
 
     seq: int
     crc: int
@@ -97,13 +99,13 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """A segment's first sector."""
+    """The contents of a segment's first sector."""
 
     identity: Identity
-    number: int  # 1, 2, 3 without a gap
+    number: int  # consecutive, starting at 1
     size: int
-    first_index: int  # of the first entry that it may hold, unless a later leader wrote over it
-    before: Link  # the last frame of the segment before
+    first_index: int  # the first entry it may hold, unless a later leader overwrote earlier ones
+    before: Link  # the last frame of the previous segment
 
     def encode(self) -> bytes:
         head = _SEGMENT.pack(
@@ -122,13 +124,13 @@ class SegmentHeader:
 
     @property
     def salt(self) -> int:
-        """What all checksums in this segment start from, so that no other's frame fits."""
+        """The seed of this segment's frame checksums, so that other segments' frames fail them."""
         return checksum(self.encode())
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One whole frame, read back."""
+    """A decoded, intact frame."""
 
     seq: int
     offset: int
@@ -139,7 +141,7 @@ class Frame:
 
 @dataclass(frozen=True, slots=True)
 class Torn:
-    """What a power cut left of the last write: from `offset` on, nothing counts."""
+    """A write interrupted by a power failure. All data from `offset` onwards is invalid."""
 
     offset: int
     stop: int
@@ -148,40 +150,40 @@ class Torn:
 
 @dataclass(slots=True)
 class Segment:
-    """One segment, read back."""
+    """A decoded segment."""
 
     name: str
     header: SegmentHeader
     frames: list[Frame] = field(default_factory=list)
-    end: int = SECTOR  # Where the next frame goes.
+    end: int = SECTOR  # The offset of the next frame.
     torn: Torn | None = None
 
     @property
     def link(self) -> Link:
-        """What the next frame continues from."""
+        """The link to which the next frame is chained."""
         if self.frames:
             return Link(self.frames[-1].seq, self.frames[-1].crc)
         return self.header.before
 
     @property
     def last_index(self) -> int:
-        """The highest index of any entry in it; 0 without entries."""
+        """The highest entry index in the segment, or 0 if it has no entries."""
         records = (record for frame in self.frames for record in frame.records)
         return max((r.index for r in records if isinstance(r, Entry)), default=0)
 
 
 def checksum(data: bytes, start: int = 0) -> int:
-    """CRC-32C of `data`, going on from `start`."""
+    """Return the CRC-32C of `data`, continuing from the checksum `start`."""
     return int(google_crc32c.extend(start, data))
 
 
 def segment_name(number: int) -> str:
-    """The file of the segment with this number; names sort as numbers do."""
+    """Return the segment's file name. Names sort in numeric order."""
     return f"wal-{number:010d}"
 
 
 def padded(size: int) -> int:
-    """`size` up to the end of its sector."""
+    """Round `size` up to a multiple of the sector size."""
     return -(-size // SECTOR) * SECTOR
 
 
@@ -189,7 +191,7 @@ def padded(size: int) -> int:
 
 
 def encode_records(records: Iterable[Record]) -> bytes:
-    """Make a frame's body."""
+    """Encode records as a frame body."""
     parts: list[bytes] = []
     for record in records:
         match record:
@@ -206,11 +208,11 @@ def encode_records(records: Iterable[Record]) -> bytes:
 
 
 def encode_frame(salt: int, before: Link, records: Sequence[Record]) -> tuple[bytes, Link]:
-    """Make the frame that follows `before`, and the link that the next one follows."""
+    """Encode the frame that follows `before`. Return its bytes and the link for the next one."""
     body = encode_records(records)
     first = next((record.index for record in records if isinstance(record, Entry)), 0)
     length = len(body)
-    # Padded with ones, so that no single flipped bit makes the last sector look unwritten.
+    # Pad with ones, so that a single flipped bit cannot make the last sector look unwritten.
     body = body.ljust(padded(FRAME_HEAD + length) - FRAME_HEAD, b"\xff")
     head = _FRAME.pack(
         FRAME_MAGIC,
@@ -229,7 +231,7 @@ def encode_frame(salt: int, before: Link, records: Sequence[Record]) -> tuple[by
 
 
 def _zero_sectors(data: bytes) -> int:
-    """Count the sectors without a single bit set: what an unwritten sector looks like."""
+    """Count the all-zero sectors, which are indistinguishable from unwritten ones."""
     if _ZEROS not in data:
         return 0
     return sum(data[at : at + SECTOR] == _ZEROS for at in range(0, len(data), SECTOR))
@@ -240,9 +242,10 @@ def _zero_sectors(data: bytes) -> int:
 
 def read_segment(name: str, data: bytes, before: Segment | None, last: bool) -> Segment:
     """
-    Read a segment that follows `before`, if that is known. DamagedLog, unless all is as it was.
+    Decode a segment, and check that it follows `before` if that is given.
 
-    Only the `last` segment may have a torn tail.
+    Raises:
+        DamagedLog: The segment is corrupt. A torn tail is allowed only if `last` is true.
     """
     segment = open_segment(name, data, before)
     read_frames(segment, data, last)
@@ -250,7 +253,7 @@ def read_segment(name: str, data: bytes, before: Segment | None, last: bool) -> 
 
 
 def open_segment(name: str, data: bytes, before: Segment | None) -> Segment:
-    """Read a segment's header only."""
+    """Decode and validate only the segment's header."""
     segment = Segment(name, _read_header(name, data))
     if before is not None:
         _check_follows(segment, before)
@@ -258,7 +261,7 @@ def open_segment(name: str, data: bytes, before: Segment | None) -> Segment:
 
 
 def read_frames(segment: Segment, data: bytes, last: bool) -> None:
-    """Read a segment's frames. Those before a damaged one are in `segment` even so."""
+    """Decode frames into `segment`. On `DamagedLog`, it keeps the frames before the damage."""
     salt = segment.header.salt
     while segment.end < segment.header.size:
         found = _read_frame(segment, data, salt)
@@ -316,7 +319,7 @@ def _check_follows(segment: Segment, before: Segment) -> None:
 
 
 def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | Torn | None:
-    """Read what is at the end of the frames so far: one more, a torn one, or nothing."""
+    """Decode the frame at `segment.end`. Return None if the rest of the segment is unused."""
     offset, before = segment.end, segment.link
     sector = data[offset : offset + SECTOR]
     if not any(sector):
@@ -339,7 +342,7 @@ def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | Torn | None
 
 
 def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Frame | Torn:
-    """Read the rest of a frame whose header is whole, and can be believed."""
+    """Decode the body of a frame whose header has been verified."""
     offset = segment.end
     stop = offset + padded(FRAME_HEAD + head.length)
     if stop > segment.header.size:
@@ -361,7 +364,7 @@ def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Fr
 
 
 def _torn(segment: Segment, data: bytes, salt: int, stop: int, why: str) -> Torn:
-    """Say that the next frame is torn, unless a later one proves that it was whole once."""
+    """Report a torn frame, or raise `DamagedLog` if a later frame proves it was once durable."""
     for at in range(stop, len(data), SECTOR):
         head = _read_frame_head(data[at : at + SECTOR], salt)
         if head is not None and head.seq > segment.link.seq:
@@ -390,7 +393,7 @@ def _read_frame_head(sector: bytes, salt: int) -> _FrameHead | None:
 
 
 def decode_records(body: bytes) -> Iterable[Record]:
-    """Read a frame's body; ValueError or struct.error if it is not one."""
+    """Decode a frame body. Raise ValueError or struct.error if it is malformed."""
     at = 0
     while at < len(body):
         kind = body[at]
@@ -416,19 +419,19 @@ def decode_records(body: bytes) -> Iterable[Record]:
             raise ValueError(f"unknown record type {kind}")
 
 
-# --- From records to what a member knew -------------------------------------------------------
+# --- Replay -----------------------------------------------------------------------------------
 
 
 class Replay:
-    """Takes in all records in order, and holds what they come to."""
+    """Rebuilds a member's state from its records, which must be supplied in order."""
 
     def __init__(self) -> None:
         self.hard: HardState | None = None
         self.mark: SnapMeta | None = None
-        self.entries: list[Entry] = []  # Without gaps; may begin anywhere up to mark.index + 1.
+        self.entries: list[Entry] = []  # Contiguous; may start anywhere up to mark.index + 1.
 
     def take(self, record: Record) -> None:
-        """Take in one record; ValueError if it cannot follow what came before."""
+        """Apply one record. Raise ValueError if it is inconsistent with earlier records."""
         match record:
             case HardState():
                 self._take_hard(record)
@@ -451,12 +454,12 @@ class Replay:
             first = self.entries[0].index
             if index > first + len(self.entries):
                 raise ValueError(f"entry {index} after {self.entries[-1].index}")
-            # An entry takes the place of its old self and of all that followed that.
+            # An entry truncates any existing entries at or after its index.
             del self.entries[max(0, index - first) :]
         self.entries.append(entry)
 
     def finish(self) -> tuple[HardState, SnapMeta]:
-        """What is certain now; ValueError if what must be there is not."""
+        """Return the final hard state and snapshot mark. Raise ValueError if data is missing."""
         if self.hard is None or self.mark is None:
             raise ValueError("the log holds neither a vote nor a term")
         mark, last = self.mark, self.mark.index
