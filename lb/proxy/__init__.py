@@ -1,1 +1,1 @@
-"""The data path: what a worker does with bytes."""
+"""The data plane: the code that a worker runs to accept clients and proxy their requests."""

@@ -1,9 +1,10 @@
-"""One line a request, written after the request and in company.
+"""
+The worker's access log: one line per finished request, written in batches.
 
-The path of a request only does `records.append(record)`. Formatting and writing wait for a
-flush: every 200 ms, or as soon as there are `FLUSH_LINES`. A log that cannot be written
-costs lines, which are counted, and never a request; see `line_writer` for how that is done, and
-`access_log_format` for what the lines look like.
+The request path only calls `records.append(record)`. Records are formatted and written every 200
+ms, or as soon as `FLUSH_LINES` have accumulated. If the log cannot be written, lines are dropped
+and counted, and requests are unaffected. See `line_writer` for the I/O and `access_log_format` for
+the formats.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from lb.telemetry.record import Record
 
 FLUSH_LINES: Final = 256
 FLUSH_SECONDS = 0.2
-WARN_SECONDS = 60.0  # Between two complaints of one worker about the same log.
+WARN_SECONDS = 60.0  # Minimum interval between a worker's warnings about the same log.
 
 _log = logging.getLogger("lb.accesslog")
 
@@ -30,10 +31,9 @@ class AccessLogWriter:
     """
     The access log of one worker.
 
-    Hot path: `if log.enabled: log.append(record)`, then `log.flush()` once `log.full()`. Call
-    `tick` from the worker's timer, at least every 200 ms. `records` and `append` stay the
-    same objects for good, so they may be remembered; `enabled` and `wants_head` change with
-    `configure`.
+    On the hot path, call `append(record)` if `enabled` is set, and then `flush()` if `full()`. Call
+    `tick` from the worker's timer at least every 200 ms. `records` and `append` are never rebound,
+    so callers may cache them. `configure` may change `enabled` and `wants_head`.
     """
 
     def __init__(self, settings: AccessLog, node: str, worker: int, meters: Meters) -> None:
@@ -48,12 +48,12 @@ class AccessLogWriter:
         self._stale = meters.gauge("lb_access_log_stale", worker=str(worker))
         self._writer: LineWriter | None = None
         self._flushed_at = 0.0
-        self._lost = 0  # Of the present writer's: how many are in the metrics already.
-        self._warned_at: float | None = None  # The log is losing lines, and we said so.
+        self._lost = 0  # Lines lost by the current writer that the metrics already include.
+        self._warned_at: float | None = None  # Time of the last warning about lost lines.
         self._adopt(settings, node)
 
     def configure(self, settings: AccessLog, node: str) -> None:
-        """Go on by other settings; what was appended before is written by the old ones."""
+        """Apply new settings. Pending records are first written with the old settings."""
         if (settings, node) == self._settings:
             return
         self.flush()
@@ -65,11 +65,11 @@ class AccessLogWriter:
         self._adopt(settings, node)
 
     def full(self) -> bool:
-        """Tell whether it is time to flush, tick or not."""
+        """Whether enough records are pending to flush before the next tick."""
         return len(self.records) >= FLUSH_LINES
 
     def tick(self, now: float) -> None:
-        """Flush if it is time; count and say what was lost. `now` is any steady clock's."""
+        """Flush if a flush is due, and report lost lines. `now` is monotonic time in seconds."""
         if now - self._flushed_at >= FLUSH_SECONDS or self.full():
             self._flushed_at = now
             self.flush()
@@ -90,21 +90,21 @@ class AccessLogWriter:
                         lines[at] = self._format.short_line(records[at], longest)
             self._writer.write(lines)
             for record in records if self.wants_head else ():
-                record.octets = b""  # What is remembered has no header fields: long, and secret.
+                record.octets = b""  # Do not retain headers: they are large and may hold secrets.
             self.recent.take(lines if isinstance(self._format, JsonFormat) else records)
 
     def told(self, request_id: str) -> bytes:
-        """Return what is remembered of a request, as JSON; without an id, of those that failed."""
+        """Return a JSON list of the recent requests with this ID, or of failures if it is ""."""
         self.flush()
         return self.recent.told(request_id.encode(), self._plainly)
 
     def clients(self, now: float, connected: Iterable[str]) -> bytes:
-        """Return who has asked most of late; see `RecentExchanges.clients`."""
+        """Return the top clients as JSON. See `RecentExchanges.clients`."""
         self.flush()
         return self.recent.clients(now, connected)
 
     def reopen(self) -> None:
-        """Write what there is to the old file, then go on in a new one of the same name."""
+        """Flush to the old file, then reopen the log by name, for log rotation."""
         self.flush()
         if self._writer is not None:
             self._writer.reopen()
@@ -115,7 +115,7 @@ class AccessLogWriter:
                 )
 
     def close(self) -> None:
-        """Write what there is, and let go. A reader that has stopped is given a second."""
+        """Flush and close the log, waiting up to one second for a stalled reader."""
         self.flush()
         if self._writer is not None:
             self._writer.close()
@@ -133,7 +133,7 @@ class AccessLogWriter:
             self._writer = LineWriter(settings.output)
             self._lost = 0
             self._warned_at = None
-            if self._writer.problem and self._worker == 0:  # Once, and not with the first request.
+            if self._writer.problem and self._worker == 0:  # Warn once, and before any request.
                 _log.warning("access log %s: %s", settings.output, self._writer.problem)
 
     def _count_lost(self, writer: LineWriter) -> int:

@@ -1,21 +1,23 @@
 """
-One request and its response, through us.
+The life cycle of one proxied request and its response.
 
-The life of an exchange, in the order of its steps:
+An `Exchange` moves through these states:
 
-    CONNECTING  an endpoint is picked; no connection yet, its body (if any) is held; before that,
-                a body in chunks may be gathered, to go on with its length
-    SENT        the head is on its way, and what of the body came; waiting for the response
-    RESPONDING  the response's head went to the client; its body follows
-    ANSWERING   or plugins look at an answer of our own, and may take their time
-    DONE        counted and logged; connections went back, or were closed
+    CONNECTING  An endpoint is selected and connected to; the request body is held.
+    SENT        The request headers have been sent; the response is awaited.
+    RESPONDING  The response headers have been sent to the client; the body follows.
+    ANSWERING   Instead of RESPONDING: plugins are processing a local reply.
+    DONE        The request is counted and logged; connections are released or closed.
 
-A failed try leads from CONNECTING or SENT back to CONNECTING as long as `retry` allows it,
-else to an answer of our own. Methods stand in the order in which a request meets them.
+Before an endpoint is selected, a chunked request body may be buffered so that it can be forwarded
+with Content-Length. A failed attempt returns from CONNECTING or SENT to CONNECTING if the retry
+policy (`lb.balance.retry`) allows it. Otherwise the client gets a local reply, which is a response
+that the proxy generates itself. Methods are in the order in which a request reaches them, and most
+are documented in `RunningExchange`.
 
-How messages look on the wire is the two connections' business. Whoever is to see a response, or to
-hold it, stands in the row that it passes (`bodies/stages.py`): what a backend tells us goes to the
-first of these, and comes out behind the last one at `send_head`, `send_data`, `send_end`.
+The client and backend connections handle the wire format. Components that inspect or buffer a
+response form a filter chain (`bodies/stages.py`). Backend events enter its first stage, and the
+last stage calls `send_head`, `send_data` and `send_end`.
 """
 
 from __future__ import annotations
@@ -88,12 +90,14 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.stages import ResponseStage
     from lb.proxy.plugins.plugin_hooks import PluginHooks
 
-# Who gives the other one up earlier has a reason of its own. Not Final, as tests set it.
+# How long one side must keep the other waiting to be blamed for its leaving. A client that
+# disconnects after waiting this long counts as "abandoned" for the backend; a backend that closes
+# after waiting this long for the request body is not penalised. Not Final: tests patch it.
 ABANDONED_S = 3.0
 
 
 class Step(Enum):
-    """Where an exchange stands."""
+    """The state of an `Exchange`. The module docstring describes each state."""
 
     CONNECTING = 1
     SENT = 2
@@ -102,7 +106,7 @@ class Step(Enum):
     DONE = 5
 
 
-# Looked up once: see `backend_http1`.
+# Aliases avoid the cost of looking up an Enum member on the hot path.
 _CONNECTING: Final = Step.CONNECTING
 _SENT: Final = Step.SENT
 _RESPONDING: Final = Step.RESPONDING
@@ -115,17 +119,18 @@ _WELL: Final = Blame.WELL
 
 class Exchange(RunningExchange):
     """
-    Carries one request to a backend, its response back, and says how it went.
+    Proxies one request to a backend, relays the response, and records the outcome.
 
-    It is remembered as its own record, so at its end it lets go of all that it used.
+    The object is retained as its own access log record, so it drops its references to connections
+    and buffers when it finishes.
     """
 
-    # Said by `start`.
-    _upstream: LiveUpstream  # where it goes, for good
+    # Set by `start`.
+    _upstream: LiveUpstream  # fixed for the rest of the request
     _preferred: LiveEndpoint | None
-    _key: bytes  # what the hash policy balances by
+    _key: bytes  # hash key, for hash load balancing
     _tried: Sequence[LiveEndpoint]
-    verdict: int  # by an answer: see `ResponseHead`
+    verdict: int  # HTTP status, or its equivalent for a gRPC status: see `ResponseHead`
 
     __slots__ = (
         "_backend",
@@ -182,23 +187,23 @@ class Exchange(RunningExchange):
         asks = fields.upgrade and fields.upgrade in route.upgrade and head.minor
         self.upgrade = fields.upgrade if asks else b""
         self.hooks: PluginHooks | None = None
-        self.inlet: ResponseStage | None = None  # who sees what the client sends first
+        self.inlet: ResponseStage | None = None  # first recipient of data from the client
         self.stages = ()
         self.worker = worker
         self._route = route
         self._client = client
-        self._outgoing = head  # as it goes on
+        self._outgoing = head  # the request headers to forward
         sends = fields.chunked or fields.length > 0
         self._body = RequestBody(fields, worker) if sends else None
         self._step = _CONNECTING
-        self._counted = False  # among its upstream's active ones
-        self._invited = False  # the client knows that we want its body
+        self._counted = False  # included in `LiveUpstream.active`
+        self._invited = False  # 100 Continue has been sent
         self.left = False
         self.deadline = NEVER
-        # The tries so far.
+        # State across attempts.
         self.tries = []
         self._retrying = False
-        # The present try.
+        # State of the current attempt.
         self._endpoint: LiveEndpoint | None = None
         self._waiting: Waiting | None = None
         self._connecting: Awaited | None = None
@@ -215,7 +220,7 @@ class Exchange(RunningExchange):
         self.first_byte_s = None
         self.cache = ""
 
-    # 1. It begins: here with a backend to come, or in `serve`, or in `answer`.
+    # 1. Entry points: `look` and `start`, `serve` for a local origin, `answer` for a local reply.
 
     def look(
         self,
@@ -224,7 +229,7 @@ class Exchange(RunningExchange):
         barred: Sequence[LiveEndpoint] = (),
         now: float = 0.0,
     ) -> None:
-        """Look for an answer inside us, in the route's folder and cache; else `start`."""
+        """Try the route's static files, then its cache, and otherwise call `start`."""
         if not self._route.looks:
             self.start(key, preferred, barred, now)
             return
@@ -253,9 +258,14 @@ class Exchange(RunningExchange):
         now: float = 0.0,
     ) -> None:
         """
-        Go to a backend; `key` is what the hash policy balances by.
+        Begin to proxy the request to the upstream.
 
-        `now` is said for who has waited since it came: no backend is to answer for that.
+        Args:
+            key: The hash key, for hash load balancing.
+            preferred: The endpoint to use for the first attempt.
+            barred: Endpoints that must not receive the request.
+            now: Monotonic time, or 0 for the request's arrival time. Pass it if the request has
+                been delayed, so that the delay is not attributed to a backend.
         """
         assert self.upstream is not None, "without an upstream there is only `answer`"
         upstream = self._upstream = self.upstream
@@ -288,23 +298,23 @@ class Exchange(RunningExchange):
             self._refuse_body(limit)
             return
         if self._upstream.policy.protocol == HTTP2:
-            body.gathering = False  # A frame says where it ends, and a call may be a dialogue.
+            body.gathering = False  # HTTP/2 needs no length, and gRPC may stream both ways.
         if self._upstream.policy.buffer is not None:
             body = self._body = buffered(self, body, self._outgoing, self._upstream.policy.buffer)
         if body.gathering and not body.whole and fields.expects_continue and self.head.minor:
-            self._invite()  # What is gathered goes on without the question.
+            self._invite()  # A buffered request is forwarded without Expect.
         if not body.gathering:
-            if self.inlet is None and not fields.chunked:  # Else what came may end the exchange.
+            if self.inlet is None and not fields.chunked:  # Otherwise early data could end it.
                 self._client.give_early()
             self._pick(now)
         elif body.is_gathered(self.started):
             self._send_gathered(body)
         else:
-            self._client.release()  # A plugin that waited may have had it held.
+            self._client.release()  # Reading may have been paused for an async plugin hook.
             if not body.until_whole:
                 self._client.await_silence()
 
-    # 2. The request's body: at any time from here to its end.
+    # 2. The request body, which may arrive in any later state.
 
     def request_data(self, payload: Octets, *, whole: bool) -> None:
         self.bytes_in += len(payload)
@@ -315,7 +325,7 @@ class Exchange(RunningExchange):
             self.inlet.request_data(data, whole=whole)
 
     def forward_request_data(self, payload: Octets, *, whole: bool) -> None:
-        """Send octets of the request's body, or hold them until there is a backend."""
+        """Forward request body data, or buffer it until a backend connection is available."""
         body, limit = self._body, self._route.body_max
         assert body is not None, "the request headers must announce it"
         if limit is not None and self.bytes_in > limit:
@@ -330,7 +340,7 @@ class Exchange(RunningExchange):
         elif self._backend is not None:
             body.send_on(payload, self._backend)
         elif body.is_much:
-            self._client.hold()  # Until there is a backend that takes it.
+            self._client.hold()  # Pause reading until a backend is connected.
         if whole and self.tunnels:
             self._open_tunnel()
 
@@ -338,7 +348,7 @@ class Exchange(RunningExchange):
         backend, body = self._backend, self._body
         if backend is None or self.inlet is not None or body is None or body.until_whole:
             return None
-        if self.tunnels:  # It opens when the request is whole.
+        if self.tunnels:  # The tunnel opens once the request body is complete.
             return None
         return None if self._endpoint is None or self.repeatable else backend.bare_transport()
 
@@ -356,7 +366,7 @@ class Exchange(RunningExchange):
             if not self.bytes_in:
                 self._invite()
         elif self._invited and not self.bytes_in and not body.is_gathered(self.started):
-            self._client.await_silence()  # Its body is on its way.
+            self._client.await_silence()  # The client has just been sent 100 Continue.
         else:
             self._send_gathered(body)
 
@@ -367,9 +377,9 @@ class Exchange(RunningExchange):
         self._pick(monotonic())
 
     def _invite(self) -> None:
-        """Ask for the body that a client holds back until somebody does."""
+        """Send 100 Continue, at most once and only before the final response."""
         if not self._invited and self._step in (_CONNECTING, _SENT):
-            self._client.invite()  # No octets of an answer: there may still be another try.
+            self._client.invite()  # Not counted in `bytes_out`, so a retry remains possible.
             self._body_is_due()
 
     def _body_is_due(self) -> None:
@@ -418,14 +428,14 @@ class Exchange(RunningExchange):
         else:
             self._client.release()
 
-    # 3. CONNECTING: an endpoint, and a connection to it.
+    # 3. CONNECTING: select an endpoint and get a connection to it.
 
     def _pick(self, now: float) -> None:
-        """Choose the first endpoint."""
+        """Select the endpoint for the first attempt."""
         upstream, endpoint, logins = self._upstream, self._preferred, self._client.logins
         if logins is not None:
             own = logins.endpoint(upstream)
-            if own is not None and own not in self.barred:  # A plugin may forbid it.
+            if own is not None and own not in self.barred:  # A plugin may have excluded it.
                 endpoint = own
         if upstream.trials and endpoint is None and not self.barred:
             safe = self.is_whole and self.repeatable
@@ -439,7 +449,7 @@ class Exchange(RunningExchange):
             self._use(endpoint, now)
 
     def _wait(self, upstream: LiveUpstream, now: float) -> None:
-        """Wait for an endpoint, if they are all at their limit."""
+        """Queue the request if the endpoints are at their concurrency limit, or else return 503."""
         self._waiting = upstream.wait(self, self._key, now)
         if self._waiting is None:
             self.answer(NO_BACKEND)
@@ -464,7 +474,7 @@ class Exchange(RunningExchange):
             self._upstream.leave_queue(place)
 
     def _use(self, endpoint: LiveEndpoint, now: float, *, fresh: bool = False) -> None:
-        """Get a connection to the endpoint, a new one if it is to be `fresh`."""
+        """Start an attempt on `endpoint`. If `fresh` is set, do not reuse an idle connection."""
         self._step = _CONNECTING
         self._endpoint = endpoint
         self.backend_key = endpoint.key
@@ -491,7 +501,7 @@ class Exchange(RunningExchange):
             )
 
     def _opening(self, endpoint: LiveEndpoint) -> Opening:
-        """Return how a connection has to begin for this request, where they are not all alike."""
+        """Return the PROXY header and SNI name that this request's connection must use."""
         pool, header, name = endpoint.pool, b"", ""
         if pool.send_proxy:
             header = self._client.proxy_header(pool.send_proxy, self.client_info.address)
@@ -501,7 +511,7 @@ class Exchange(RunningExchange):
         return Opening(header, name)
 
     def _choose(self, endpoint: LiveEndpoint, opening: Opening, now: float) -> Backend | None:
-        """Return an idle connection, where not every one will do."""
+        """Return a suitable idle connection, or None. This is the slow path of `Pool.take`."""
         pool, logins = endpoint.pool, self._client.logins
         if logins and (connection := logins.take(self._upstream, endpoint, opening, now)):
             return connection
@@ -517,7 +527,7 @@ class Exchange(RunningExchange):
         self._connecting = None
         self.backend_failed(failure, detail)
 
-    # 4. SENT: the request is on its way.
+    # 4. SENT: send the request and wait for the response.
 
     def _send(self, connection: Backend, now: float) -> None:
         upstream, endpoint = self._upstream, self._endpoint
@@ -536,12 +546,12 @@ class Exchange(RunningExchange):
         if body is not None and not body.last and not connection.clogged:
             self.release_request()
             if head.fields.expects_continue and head.minor:
-                self._client.await_silence()  # Many a backend never says a word.
+                self._client.await_silence()  # Many backends never send 100 Continue.
 
     def _by_policy(
         self, policy: Upstream, head: RequestHead, via: bytes
     ) -> tuple[RequestHead, bytes]:
-        """Return head and Via as few upstreams want them."""
+        """Return the headers and Via name after applying `underscores_in_headers` and `via`."""
         if policy.underscores_in_headers:
             head = with_underscored(head, self.claimed)
         return head, via if policy.via else b""
@@ -562,7 +572,7 @@ class Exchange(RunningExchange):
         if invites:
             self._body_is_due()
 
-    # 5. RESPONDING: from here on there is no other try.
+    # 5. RESPONDING: once the response headers are accepted, the request cannot be retried.
 
     def response_started(
         self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
@@ -634,7 +644,7 @@ class Exchange(RunningExchange):
 
     def response_ended(self, now: float, *, reusable: bool) -> None:
         if self._step is _DONE:
-            return  # A plugin has failed at an answer that came at once, from inside us.
+            return  # A plugin failed on a response that a local origin served synchronously.
         endpoint = self._endpoint
         blame = _NOBODY if self.left else _WELL
         if endpoint is not None:
@@ -650,7 +660,7 @@ class Exchange(RunningExchange):
             self.send_end(now)
 
     def _judge_response(self, endpoint: LiveEndpoint, now: float) -> Blame:
-        """Return what the response's status says about its endpoint, and count it."""
+        """Classify the response status, and report it to outlier detection."""
         blame = whose(self.verdict)
         if self.verdict >= 500 and self._is_excused(endpoint, self.verdict, now):
             blame = _NOBODY
@@ -671,12 +681,13 @@ class Exchange(RunningExchange):
             self._upstream.missed.met(endpoint.id, self.target.partition(b"?")[0], timeout, now)
 
     def _leaves_clean(self, endpoint: LiveEndpoint, now: float) -> bool:
-        """Whether nothing of this request is left on its connection for the next one's."""
+        """Whether the connection can be reused without risk of leftover request body bytes."""
         if self.bytes_in:
-            if self.method.upper() in WITHOUT_CONTENT:  # Many a server folds case.
-                return False  # A backend that does not read it there takes it for a request.
+            if self.method.upper() in WITHOUT_CONTENT:  # Many servers ignore the method's case.
+                return False  # A backend that ignores the body would parse it as a request.
             if self.bytes_in > REPLAY_BYTES_MAX and self._backend is not None:
-                # Who has not read it all closes now; one that is busy, some time later.
+                # A backend that has not read the whole body closes the connection now or, if it is
+                # busy, a little later. Delay reuse.
                 self._backend.rests_for = REST_S
                 if now < endpoint.pool.wary_until:
                     return False
@@ -691,7 +702,7 @@ class Exchange(RunningExchange):
         if self._backend is not None:
             self._backend.keep_alive()
 
-    # Or a tunnel: a 101 that was asked for, and octets both ways.
+    # Protocol upgrade: after a requested 101 response, bytes are tunnelled in both directions.
 
     def switched(self, head: ResponseHead, payload: bytes, now: float) -> None:
         assert self._backend is not None, "somebody answered"
@@ -699,16 +710,16 @@ class Exchange(RunningExchange):
         self.status = self.verdict = head.status
         self.first_byte_s = now - self._try_started
         self._backend.keep_alive()
-        self.deadline = NEVER  # The tunnel has one of its own.
+        self.deadline = NEVER  # The tunnel has its own idle timeout.
         self.arrange(Tunnel(self, self._backend, now))
-        if self.is_whole:  # Else what comes is still the request's (RFC 9110 7.8).
+        if self.is_whole:  # Otherwise the request body must finish first (RFC 9110 7.8).
             self._open_tunnel()
         self.bytes_out += self._client.send_switch(head)
         if payload:
             self.response_continued(payload)
 
     def _open_tunnel(self) -> None:
-        """Have the client speak into it."""
+        """Start passing the client's bytes to the tunnel."""
         self.inlet = self.stages[0]
         self._client.switch()
 
@@ -724,7 +735,7 @@ class Exchange(RunningExchange):
         for stage in self.stages:
             stage.say_goodbye()
 
-    # Where a try fails: another one, or an answer of our own.
+    # Failed attempts: retry, or send a local reply.
 
     def backend_failed(self, failure: Failure, detail: str) -> None:
         if self.stages:
@@ -736,7 +747,7 @@ class Exchange(RunningExchange):
         endpoint = self._endpoint
         assert endpoint is not None, "a try has an endpoint"
         now = monotonic()
-        if self.left:  # Then it ended for that, which is no fault of its.
+        if self.left:  # The client's half-close caused this, so the backend is not at fault.
             self.status = self.status or 499
             self._drop_backend("client_closed", now, reusable=False, blame=_NOBODY)
             self._finish("client_closed", now, cut=True)
@@ -753,12 +764,12 @@ class Exchange(RunningExchange):
             self.answer(Reply(ANSWERS.get(failure, 502), end, detail))
 
     def _judge_failure(self, endpoint: LiveEndpoint, failure: Failure, now: float) -> Blame:
-        """Return whose failure it is, and count it if it is the endpoint's."""
-        if failure is Failure.STATUS:  # That was an answer, and is counted as one.
+        """Decide who is at fault for a failure, and count it unless the backend is excused."""
+        if failure is Failure.STATUS:  # A retriable status is counted as a response.
             return self._judge_response(endpoint, now)
         backend, dialogue = self._backend, converses(self.head.fields.kept)
         if failure is Failure.TLS:
-            strange = endpoint.pool.by_host  # Only this client may have thought of that name.
+            strange = endpoint.pool.by_host  # The client chose the SNI name, which may be bogus.
         else:
             strange = not dialogue and not self._upstream.has_pages
         stalled = not dialogue and backend is not None and backend.waited(now) < -ABANDONED_S
@@ -771,7 +782,7 @@ class Exchange(RunningExchange):
         return blame
 
     def _retry(self, failure: Failure, endpoint: LiveEndpoint, now: float) -> bool:
-        """Try once more, if that is allowed; False if it is not."""
+        """Start or schedule a retry. Return False if the request cannot be retried."""
         upstream = self._upstream
         answer = self._judge(failure, [each[2] for each in self.tries], now)
         if answer is TryAgain.NO:
@@ -786,7 +797,7 @@ class Exchange(RunningExchange):
         if other is None and answer is TryAgain.ELSEWHERE:
             return False
         if failure is not Failure.STALE:
-            self._tried = tried  # A stale connection says nothing of its backend.
+            self._tried = tried  # A stale connection is no reason to avoid its backend.
         self.worker.view[endpoint.retries[ERROR_KINDS[failure]]] += 1
         self._written = False
         if other is not None or failure is Failure.STALE:
@@ -799,7 +810,7 @@ class Exchange(RunningExchange):
         return True
 
     def _judge(self, failure: Failure, ends: list[str], now: float) -> TryAgain:
-        """Whether another try is allowed after those that ended so."""
+        """Apply the retry policy and budget. `ends` holds the outcome of each attempt so far."""
         upstream = self._upstream
         retries = upstream.policy.retries
         answer = judge(
@@ -811,13 +822,13 @@ class Exchange(RunningExchange):
             replayable=self._body is None or self._body.replayable,
             begun=self.bytes_out > 0,
         )
-        # The budget is for repeated work: what was never sent is none.
+        # The retry budget limits duplicated work, so it does not apply to unsent requests.
         if answer is TryAgain.YES and self._written and not self._retrying:
             return TryAgain.YES if upstream.budget.allows(upstream.active, now) else TryAgain.NO
         return answer
 
     def _try_again(self) -> None:
-        """Go back to an endpoint that was tried, after a pause; it may be another by now."""
+        """Retry after the backoff delay. Endpoints that were already tried are eligible again."""
         if self._step is not _CONNECTING or self._endpoint is not None:
             return
         upstream = self._upstream
@@ -830,7 +841,12 @@ class Exchange(RunningExchange):
             self._use(endpoint, now)
 
     def _asks_again(self, head: ResponseHead, now: float) -> bool:
-        """Ask once more where an answer is one that is to be tried again, or part of another."""
+        """
+        Discard the response and retry if necessary. Return True if it was discarded.
+
+        This applies to a status in `retries.statuses`, and to a 206 response that does not match
+        the request's If-Range. The latter is retried as a request for the whole resource.
+        """
         upstream, endpoint, backend = self._upstream, self._endpoint, self._backend
         assert endpoint is not None, "somebody answered"
         assert backend is not None, "somebody answered"
@@ -842,7 +858,7 @@ class Exchange(RunningExchange):
         timeout = client_timeout(self.head.fields.kept)
         if (
             not self.is_whole
-            or self.left  # Then nobody else is asked.
+            or self.left  # Do not retry for a client that has left.
             or is_missed(self.verdict, now - self._try_started, timeout)
             or self._judge(Failure.STATUS, ends, now) is TryAgain.NO
         ):
@@ -866,7 +882,7 @@ class Exchange(RunningExchange):
             )
         )
 
-    # What ends it early.
+    # Early termination.
 
     def client_left(self) -> None:
         if self._backend is not None and not self.left:
@@ -886,14 +902,14 @@ class Exchange(RunningExchange):
         self._finish(end, now)
 
     def _count_abandoned(self, now: float) -> None:
-        """Count it where a client leaves that the backend has kept waiting."""
+        """Count an "abandoned" error if the client left after a long wait for the backend."""
         if self._waited(now) > ABANDONED_S and self._endpoint is not None:
             self.worker.view[self._endpoint.errors["abandoned"]] += 1
 
     def _waited(self, now: float) -> float:
-        """Return for how long the backend has owed an answer that it should not take long for."""
+        """Return the seconds spent waiting for the backend, or 0 if the wait is not its fault."""
         if self._endpoint is None or not self.unanswered or may_be_late(self.head):
-            return 0.0  # Those are left whenever their client goes, or its own deadline has come.
+            return 0.0  # Long polls and streams routinely end when the client leaves or times out.
         if self._client.clogged:
             return 0.0  # The response may be there already: we are not reading it.
         return now - self._try_started if self._backend is None else self._backend.waited(now)
@@ -905,11 +921,12 @@ class Exchange(RunningExchange):
         self.end_early(Reply(400, "client_error", detail))
 
     def on_deadline(self, now: float) -> None:
-        """The route's `timeout` for the whole exchange has passed."""
+        """Handle expiry of the route's `timeout`, which covers the whole request."""
         self.deadline = NEVER
-        if self._step is _DONE:  # Another deadline of the same tick has ended it.
+        if self._step is _DONE:  # Another timeout in the same tick has already ended the request.
             return
-        late = self._waited(now) >= self._route.timeout / 2  # Another may have had the rest of it.
+        # Blame the backend only if it used at least half of the timeout itself.
+        late = self._waited(now) >= self._route.timeout / 2
         detail = f"route.{self.route_name}.timeout expired"
         self.end_early(Reply(504, "backend_timeout", detail), late=late)
 
@@ -929,7 +946,7 @@ class Exchange(RunningExchange):
         if self._step is _DONE:
             return
         now = monotonic()
-        begun = self._step is _RESPONDING  # An interim response is no beginning.
+        begun = self._step is _RESPONDING  # A 1xx response does not count.
         self.say_goodbye()
         blame = _NOBODY
         if late and self._endpoint is not None:
@@ -949,7 +966,7 @@ class Exchange(RunningExchange):
             self.send_reply(reply)
             return
         self._step = _ANSWERING
-        self._leave_queue()  # No backend is to get it now.
+        self._leave_queue()  # The request must no longer reach a backend.
         if self._body is not None:
             self._body.gathering = False
         self.stages[0].send_reply(reply)
@@ -963,10 +980,10 @@ class Exchange(RunningExchange):
         self.body_out = len(body_of(reply)) if has_body(reply, self.method) else 0
         self._finish(reply.outcome, monotonic())
 
-    # 6. DONE.
+    # 6. DONE: release resources, update metrics, and log.
 
     def _drop_backend(self, end: str, now: float, reusable: bool, blame: Blame) -> None:
-        """Give the connection back to its pool, or close it."""
+        """Release the backend connection to its pool or close it, and end the current attempt."""
         connecting, self._connecting = self._connecting, None
         if connecting is not None:
             connecting.exchange = None
@@ -991,7 +1008,7 @@ class Exchange(RunningExchange):
         client.logins.keep(upstream, endpoint, connection, now)
 
     def _leave_endpoint(self, endpoint: LiveEndpoint, end: str, now: float, blame: Blame) -> None:
-        """This try is over; `end` says how in the access log's words, `blame` by whose fault."""
+        """Record the end of an attempt. `end` is its outcome, as written to the access log."""
         self.tries.append((endpoint.key, now - self._try_started, end, endpoint.place))
         if self.hooks is not None:
             self.hooks.tried(endpoint.key, end, self._try_started, now)
@@ -1005,7 +1022,7 @@ class Exchange(RunningExchange):
             self._upstream.keep_place(endpoint, seconds or now - self._try_started, now)
 
     def _finish(self, end: str, now: float, *, cut: bool = False) -> None:
-        """Count it, log it, and let the client go on or go."""
+        """Count and log the request, and notify the client side. `cut` aborts the response."""
         if self._step is _DONE:
             raise OurError("the request was finished twice")
         hooks = self.hooks
@@ -1030,7 +1047,7 @@ class Exchange(RunningExchange):
         else:
             self._client.finished(now)
         if hooks is not None:
-            # They refer to each other: freed at once, not by the collector.
+            # Break the reference cycle, so that freeing does not need the garbage collector.
             self.hooks = self.inlet = None
             hooks.ended(end, now)
         self._client = GONE
@@ -1051,7 +1068,7 @@ class Exchange(RunningExchange):
             body.close()
 
     def _record(self, end: str, now: float) -> None:
-        """Count and log."""
+        """Update the metrics and append the request to the access log."""
         worker, route = self.worker, self._route
         seconds = self.seconds = now - self.started
         route.add((self.method, self.status), seconds)
@@ -1073,7 +1090,7 @@ class Exchange(RunningExchange):
             if len(log.records) >= FLUSH_LINES:
                 log.flush()
 
-    # What plugins read a request from, and what they may make of it.
+    # Accessors and mutators for plugins and the cache.
 
     @property
     def claimed(self) -> tuple[str, ...]:
@@ -1111,15 +1128,15 @@ class Exchange(RunningExchange):
 
     @property
     def place(self) -> tuple[str, str, str]:
-        """Listener, route and upstream."""
+        """The names of the listener, route and upstream."""
         return self.listener_name, self.route_name, self.upstream_name
 
     def backend_keys(self) -> tuple[str, ...]:
-        """The backends that may take it."""
+        """Return the keys of the backends that can currently take the request."""
         return () if self.upstream is None else self.upstream.usable_keys()
 
     def endpoint_names(self) -> tuple[str, ...]:
-        """The endpoints that may take it."""
+        """Return the names of the endpoints that can currently take the request."""
         return () if self.upstream is None else self.upstream.usable_names()
 
     @property
@@ -1152,18 +1169,18 @@ class Exchange(RunningExchange):
             self.client_info = self.client_info.who_asked(asked)
 
     def replace_body(self, data: bytes) -> None:
-        """Have another body sent on, all of it."""
+        """Replace the entire request body with `data`."""
         self._drop_body()
         self._body = RequestBody(self._outgoing.fields, self.worker)
         self._body.add(data, whole=True)
 
     def replace_response(self, reply: Reply, now: float) -> None:
-        """Give another answer than the backend did."""
+        """Discard the backend's response and send `reply` instead."""
         self.dismiss_backend(now)
         self.answer(reply)
 
     def dismiss_backend(self, now: float) -> None:
         blame = _NOBODY
-        if self._endpoint is not None:  # Else it comes from inside us, or all of it has come.
+        if self._endpoint is not None:  # None for a local origin, or after a complete response.
             blame = self._judge_response(self._endpoint, now)
         self._drop_backend("ok", now, reusable=False, blame=blame)

@@ -1,7 +1,8 @@
 """
-The present edition made live: what listeners, routes and upstreams there are for requests.
+A worker's active config: the listeners, routes and upstreams of the current snapshot.
 
-`install` swaps in what changed; exchanges that run keep what they began with.
+`install` applies the parts that changed. In-flight requests keep the route and plugins that they
+started with.
 """
 
 from __future__ import annotations
@@ -35,17 +36,17 @@ if TYPE_CHECKING:
     from lb.proxy.clients.client_http2 import Http2Connection
 
 KEEP_SERIES_EVERY_S: Final = 30.0
-SEEN_AT_ONCE = 250  # upstreams that one tick looks at. Not Final, as tests set it.
-TURNS: Final = 4  # ticks in which all of more than that are looked at
-KNOWN_ROUTES_MAX = 4_096  # places whose route is remembered. Not Final, as tests set it.
-PLACE_KNOWN_MAX: Final = 512  # octets of such a place: Host and method may be long, too
+SEEN_AT_ONCE = 250  # Maximum upstreams for every tick to visit all. Not Final: tests patch it.
+TURNS: Final = 4  # With more upstreams, the visits are spread over this many ticks.
+KNOWN_ROUTES_MAX = 4_096  # Entries in the route cache. Not Final: tests patch it.
+PLACE_KNOWN_MAX: Final = 512  # Maximum bytes of a route cache key: Host, method and path.
 
-# Listener, Host, method, and a path in its normal form without a query.
+# The route cache key: listener, Host, method, and the normalised path without its query.
 Place = tuple[str, bytes | None, bytes, bytes]
 
 
 class DirectRoute:
-    """Where all plain requests of a listener go that has no choice of routes, or of one place."""
+    """A precomputed routing result, for a listener with only one route or a route cache entry."""
 
     __slots__ = ("hash_key", "ready_path", "stats", "trusts", "upstream")
 
@@ -57,7 +58,7 @@ class DirectRoute:
         *,
         trusts: bool,
     ) -> None:
-        self.trusts = trusts  # some clients' word on whom they speak for
+        self.trusts = trusts  # whether the listener has `trusted_proxies`
         self.stats = stats
         self.upstream = upstream
         self.hash_key = hash_key_of(upstream.policy) if upstream is not None else ""
@@ -65,7 +66,7 @@ class DirectRoute:
 
 
 class LiveConfig:
-    """What a worker serves by, and what it keeps over editions."""
+    """A worker's active config, and the runtime state that survives config changes."""
 
     def __init__(
         self,
@@ -83,8 +84,8 @@ class LiveConfig:
         self._turn = 0
         self.acme_hosts: frozenset[str] = frozenset()
         self.acme_thumbprint = ""
-        self.isolated = False  # No client should come: from here no backend is usable.
-        self.departed: list[LiveUpstream] = []  # gone from the config, with exchanges that run
+        self.isolated = False  # No backend is usable from this instance, so readiness fails.
+        self.departed: list[LiveUpstream] = []  # removed, but with in-flight requests
         self.blocks = Blocks()
         self.purges = Purges()
         self.ejections = EjectionReporter(worker.worker, worker.rng)
@@ -95,7 +96,7 @@ class LiveConfig:
         self._workers = workers
         self._clients = clients
         self._listeners: dict[str, Listener] = {}
-        self._by_address: dict[str, str] = {}  # those that are leaving included
+        self._by_address: dict[str, str] = {}  # includes addresses that were removed
         self._present: dict[str, str] = {}
         self._stats: dict[tuple[str, str, str], RouteStats] = {}
         self._log: AccessLogWriter | None = None
@@ -107,22 +108,22 @@ class LiveConfig:
         self._series_kept_at = NEVER
         self._sweeps = False
 
-    # For requests.
+    # Lookups on the request path.
 
     def listener_of(self, address: str) -> Listener | None:
-        """Return the listener that has `address` now, None if none has."""
+        """Return the listener for `address`, or None if there is none."""
         return self._listeners.get(self._by_address.get(address, ""))
 
     def knows(self, listener: str) -> bool:
-        """Whether there is a listener of that name, or somebody may still be connected to it."""
+        """Whether the listener is configured, or was removed but may still have clients."""
         return listener in self._listeners
 
     def is_leaving(self, address: str) -> bool:
-        """Whether clients of `address` are the last."""
+        """Whether `address` has been removed from the config."""
         return address not in self._present
 
     def stats(self, listener: str, route: Route | None, upstream: str) -> RouteStats:
-        """Return what counts and bounds requests that match these."""
+        """Return the metrics and limits for this listener, route and upstream."""
         key = (listener, route.name if route is not None else "", upstream)
         stats = self._stats.get(key)
         if stats is None:
@@ -134,7 +135,7 @@ class LiveConfig:
             self._stats[key] = stats
         return stats
 
-    # Editions.
+    # Applying config snapshots.
 
     def install(
         self,
@@ -146,10 +147,15 @@ class LiveConfig:
         sources: dict[str, bytes] | None = None,
     ) -> None:
         """
-        Serve by these from now on; None stands for what did not change.
+        Apply a config snapshot. An argument of None means that the part is unchanged.
 
-        `material` are the certificates and keys that the config names by digest, `sources` the
-        code of its plugins.
+        Args:
+            config: Listeners, routes, upstream policies and other settings.
+            upstreams: The endpoints of each upstream.
+            verdicts: Health status, by upstream and endpoint ID.
+            material: The certificates and keys that the config refers to, by digest.
+            ejections: Outlier ejections, by upstream and endpoint ID.
+            sources: Plugin source code and error pages, by digest.
         """
         touched: set[str] = set()
         if material is not None:
@@ -213,18 +219,20 @@ class LiveConfig:
             (listener.name, status): sources[mark].decode()
             for listener in self._listeners.values()
             for status, mark in listener.error_pages
-            if mark in sources  # Else it is leaving, and its pages have gone.
+            if mark in sources  # A removed listener's pages are no longer in the snapshot.
         }
         self.cache.limit(config.cache_memory)
-        self._series_kept_at = NEVER  # Who has left makes room for who comes next.
+        self._series_kept_at = NEVER  # Free the metric series of removed objects at the next tick.
         for client in self._clients:
             client.adopt(self.listener_of(client.address) or client.listener)
         self._configure_log(config)
 
     def _install_listeners(self, listeners: Sequence[Listener], upstreams: set[str]) -> None:
         """
-        Take up listeners. Whoever came to one that is gone now, or waits in its queue, is still
-        answered: by the listener of that name, or as the last one would have.
+        Apply the listener config.
+
+        Clients that are connected to a removed address, or are in its backlog, are still served.
+        They use the current listener of the same name, or else its last known settings.
         """
         before = self._listeners
         in_use = {client.listener.name for client in self._clients} | set(self._present.values())
@@ -247,7 +255,7 @@ class LiveConfig:
         self._install_tls()
 
     def _install_tls(self) -> None:
-        """Speak TLS where that is due; by what was loaded before, on listeners that are leaving."""
+        """Configure TLS for each listener. Removed listeners keep their loaded certificates."""
         before, self.tls = self.tls, {}
         for name, listener in self._listeners.items():
             if listener.tls is not None:
@@ -257,7 +265,7 @@ class LiveConfig:
                 self.tls[name] = tls
 
     def _lead_anew(self) -> None:
-        """Forget how requests went: others count them, or other plugins see them, from now on."""
+        """Discard cached routing results, because their metrics or plugin chains have changed."""
         self._stats.clear()
         self.known_routes.clear()
         self.direct_routes = dict(self._find_direct_routes())
@@ -285,7 +293,7 @@ class LiveConfig:
         stats: RouteStats,
         upstream: LiveUpstream | None,
     ) -> None:
-        """Have the next request to a place go the same way, if nothing else decides on it."""
+        """Cache a routing result, unless it depends on other headers or on a traffic split."""
         _, host, method, path = place
         if not path or len(host or b"") + len(method) + len(path) > PLACE_KNOWN_MAX:
             return
@@ -307,7 +315,7 @@ class LiveConfig:
         worker.log_wants_head = log.wants_head
 
     def block(self, until: Mapping[str, float]) -> None:
-        """Keep these clients out from now on, and nobody else."""
+        """Replace the block list, and disconnect the clients that are on it."""
         self.blocks.adopt(until, self._wall())
         blocked = self.blocks.clients
         if blocked is not None:
@@ -315,35 +323,35 @@ class LiveConfig:
                 cut_blocked(client, blocked, self.trust_at(client.listener.name))
 
     def trust_at(self, listener: str) -> Networks | None:
-        """Return whom a listener believes what they say of others."""
+        """Return a listener's `trusted_proxies`, or None if it has none."""
         return self.trust.get(listener)
 
     def _wall(self) -> float:
-        """Seconds since 1970."""
+        """Return the current Unix time, in seconds."""
         return self._worker.wall_offset + self._worker.loop.time()
 
     def exchanges(self, id_: str) -> bytes:
-        """Return what is remembered of a request; see `AccessLogWriter.told`."""
+        """Return recent requests with this ID as JSON. See `AccessLogWriter.told`."""
         return b"[]" if self._log is None else self._log.told(id_)
 
     def clients(self) -> bytes:
-        """Return who has asked most of late; see `RecentExchanges.clients`."""
+        """Return the top clients as JSON. See `RecentExchanges.clients`."""
         connected = (each.peer for each in self._clients)
         return b"[]" if self._log is None else self._log.clients(self._wall(), connected)
 
     def cut(self, upstream: str, key: str) -> None:
-        """Cut what still runs on a backend that was removed."""
+        """Abort the in-flight requests of a removed backend, at the next tick."""
         for each in (self.upstreams.get(upstream), *self.departed):
             if each is not None and each.name == upstream:
                 each.cut(key)
 
     def reopen_logs(self) -> None:
-        """Open log files anew, under their names."""
+        """Reopen the access log, for log rotation."""
         if self._log is not None:
             self._log.reopen()
 
     def close(self) -> None:
-        """Close what is idle, write out what is left; nothing may be served after this."""
+        """Stop plugins, close idle backend connections and flush the log. Serve nothing after."""
         self.plugins.close()
         self._folders.close()
         for upstream in self.upstreams.values():
@@ -351,10 +359,10 @@ class LiveConfig:
         if self._log is not None:
             self._log.close()
 
-    # Ticks.
+    # Periodic work.
 
     def on_tick(self, now: float) -> None:
-        """See to what changes with time alone: backends that leave, ejections, old series."""
+        """Process drain deadlines, ejections and unused metric series. `now` is monotonic time."""
         self.blocks.on_tick(self._worker.wall_offset + now)
         if self.plugins.on_tick(now):
             self._lead_anew()
@@ -382,9 +390,10 @@ class LiveConfig:
 
     def _whose_turn(self) -> Sequence[LiveUpstream]:
         """
-        Return all upstreams, or of very many a part: each has its turn once a second.
+        Return the upstreams to visit in this tick. Each is visited at least once per second.
 
-        Those that have departed always have it: it may be the last to show that nothing runs there.
+        Removed upstreams are always included, because this may be the last chance to reset their
+        gauges to zero.
         """
         upstreams = tuple(self.upstreams.values())
         if len(upstreams) > SEEN_AT_ONCE:
@@ -395,7 +404,14 @@ class LiveConfig:
     def _end_exchanges(
         self, overdue: set[LiveEndpoint], asked: set[LiveEndpoint], unfit: set[LiveEndpoint]
     ) -> None:
-        """End what still runs on endpoints that have left, or have it be the last there."""
+        """
+        End requests on endpoints that are draining or no longer usable.
+
+        Args:
+            overdue: Endpoints past `drain.force`. Their requests are aborted.
+            asked: Endpoints past `drain.soft`. Their clients' connections close gracefully.
+            unfit: Endpoints that take no new requests. Their gRPC health Watch calls are ended.
+        """
         for client in tuple(self._clients):
             for exchange in client.exchanges:
                 if exchange.target == HEALTH_WATCH and exchange.uses(unfit):
@@ -406,14 +422,14 @@ class LiveConfig:
                     exchange.ask_to_end()
 
     def _names(self) -> set[Name]:
-        """Return all that is counted by, and may still be: see `Meters.keep`."""
+        """Return the metric label values that are still in use. See `Meters.keep`."""
         upstreams = (*self.upstreams.values(), *self.departed)
         names: set[Name] = {("backend", each.name, key) for each in upstreams for key in each.keys}
         names.update(("backend", "", place) for place in self._folders.places)
         names.update(("upstream", each.name) for each in upstreams)
         names.update(("listener", name) for name in self._listeners)
         names.update(("plugin", name) for name in self.plugins.names)
-        for client in self._clients:  # What runs is counted by the route that it began with.
+        for client in self._clients:  # In-flight requests are counted under their original route.
             names.update(("route", exchange.route_name) for exchange in client.exchanges)
         if self._config is not None:
             names.update(("route", each.name) for each in self._config.routes)
@@ -421,5 +437,5 @@ class LiveConfig:
 
 
 def hash_key_of(policy: Upstream) -> str:
-    """Return what an upstream's requests are balanced by, "" if not by hashing."""
+    """Return an upstream's `hash_key`, or "" if it does not use hash load balancing."""
     return policy.hash_key if policy.balance == "hash" else ""

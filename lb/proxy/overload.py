@@ -1,4 +1,4 @@
-"""Whether this worker can take more clients and requests: by its descriptors, and by its time."""
+"""Overload protection for a worker: file descriptor accounting and load shedding."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from lb.proxy.sockets.deadlines import TICK_S
 
 log = logging.getLogger(__name__)
 
-KEPT_SHARE: Final = 4  # a quarter of the limit is kept for backends,
-KEPT_MAX: Final = 1024  # at most so many
-PLENTY: Final = 4096  # room for as many as a listener's queue may hold
+KEPT_SHARE: Final = 4  # A quarter of the descriptor limit is reserved for backend connections.
+KEPT_MAX: Final = 1024  # Upper limit on that reserve.
+PLENTY: Final = 4096  # Enough free client slots to accept a full listen backlog.
 LOOK_EVERY_S: Final = 1.0
-COST: Final = 2  # of a client: its own connection, and one to a backend
+COST: Final = 2  # Descriptors per client: its own connection, and one to a backend.
 LOG_EVERY_S: Final = 10.0
 FOLDER: Final = "/proc/self/fd"
 
-LATE_S: Final = 0.5  # from here on the loop is drowning
-WELL_S: Final = 0.2  # below this it has recovered
-LATE_TICKS: Final = 3  # in a row, before anything is done
-LATE_ONCE_MAX_S: Final = 5.0  # more than this was no load, but a stop of the whole process
+LATE_S: Final = 0.5  # Event loop lag at which the worker is overloaded.
+WELL_S: Final = 0.2  # Lag below which the worker has recovered.
+LATE_TICKS: Final = 3  # Consecutive late ticks before load shedding starts.
+LATE_ONCE_MAX_S: Final = 5.0  # A longer lag means that the process was suspended, not overloaded.
 STEP: Final = 0.1
 SHED_MAX: Final = 0.9
 
 
 class Descriptors:
     """
-    Counts what is open against this process's limit; `room` is clients that still fit.
+    Tracks file descriptor use against RLIMIT_NOFILE. `room` is how many more clients fit.
 
-    Each client costs one descriptor, and mostly another for a backend; what runs must get its
-    own, so some are kept for backends and no client is let in on them. Looking costs a walk
-    through all that are open, so it is done once a second, and only where they are many for the
+    Each client needs one descriptor, and usually another for a backend. Some descriptors are
+    reserved so that in-flight requests can always connect to backends. An exact count means listing
+    all open descriptors, so it is taken once per second, and only if usage is high relative to the
     limit.
 
-    Whether one is to be had at all is tried at each tick. Somebody may have lowered our limit, or
-    the machine be out of them, and then the loop, left to itself, accepts new clients only to
-    close them (libuv's way not to spin): they had better wait.
+    Every tick also tests whether a descriptor can be opened at all, because the limit may have been
+    lowered or the system may have run out. In that state libuv accepts new connections only to
+    close them, to avoid spinning. It is better to leave them in the backlog.
     """
 
     def __init__(self) -> None:
-        self.read_limit: Callable[[], int] = _soft_limit  # It may be changed from outside.
+        self.read_limit: Callable[[], int] = _soft_limit  # The limit can change at run time.
         self.try_one: Callable[[], int] = _try_one
         self.limit = self.read_limit()
         self.kept = 0
@@ -53,19 +53,19 @@ class Descriptors:
         self._look_at = 0.0
         self._next_log_at = 0.0
         self._short = False
-        self._refused = 0  # why not one is to be had
+        self._refused = 0  # errno of the last test open, or 0
         self.look(monotonic(), 0)
 
     @property
     def plenty(self) -> bool:
-        """Whether a whole queue may be let in at once."""
+        """Whether there are enough descriptors to accept a full listen backlog."""
         return self.room >= PLENTY
 
     def look(self, now: float, about: int) -> None:
         """
-        Count again, if that is due; `about` is how many connections there are at least.
+        Recompute `room` once per second, or immediately if the limit or the test result changed.
 
-        It is due at once where the limit has changed, or one is no longer or again to be had.
+        `now` is monotonic time. `about` is a lower bound on the number of open connections.
         """
         limit, refused = self.read_limit(), self.try_one()
         if now < self._look_at and limit == self.limit and refused == self._refused:
@@ -106,19 +106,19 @@ class Descriptors:
 def _open_now(limit: int) -> int:
     try:
         return len(os.listdir(FOLDER))
-    except OSError:  # Not even one is left to look with.
+    except OSError:  # No descriptor is left to list the directory.
         return limit
 
 
 def _soft_limit() -> int:
     try:
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    except OSError:  # Refused by a filter of system calls: what Linux gives to all.
+    except OSError:  # Blocked by a system call filter. Assume the Linux default.
         return 1024
 
 
 def _try_one() -> int:
-    """Return why no descriptor is to be had, 0 if one is."""
+    """Try to open a descriptor. Return 0 on success, or the errno."""
     try:
         os.close(os.open(os.devnull, os.O_RDONLY))
     except OSError as error:
@@ -128,11 +128,11 @@ def _try_one() -> int:
 
 class Load:
     """
-    Looks at each tick how late it came; `shed` is the share of new requests to turn away.
+    Measures event loop lag at each tick. `shed` is the fraction of new requests to reject.
 
-    A loop that is late by half a second is late for everybody, its heartbeat included; a request
-    that is answered 503 at once costs a tenth of one that is passed on. One late turn means
-    nothing (the machine was busy, or asleep): only lateness that lasts does.
+    A lag of half a second delays every request, and the worker's heartbeat too. An immediate 503
+    costs a tenth as much as a proxied request. Only sustained lag triggers shedding, since a single
+    late tick may mean that the machine was busy or suspended.
     """
 
     def __init__(self) -> None:
@@ -142,7 +142,7 @@ class Load:
         self._late = 0
 
     def look(self, now: float) -> None:
-        """Take in one tick."""
+        """Update `lag` and `shed` for a tick at monotonic time `now`."""
         if self._ticked_at is not None:
             self.lag = max(0.0, now - self._ticked_at - TICK_S)
         self._ticked_at = now

@@ -1,19 +1,20 @@
 """
-Which kept answers may not be given any more, since somebody purged them: `lb cache purge`.
+Tracks which cached responses have been invalidated by `lb cache purge`.
 
-A purge is a write of the group, and reaches a worker in an edition. The worker says that it goes
-by that edition once `adopt` is through, and so whoever purged is told that no worker gives what was
-kept before. For this to be true, whoever keeps answers (`server.config.purges` is for them)
+A purge is a write to the cluster, and reaches a worker in a config snapshot. The worker
+acknowledges the snapshot after `adopt` returns, and the operator is then told that no worker serves
+the purged responses. To uphold that guarantee, a cache (using `server.config.purges`) must:
 
-- notes `number` as a fetch begins, before the backend is asked, and keeps it with the answer: a
-  purge that comes while an answer is on its way voids that answer too;
-- compares it with `number` before the answer is given, to whoever asks or waited for that fetch.
-  They mostly are the same. If not, `void` says whether it is stale now; if it is not, the answer
-  gets the `number` of now, and so is looked at once a purge;
-- keeps no answer that has more tags than it would remember.
+- Record `number` before it sends a request to the backend, and store it with the response. A purge
+  that arrives during the fetch then invalidates that response too.
+- Compare the stored number with `number` before serving the response, including to coalesced
+  requests. If they differ, call `void`. If the response is still valid, store the current `number`,
+  so that each entry is checked only once per purge.
+- Refuse to store a response that has more tags than the cache would retain.
 
-Numbers are the worker's own. A registry's revisions may go back, as when an instance joins another
-group, and then a purge would void nothing.
+Purge numbers are local to the worker. Registry revisions are unsuitable because they can go
+backwards, for example when an instance joins another cluster, and a purge would then invalidate
+nothing.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ from lb.model import PURGES_MAX
 
 
 class Scope(NamedTuple):
-    """What a purge is about: answers that fit all that is said. Empty is not said."""
+    """The responses that a purge applies to. All non-empty fields must match."""
 
     tag: str = ""
-    host: str = ""  # as a route's: `*.` and a name stands for all below it
-    path: str = ""  # as a route's: a prefix of whole segments, or `=` and one path
+    host: str = ""  # as in a route: `*.example.com` matches all subdomains
+    path: str = ""  # as in a route: a prefix of whole segments, or `=` and an exact path
     route: str = ""
 
     def holds(self, tags: Collection[str], host: str, path: str, route: str) -> bool:
-        """Whether an answer is among them."""
+        """Whether a response with these tags, host, path and route is in scope."""
         return (
             (not self.tag or self.tag in tags)
             and (not self.route or self.route == route)
@@ -44,33 +45,33 @@ class Scope(NamedTuple):
             and (
                 not self.path
                 or path_fits(self.path, path)
-                # Another spelling of it, for servers that read `%2F` as a slash.
+                # Also match the decoded form, for servers that treat `%2F` as a slash.
                 or path_fits(self.path, plainest(path))
             )
         )
 
 
-Row = tuple[object, ...]  # Revision, time, and what makes a `Scope`.
+Row = tuple[object, ...]  # Revision, time, and then the fields of a `Scope`.
 
 
 class Purges:
-    """All purges that matter to what this worker may hold, the newest last."""
+    """The most recent purges, up to `PURGES_MAX`, in the order of their arrival."""
 
     __slots__ = ("_all_before", "_known", "_purges", "number")
 
     def __init__(self) -> None:
-        self.number = 0  # grows with each purge
-        self._all_before = 0  # What was asked for earlier is void: its purges are forgotten.
+        self.number = 0  # increases whenever purges are added
+        self._all_before = 0  # Entries with a lower number are invalid: their purges were dropped.
         self._known: frozenset[Row] = frozenset()
         self._purges: deque[tuple[int, Scope]] = deque(maxlen=PURGES_MAX)
 
     def adopt(self, rows: Iterable[Iterable[object]]) -> None:
-        """Take up what the group remembers of purges, the oldest first: an edition's part."""
+        """Apply the new entries in a snapshot's purge history, which is ordered oldest first."""
         told = [tuple(row) for row in rows]
         new = [row for row in told if row not in self._known]
         self._known = frozenset(told)
         if len(new) >= PURGES_MAX:
-            # We know none of these, so there may have been more that the group has forgotten.
+            # The whole history is new, so older purges may have been missed. Invalidate all.
             self.number += 1
             self._all_before = self.number
             self._purges.clear()
@@ -78,7 +79,7 @@ class Purges:
             self.add(Scope(*map(str, row[2:])) for row in new)
 
     def add(self, scopes: Iterable[Scope]) -> None:
-        """Void what was asked for before now."""
+        """Invalidate the responses in `scopes` whose fetch has already started."""
         self.number += 1
         for scope in scopes:
             if len(self._purges) == PURGES_MAX:
@@ -87,9 +88,10 @@ class Purges:
 
     def void(self, number: int, tags: Collection[str], host: str, path: str, route: str) -> bool:
         """
-        Whether an answer is stale whose fetch began when `number` was this.
+        Whether a cached response has been purged.
 
-        `host` is in lower case and without port, `path` in its normal form: what routes see.
+        `number` is the value of `self.number` when its fetch started. `host` must be in lower case
+        and without a port, and `path` must be normalised, as for route matching.
         """
         if number < self._all_before:
             return True

@@ -1,7 +1,9 @@
-"""The last exchanges of this worker, so that one can be asked for by its id.
+"""
+A worker's recent requests, for lookup by request ID and for listing the top clients.
 
-They are what the access log has written, kept a while longer: remembering costs a request next to
-nothing. Where it writes JSON those are its lines, which no garbage collection looks at.
+The history retains the batches that the access log has written, so it adds almost no cost per
+request. If the log format is JSON, it retains the formatted lines, which the garbage collector does
+not scan.
 """
 
 from __future__ import annotations
@@ -21,16 +23,17 @@ from lb.telemetry.access_log_format import JsonFormat
 from lb.telemetry.record import Record
 
 RECENT_MAX: Final = 2_000
-FAILED_MAX: Final = 100  # Of those that failed, which are remembered for longer.
-CLIENTS_MAX: Final = 100  # Named of those who ask most.
-NOW_S: Final = 10.0  # Who has asked in so many seconds asks now.
-SPAN_MIN_S: Final = 0.1  # Shorter ones say nothing of a second.
+FAILED_MAX: Final = 100  # Failed requests are retained separately, and so for longer.
+CLIENTS_MAX: Final = 100  # Length of each top clients list.
+NOW_S: Final = 10.0  # The window over which client request rates are computed.
+SPAN_MIN_S: Final = 0.1  # A shorter window would not give a meaningful rate.
 ERROR_STATUS: Final = 400
-FAILED_STATUS: Final = 500  # From here on; besides all that did not end well.
+# A request failed if its status is at least this, or its outcome is not "ok".
+FAILED_STATUS: Final = 500
 
 
 class RecentExchanges:
-    """Batches, as they come from the log, and whole ones are forgotten."""
+    """A bounded history of access log batches. The oldest batch is dropped as a whole."""
 
     def __init__(self) -> None:
         self._batches: deque[Sequence[bytes | Record]] = deque()
@@ -38,14 +41,14 @@ class RecentExchanges:
         self.failed: deque[Record] = deque(maxlen=FAILED_MAX)
 
     def take(self, batch: Sequence[bytes | Record]) -> None:
-        """Remember these, and as many before as may be."""
+        """Add a batch, and drop the old batches that are not needed to retain `RECENT_MAX`."""
         self._batches.append(batch)
         self._count += len(batch)
         while self._count - len(self._batches[0]) >= RECENT_MAX:
             self._count -= len(self._batches.popleft())
 
     def told(self, request_id: bytes, form: JsonFormat) -> bytes:
-        """Return a JSON list of what carries this id; without one, of those that failed."""
+        """Return a JSON list of the requests with this ID, or of failed requests if it is b""."""
         if not request_id:
             return _listed(self.failed, form)
         needle = b'"id":"%b"' % request_id
@@ -60,9 +63,13 @@ class RecentExchanges:
 
     def clients(self, now: float, connected: Iterable[str] = ()) -> bytes:
         """
-        Return those who ask most now, or hold most connections, as a JSON list.
+        Return a JSON list of the top clients by request rate and by open connections.
 
-        Each with requests and errors a second. `connected` has an address for each connection.
+        Each row has `client`, `requests_per_s`, `failures_per_s` and `connections`.
+
+        Args:
+            now: Unix time, in seconds.
+            connected: The client address of each open connection.
         """
         asked: Counter[str] = Counter()
         failed: Counter[str] = Counter()
@@ -72,7 +79,7 @@ class RecentExchanges:
             asked[client] += 1
             failed[client] += error
         seconds = NOW_S
-        if asked and not before:  # A busy worker remembers less than that.
+        if asked and not before:  # On a busy worker, the history is shorter than the window.
             seconds = max(now - _when(self._batches[0][0]), SPAN_MIN_S)
         rows: defaultdict[str, dict[str, float]] = defaultdict(
             lambda: {"requests_per_s": 0.0, "failures_per_s": 0.0, "connections": 0}
@@ -90,7 +97,7 @@ class RecentExchanges:
 
 
 def _who(each: bytes | Record) -> tuple[str, bool]:
-    """Return who asked, and whether it came to an error."""
+    """Return the client's address, and whether the status was 400 or above."""
     if not isinstance(each, bytes):
         return each.client_address, each.status >= ERROR_STATUS
     # Quotes inside JSON strings are escaped, so a client cannot forge these keys.
@@ -99,14 +106,14 @@ def _who(each: bytes | Record) -> tuple[str, bool]:
 
 
 def _when(each: bytes | Record) -> float:
-    """Return when a request ended, in seconds since 1970."""
+    """Return the Unix time at which a request ended."""
     if not isinstance(each, bytes):
         return each.ended
     return datetime.fromisoformat(orjson.loads(each)["ts"]).timestamp()
 
 
 def _network(client: str) -> str:
-    """Return what counts as one client, as `lb client block` takes it."""
+    """Return the address, or its /64 network for IPv6, in the form `lb client block` takes."""
     return f"{network_of(client)}/64" if ":" in client and client != UNIX else client
 
 

@@ -1,4 +1,4 @@
-"""What is worked out once for many requests: of a route, and of the whole worker."""
+"""State that many requests share: per-route metrics and settings, and per-worker resources."""
 
 from __future__ import annotations
 
@@ -25,19 +25,20 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.buffer_store import BufferSpace
     from lb.telemetry.record import Record
 
-# Octets that we hold for a peer that reads slowly, before its source is paused and read on.
+# Write buffer watermarks, in bytes. The data source is paused above WRITE_HIGH, and resumed at
+# WRITE_LOW.
 WRITE_HIGH: Final = 64 * 1024
 CODES_AT_ONCE: Final = (200, 500, 502, 503, 504)
 WRITE_LOW: Final = 32 * 1024
-# Octets of bodies that one worker holds: of requests that wait for a backend or may need another
-# try, and in HTTP/2 of answers that wait for a client. Past it, those who send more have to wait.
+# The body bytes that one worker may buffer: request bodies that await a backend or a retry, and
+# HTTP/2 responses that await a client. Beyond this limit, senders are paused.
 HELD_BYTES_MAX: Final = 16 * 1024 * 1024
 
 _HEX: Final = [b"%02x" % number for number in range(256)]
 
 
 class _Codes(Slots[tuple[bytes, int]]):
-    """Counters by method and status. Clients can make up methods: those share one place."""
+    """Counter slots by method and status. Unknown methods share a slot, to bound cardinality."""
 
     __slots__ = ()
 
@@ -47,9 +48,9 @@ class _Codes(Slots[tuple[bytes, int]]):
 
 
 class WorkerState:
-    """What every exchange of this worker uses: clocks, counters, log, names."""
+    """Resources shared by all requests of a worker: clocks, metrics, access log and budgets."""
 
-    buffers: BufferSpace  # The server's, which knows how many workers share.
+    buffers: BufferSpace  # Set by the server, which knows the number of workers.
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, meters: Meters, rng: random.Random, worker: int
@@ -62,18 +63,18 @@ class WorkerState:
         self.deadlines = Deadlines(loop)
         self.via = b"lb"
         self.log: AccessLogWriter | None = None
-        self.failed = RecentExchanges().failed  # The log's as soon as there is one.
+        self.failed = RecentExchanges().failed  # Replaced by the access log's list later.
         self.log_wants_head = False
         self.error_pages: dict[tuple[str, int], str] = {}  # by listener and status
-        self.room = HELD_BYTES_MAX  # for bodies: what is left of it, or less than nothing
-        self.budget = Budget()  # for all that HTTP/2 clients make us hold
+        self.room = HELD_BYTES_MAX  # remaining body budget in bytes; may be negative
+        self.budget = Budget()  # limits the memory held for HTTP/2 clients
         self.date = b""
-        # By which somebody's connection began last, and where.
+        # The listener and headers of the first request on the most recent connection.
         self.begun: tuple[Listener | None, RequestHead | None] = None, None
-        self.wall_offset = 0.0  # what to add to the monotonic clock for seconds since 1970
-        # 32 hexadecimal digits, as nginx's: OpenSearch 3.5 refuses requests with any other id.
+        self.wall_offset = 0.0  # add to monotonic time to get Unix time
+        # Request IDs have 32 hex digits, as in nginx. OpenSearch 3.5 rejects any other format.
         self._id_stem = b"%018x%02x" % (rng.getrandbits(72), worker & 0xFF)
-        self._id_start = b""  # all but the last two digits
+        self._id_start = b""  # the request ID without its last two digits
         self._ids = 0
         self._failures: Slots[tuple[str, ...]] = Slots(
             lambda key: meters.counter(
@@ -88,27 +89,27 @@ class WorkerState:
         self.on_tick(monotonic())
 
     def on_tick(self, now: float) -> None:
-        """Bring the wall clock up to date: four times a second will do."""
+        """Refresh the cached wall clock and flush metrics and logs. Runs four times per second."""
         wall = clock_gettime(CLOCK_REALTIME)
         self.wall_offset = wall - now
         self.date = formatdate(wall, usegmt=True).encode()
         self.budget.review(now)
         self.meters.show()
-        self._failures.clear()  # What left may lose its place to another.
+        self._failures.clear()  # The slot of a removed series may be reassigned.
         if self.log is not None:
             self.log.tick(now)
 
     def count_failure(self, record: Record) -> None:
-        """Count a request that failed, by how and at whom."""
+        """Count a failed request by upstream, backend, method, status and outcome."""
         tries, end = record.tries, record.end
         if end == "backend_reset" and tries:
-            end = tries[-1][2]  # Which knows whether the connection was a kept one.
+            end = tries[-1][2]  # The attempt's outcome distinguishes a stale idle connection.
         method, code = method_label(record.method), str(record.status)
         key = record.upstream_name, record.backend_key, method, code, end
         self.view[self._failures[key]] += 1
 
     def next_request_id(self) -> bytes:
-        """Return an id that no other request of this instance has."""
+        """Return a request ID that is unique within this instance."""
         number = self._ids
         self._ids = number + 1
         last = number & 0xFF
@@ -117,16 +118,16 @@ class WorkerState:
         return self._id_start + _HEX[last]
 
     def render(self, reply: Reply, *, close: bool, method: bytes) -> bytes:
-        """Return an answer of our own as octets."""
+        """Serialise a local reply as an HTTP/1.1 response."""
         return render(reply, name=self.via, date=self.date, close=close, method=method)
 
 
 class RouteStats(Tally[tuple[bytes, int]]):
     """
-    Counts the requests of one listener that match one route to one upstream; with their bounds.
+    Metrics and request limits for one combination of listener, route and upstream.
 
-    `name` is the route's; it and `upstream` are "" where there is none. Whoever adds a request,
-    by method and status, adds its octets too.
+    `name` is the route's name. `name` and `upstream` are "" if there is no route or upstream. A
+    caller that counts a request with `add` must also update `bytes_in` and `bytes_out`.
     """
 
     __slots__ = (
@@ -155,10 +156,10 @@ class RouteStats(Tally[tuple[bytes, int]]):
         files: Callable[[Any, bytes], bool] | None = None,
         cache: Callable[[Any, float], bool] | None = None,
     ) -> None:
-        self.files = files  # Answers an exchange by its target, where it can: `ServedFiles.answer`.
+        self.files = files  # Serves the request from static files if it can: `ServedFiles.answer`.
         self.looks = files is not None or cache is not None
-        self.cache = cache  # The same by what was kept: `CacheView.answers`.
-        self.chain = chain  # The plugins that requests pass, if any.
+        self.cache = cache  # Serves the request from the cache if it can: `CacheView.answers`.
+        self.chain = chain  # The plugin chain, if any.
         self.name = route.name if route is not None else ""
         self.upstream = upstream
         self.body_max = route.body_max if route is not None else None

@@ -1,7 +1,8 @@
 """
-What others know of an exchange: its two ends, and all that it may have to wait for.
+The interface through which connections, pools, the cache and response stages drive a request.
 
-`exchange.py` has what happens then. Nobody but the server, who begins one, looks there.
+`Exchange` in `exchange.py` implements it. Only the server, which creates exchanges, and the plugin
+hooks depend on the implementation. Every `now` argument is monotonic time in seconds.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class RunningExchange(Record, ABC):
-    """An exchange as it is told what happens; who may tell it stands above each part."""
+    """The events and properties of an in-flight request, grouped by the component using them."""
 
     __slots__ = (
         "barred", "client_info", "head", "left", "stages", "started", "upgrade", "waited_since",
@@ -35,36 +36,38 @@ class RunningExchange(Record, ABC):
     )  # fmt: skip
     __deletable__ = ("head",)  # For mypyc.
 
-    head: RequestHead  # as it came
+    head: RequestHead  # as received
     client_info: ClientInfo
-    worker: WorkerState  # whose room its body takes
+    worker: WorkerState  # holds the memory budget for the request body
     started: float
-    left: bool  # the client has, probably, and the backend knows
-    upgrade: bytes  # the protocol to ask for
-    barred: Sequence[LiveEndpoint]  # who may not have it
-    stages: tuple[ResponseStage, ...]  # that its response passes
+    left: bool  # The client has half-closed, and the backend has been notified.
+    upgrade: bytes  # the Upgrade protocol to request from the backend, or b""
+    barred: Sequence[LiveEndpoint]  # endpoints that must not receive the request
+    stages: tuple[ResponseStage, ...]  # the response filter chain, in order
     # Set on a cache miss only: when it first missed, and how many other fetches it has waited for.
     waited_since: float
     waits: int
 
-    # The client's end: what comes of the request.
+    # Called by the client connection or stream.
 
     @abstractmethod
     def request_data(self, payload: Octets, *, whole: bool) -> None:
-        """Take octets of the request's body, decoded; `whole`: they are the last."""
+        """Receive decoded request body data. `whole` is True for the last piece."""
 
     @abstractmethod
     def request_passed(self, octets: int, untaken: bytes, *, whole: bool) -> None:
-        """Count what went past us, and send on what the backend did not take at once."""
+        """
+        Count `octets` spliced body bytes, and send `untaken`, which the backend did not accept.
+        """
 
     @abstractmethod
     def bare_backend(self) -> asyncio.Transport | None:
-        """Return where more of the body may go past us, None where somebody here is to see it."""
+        """Return the transport to splice the request body to, or None if it cannot be spliced."""
 
     @property
     @abstractmethod
     def is_whole(self) -> bool:
-        """Whether the request's end has come from the client."""
+        """Whether the complete request has been received from the client."""
 
     @property
     @abstractmethod
@@ -79,190 +82,190 @@ class RunningExchange(Record, ABC):
     @property
     @abstractmethod
     def reads_ahead(self) -> bool:
-        """Whether the backend may get a larger window than its first."""
+        """Whether the flow-control window for the backend may grow beyond its initial size."""
 
     @property
     @abstractmethod
     def has_backend(self) -> bool:
-        """Whether a backend takes it, or what follows of its body."""
+        """Whether the request is attached to a backend connection, stream or local origin."""
 
     @property
     @abstractmethod
     def unanswered(self) -> bool:
-        """Whether the client waits for the beginning of a final answer."""
+        """Whether the client is still waiting for the final response to start."""
 
     @property
     @abstractmethod
     def queued(self) -> bool:
-        """Whether it waits for an endpoint that has room."""
+        """Whether the request is in the upstream's queue, waiting for a free endpoint."""
 
     @abstractmethod
     def client_silent(self) -> None:
-        """The client has sent nothing for a moment: it may be waiting for us."""
+        """Handle a brief pause by the client, which may be waiting for 100 Continue."""
 
     @abstractmethod
     def client_stalled(self, end: str, detail: str) -> None:
-        """The client has not sent more of its body in time, or not enough of it."""
+        """End the request with 408 because its body stalled or arrived too slowly."""
 
     @abstractmethod
     def malformed(self, detail: str) -> None:
-        """The client's body is none (RFC 9112 7.1)."""
+        """End the request with 400 because its body framing is invalid (RFC 9112 7.1)."""
 
     @abstractmethod
     def client_left(self) -> None:
-        """The client has ended its side: it may still listen, but mostly it has gone."""
+        """Handle a half-close by the client. It may still be reading, but has usually gone."""
 
     @abstractmethod
     def client_lost(self, end: str = "client_closed") -> None:
-        """Learn that nobody wants the response any more."""
+        """Abort the request because the client disconnected. `end` is the outcome to log."""
 
     @abstractmethod
     def client_ended(self) -> None:
-        """The client says no more into a tunnel; it may still listen."""
+        """Handle a half-close by the client of a tunnel. The client may still be reading."""
 
     @property
     @abstractmethod
     def tunnels(self) -> bool:
-        """Whether it has become a tunnel."""
+        """Whether the connection has been upgraded to a tunnel."""
 
     @abstractmethod
     def say_goodbye(self) -> None:
-        """Tell both ends of a WebSocket that it is over (RFC 6455 7.4.1)."""
+        """Send a Close frame to both ends if the tunnel is a WebSocket (RFC 6455 7.4.1)."""
 
     @abstractmethod
     def pause_response(self) -> None:
-        """The client reads slower than the backend sends."""
+        """Apply backpressure because the client reads more slowly than the backend sends."""
 
     @abstractmethod
     def resume_response(self) -> None:
-        """The client has caught up, or a plugin has that waited."""
+        """Resume the response after the client has caught up or an async hook has finished."""
 
-    # A backend to come: its place, and its connection.
+    # Called by the upstream's queue and the connection pool.
 
     @abstractmethod
     def admitted(self, endpoint: LiveEndpoint, now: float) -> None:
-        """Leave the upstream's queue for an endpoint."""
+        """Leave the upstream's queue and start an attempt on `endpoint`."""
 
     @abstractmethod
     def queue_timed_out(self) -> None:
-        """Learn that no endpoint had room in time."""
+        """Return 503 because no endpoint became free within `limits.queue_timeout`."""
 
     @abstractmethod
     def connected(self, connection: Backend, seconds: float) -> None:
-        """Send the request on a connection just made."""
+        """Send the request on a new connection, which took `seconds` to establish."""
 
     @abstractmethod
     def connect_failed(self, failure: Failure, detail: str) -> None:
-        """Learn that the endpoint cannot be connected to."""
+        """Handle a failure to connect to the endpoint."""
 
-    # The backend's end: what comes of the response.
+    # Called by the backend connection or stream.
 
     @abstractmethod
     def hold_request(self) -> None:
-        """The backend reads slower than the client sends."""
+        """Apply backpressure because the backend reads more slowly than the client sends."""
 
     @abstractmethod
     def release_request(self) -> None:
-        """The backend has caught up."""
+        """Resume the request body after the backend has caught up."""
 
     @property
     @abstractmethod
     def repeatable(self) -> bool:
-        """Whether it may be sent again though a backend may have worked on it."""
+        """Whether the request can be retried even if a backend may have processed it."""
 
     @property
     @abstractmethod
     def claimed(self) -> tuple[str, ...]:
-        """Fields that plugins have written or taken out: no other way leads to a backend."""
+        """Header names that plugins set or removed. Client values must not reach the backend."""
 
     @property
     @abstractmethod
     def tunnel_s(self) -> float:
-        """For how long a tunnel, or who waits for news, may be silent."""
+        """The idle timeout for tunnels, event streams and long polls, in seconds."""
 
     @abstractmethod
     def brought_page(self) -> None:
-        """Learn that the upstream answers more than calls of gRPC's."""
+        """Record that the upstream serves ordinary HTTP responses, not only gRPC."""
 
     @abstractmethod
     def interim(self, head: ResponseHead) -> None:
-        """Pass on a 1xx response (RFC 9110 15.2), not to an HTTP/1.0 client."""
+        """Forward a 1xx response (RFC 9110 15.2), unless the client uses HTTP/1.0."""
 
     @abstractmethod
     def response_started(
         self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
     ) -> None:
-        """Take a response's head, and what came of its body with it."""
+        """Receive the response headers. `payload` is the body data that arrived with them."""
 
     @abstractmethod
     def response_continued(self, payload: Octets) -> None:
-        """Take more of a response's body."""
+        """Receive more of the response body."""
 
     @abstractmethod
     def bare_client(self) -> asyncio.Transport | None:
-        """Return where more of the body may go past us, None where somebody here is to see it."""
+        """Return the transport to splice the response body to, or None if it cannot be spliced."""
 
     @abstractmethod
     def response_passed(self, octets: int) -> None:
-        """Count what went past us."""
+        """Count response body bytes that were spliced to the client."""
 
     @abstractmethod
     def trailed(self, trailers: bytes) -> None:
-        """Take what follows a response's body: gRPC says there how a call went."""
+        """Receive the response trailers, which carry the status of a gRPC call."""
 
     @abstractmethod
     def response_ended(self, now: float, *, reusable: bool) -> None:
-        """Take the end of a response; `reusable`: its connection may carry another."""
+        """Handle the end of the response. `reusable` says whether its connection can be reused."""
 
     @abstractmethod
     def switched(self, head: ResponseHead, payload: bytes, now: float) -> None:
-        """Take a 101 that was asked for: from here on, octets pass both ways."""
+        """Handle a requested 101 response, and start tunnelling in both directions."""
 
     @abstractmethod
     def backend_failed(self, failure: Failure, detail: str) -> None:
-        """Learn that the try has failed: another one follows, or an answer of our own."""
+        """Report a failed attempt. It passes through the response stages to `fail_try`."""
 
     @abstractmethod
     def keep_alive(self) -> None:
-        """Let TCP notice either end that vanished without a word: there may be none for long."""
+        """Enable TCP keepalive on both sides, to detect a dead peer during long silences."""
 
     @abstractmethod
     def keep_login(self, connection: Backend, now: float) -> None:
-        """Keep the connection over which the client has logged in for it alone."""
+        """Pin a connection that carried NTLM or Negotiate authentication to this client."""
 
-    # What answers in a backend's place: see `LocalOrigin`.
+    # Used by the cache and by static files, which stand in for a backend: see `LocalOrigin`.
 
     @property
     @abstractmethod
     def over(self) -> bool:
-        """Whether it has ended."""
+        """Whether the request has finished."""
 
     @property
     @abstractmethod
     def goes_out(self) -> bool:
-        """Whether there is an upstream for it."""
+        """Whether the request has an upstream."""
 
     @abstractmethod
     def answer(self, reply: Reply) -> None:
-        """Answer by ourselves; ends the exchange."""
+        """Send a local reply through the response stages, which ends the request."""
 
     @abstractmethod
     def serve(self, origin: Backend) -> None:
-        """Have an origin inside us answer, and no backend."""
+        """Serve the request from a local origin instead of a backend."""
 
     @abstractmethod
     def look_again(self, now: float) -> None:
-        """Learn that the folder lacks it, or what became of a kept answer that it waited for."""
+        """Continue with the cache lookup, after a static file miss or a coalesced wait."""
 
     @property
     @abstractmethod
     def logged_in(self) -> bool:
-        """Whether the client has logged in with its connection, which says so from then on."""
+        """Whether the client's connection is authenticated with NTLM or Negotiate."""
 
     @property
     @abstractmethod
     def outgoing(self) -> RequestHead:
-        """The head as it goes on."""
+        """The request line and headers to forward, including changes made by plugins."""
 
     @abstractmethod
     def forwarded_head(self) -> RequestHead:
@@ -279,16 +282,16 @@ class RunningExchange(Record, ABC):
     @property
     @abstractmethod
     def has_content(self) -> bool:
-        """Whether there is more to it than its head."""
+        """Whether the request has a body or asks for a protocol upgrade."""
 
     @abstractmethod
     def alter(self, head: RequestHead) -> None:
-        """Have another head sent on; the body has not been sent on yet, and follows it."""
+        """Replace the request line and headers. No body data may have been forwarded yet."""
 
-    # The stages that a response passes, and what stands after the last one: see `ResponseStage`.
+    # The response filter chain, and the methods that its last stage calls: see `ResponseStage`.
 
     def arrange(self, *stages: ResponseStage) -> None:
-        """Have the response pass these, in this order."""
+        """Replace the filter chain with `stages`, in that order."""
         after: ResponseStage | RunningExchange = self
         for stage in reversed(stages):
             stage.after = after
@@ -296,14 +299,14 @@ class RunningExchange(Record, ABC):
         self.stages = stages
 
     def precede(self, stage: ResponseStage) -> None:
-        """Have the response pass this one before all others."""
+        """Insert `stage` at the start of the filter chain."""
         stage.after = self.stages[0] if self.stages else self
         self.stages = (stage, *self.stages)
 
     def leave(self, stage: ResponseStage) -> None:
-        """Have no more of the response pass there."""
+        """Remove `stage` from the filter chain."""
         stages = self.stages
-        if len(stages) == 1 and stages[0] is stage:  # As mostly.
+        if len(stages) == 1 and stages[0] is stage:  # Fast path for the common case.
             self.stages = ()
         else:
             self.arrange(*[each for each in stages if each is not stage])
@@ -312,67 +315,68 @@ class RunningExchange(Record, ABC):
     def send_head(
         self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
     ) -> None:
-        """Send a response's head to the client, and what came of its body with it."""
+        """Send the response headers to the client, along with the body data in `payload`."""
 
     @abstractmethod
     def send_data(self, payload: Octets) -> None:
-        """Send more of its body."""
+        """Send more of the response body to the client."""
 
     @abstractmethod
     def send_end(self, now: float) -> None:
-        """End the response, and with it the exchange."""
+        """End the response and finish the request."""
 
     @abstractmethod
     def send_reply(self, reply: Reply) -> None:
-        """Send an answer of our own, and end the exchange."""
+        """Send a local reply to the client and finish the request."""
 
     @abstractmethod
     def fail_try(self, failure: Failure, detail: str) -> None:
-        """Try elsewhere, answer, or cut the response short."""
+        """After a failed attempt, retry, send an error, or abort a response that has started."""
 
     @abstractmethod
     def pause_backend(self) -> None:
-        """Read no more of the response."""
+        """Stop reading the response from the backend."""
 
     @abstractmethod
     def resume_backend(self) -> None:
-        """Read it on."""
+        """Resume reading the response from the backend."""
 
     @abstractmethod
     def dismiss_backend(self, now: float) -> None:
-        """Want no more of what the backend has begun to say; it is judged by that alone."""
+        """Discard the rest of the response. Outlier detection considers only its status."""
 
     @abstractmethod
     def buffer_moved(self) -> None:
-        """The disk has taken or given octets of the request's body."""
+        """Continue after request body data was written to or read from the disk buffer."""
 
-    # An edition, and whoever has it end early.
+    # Called to end a request early, for example after a config change or at shutdown.
 
     @abstractmethod
     def uses(self, endpoints: Container[LiveEndpoint]) -> bool:
-        """Whether it runs on one of these."""
+        """Whether the current attempt uses one of `endpoints`."""
 
     @abstractmethod
     def ask_to_end(self) -> None:
-        """The backend has left, and `drain.soft` has passed: be the last on this connection."""
+        """Close the client connection after this request, because `drain.soft` has expired."""
 
     @abstractmethod
     def overdue(self) -> None:
-        """The backend has left, and `drain.force` has passed."""
+        """Abort the request, because `drain.force` has expired for its backend."""
 
     @abstractmethod
     def watches_in_vain(self) -> None:
         """
-        Let a gRPC client watch the health of another backend: it asks again by itself.
+        End a gRPC health Watch call whose backend no longer takes new requests.
 
-        To that client we are one server. Once this backend says that it serves no more, all calls
-        would fail there, whoever could take them.
+        The client reissues the call and reaches another backend. It sees the proxy as one server,
+        so if this backend reported NOT_SERVING, the client would fail all calls even though other
+        backends could take them.
         """
 
     @abstractmethod
     def end_early(self, reply: Reply, *, late: bool = False) -> None:
         """
-        End now: by an answer if none has begun, else by cutting the response short.
+        End the request now: send `reply`, or abort the response if it has already started.
 
-        `late`: because the backend has kept us waiting.
+        If `late` is set, the attempt counts as a timeout of the backend.
         """

@@ -1,4 +1,4 @@
-"""Accepts clients, within what this worker has room for, and finds out where their requests go."""
+"""A worker's proxy server: admits client connections within limits, and routes their requests."""
 
 from __future__ import annotations
 
@@ -38,15 +38,17 @@ from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
 from lb.telemetry.metrics import Meters
 
-BLOCKED_SHARE: Final = 0.5  # Of a listener's connections: with more in use none is a blocked one's.
-# Not Final, as tests set it: clients, and half of all, until what they had goes back to the kernel.
+# Above this fraction of a listener's connection limit, blocked clients cannot connect.
+BLOCKED_SHARE: Final = 0.5
+# Freed memory is returned to the kernel once this many clients, and at least half of the peak
+# number, have disconnected. Not Final: tests patch it.
 LEFT_MIN = 500
 _NOWHERE: Final[Place] = ("", None, b"", b"")
-SERVERS_A_QUEUE: Final = 8  # of the event loop; each lets in one client a turn
+SERVERS_A_QUEUE: Final = 8  # Each event loop server accepts one connection per iteration.
 
 
 class ProxyServer(Server):
-    """All that one worker serves."""
+    """Owns a worker's client connections and active config, and creates each `Exchange`."""
 
     def __init__(
         self,
@@ -60,16 +62,16 @@ class ProxyServer(Server):
         self.worker = WorkerState(loop, meters, rng, worker)
         self.worker.buffers = BufferSpace(loop, workers)
         self.ready = True
-        self._most_clients = 0  # at once, since memory was last given back
-        self.leaving = False  # Who comes now is soon to go elsewhere.
-        self.ready_asked = False  # The worker looks each second, and takes it back.
+        self._most_clients = 0  # peak since memory was last returned to the kernel
+        self.leaving = False  # Shutdown is imminent, so new connections start out draining.
+        self.ready_asked = False  # Set by a readiness probe; the worker clears it every second.
         self.clients: set[ClientConnection | Http2Connection] = set()
         self.config = LiveConfig(self.worker, workers, self.clients, table)
         self.in_front = ProxiesInFront(meters, self.config.trust_at)
         self.descriptors = Descriptors()
         self.load = Load()
-        self.on_full: Callable[[str], None] = lambda listener: None  # The listeners' to set,
-        self.on_gone: Callable[[], None] = lambda: None  # both of them.
+        self.on_full: Callable[[str], None] = lambda listener: None  # Set by `Listeners`.
+        self.on_gone: Callable[[], None] = lambda: None  # Set by `Listeners`.
         self._workers = workers
         self._limits: dict[str, ConnectionLimits] = {}
         self._shed_gauge = meters.gauge("lb_worker_shed_ratio", worker=str(worker))
@@ -80,7 +82,7 @@ class ProxyServer(Server):
         deadlines.start()
 
     def close(self) -> None:
-        """Close what is idle, write out what is left; nothing may be served after this."""
+        """Close idle backend connections and flush logs and metrics. Serve nothing afterwards."""
         self.worker.deadlines.stop()
         for limits in self._limits.values():
             limits.show()
@@ -89,7 +91,7 @@ class ProxyServer(Server):
         self.worker.meters.show()
 
     def _on_tick(self, now: float) -> None:
-        """See whether there is still room, and time, for all who come."""
+        """Update load shedding, descriptor accounting and connection metrics."""
         view = self.worker.view
         self.load.look(now)
         self._give_back_memory()
@@ -102,20 +104,20 @@ class ProxyServer(Server):
         for name, limits in tuple(self._limits.items()):
             limits.show()
             if not (limits.open or limits.turned_away or self.config.knows(name)):
-                del self._limits[name]  # What it counts by is soon somebody else's.
+                del self._limits[name]  # Its metric slots will soon be reassigned.
 
     def _give_back_memory(self) -> None:
-        """Be no larger for those who have gone: 20 us for each, once half of them have."""
+        """Return freed memory to the kernel once half the clients have left (20 us per client)."""
         count = len(self.clients)
         most = self._most_clients = max(self._most_clients, count)
         if most - count >= max(LEFT_MIN, most // 2):
             self._most_clients = count
             give_back_freed_memory()
 
-    # Clients.
+    # Client connections.
 
     def accept(self, address: str) -> ClientConnection | TlsTransport | ProxyHeaderReader:
-        """Make the protocol of a client that connected to `address`."""
+        """Create the asyncio protocol for a new connection to `address`."""
         listener = self._listener_of(address)
         client = ClientConnection(self, listener, address)
         client.draining = self.leaving or self.config.is_leaving(address)
@@ -160,15 +162,15 @@ class ProxyServer(Server):
 
     def has_plenty(self, address: str, coming: int) -> bool:
         """
-        Whether who comes to an address may be let in for some turns without a look.
+        Whether `address` can accept for several loop iterations without checking its limits.
 
-        `coming`: how many to its listener are accepted already, and not counted yet.
+        `coming` is the number of connections that its listener has accepted but not yet counted.
         """
         a_turn = SERVERS_A_QUEUE * len(self._listener_of(address).addresses)
         return self.descriptors.plenty and self.room(address) - coming > 2 * a_turn
 
     def room(self, address: str) -> int:
-        """Return how many more may come to an address now; 0 or less: none."""
+        """Return how many more connections `address` can accept. The result may be negative."""
         listener = self._listener_of(address)
         most = self._share(listener.limits.connections)
         return min(most - self._limits_of(listener.name).open, self.descriptors.room)
@@ -183,7 +185,7 @@ class ProxyServer(Server):
         self.worker.deadlines.forget(client)
         self.clients.remove(client)
         self.clients.add(follower)
-        transport.set_protocol(follower)  # type: ignore[arg-type]  # A protocol but by name.
+        transport.set_protocol(follower)  # type: ignore[arg-type]  # A duck-typed protocol.
         follower.connection_made(transport)
         if octets:
             follower.data_received(octets)
@@ -201,7 +203,7 @@ class ProxyServer(Server):
             self.on_gone()
 
     def listener_name(self, address: str) -> str:
-        """Return whose limits hold for who comes to an address."""
+        """Return the name of the listener whose limits apply to `address`."""
         return self._listener_of(address).name
 
     def _listener_of(self, address: str) -> Listener:
@@ -214,7 +216,7 @@ class ProxyServer(Server):
         return limits
 
     def _share(self, limit: int) -> int:
-        """Return this worker's part of an instance's limit."""
+        """Return this worker's share of an instance-wide limit, rounded up."""
         return -(-limit // self._workers)
 
     # Requests.
@@ -263,12 +265,12 @@ class ProxyServer(Server):
             path = b"/"
         fields, listener = head.fields, client.listener
         info = self._client_info(client, fields)
-        plain = place[3].decode("ascii")  # Else it may have other spellings.
+        plain = place[3].decode("ascii")  # Empty unless the path is already normalised.
         plain = plain or normalise(path.split(b"?", 1)[0].decode("ascii"))
         match = self._match(listener.name, method, plain, fields)
         route, name = match.route, match.upstream
         if route is not None and route.split:
-            # Who has no such cookie or header yet is one of many: told apart by address.
+            # If the request lacks the cookie or header, split by client address instead.
             key = self._key(route.split_by, info, path, fields) or _own_address(info)
             name = pick_share(route, key or self.worker.rng.randbytes(4))
         upstream = self.config.upstreams.get(name) if name else None
@@ -306,7 +308,7 @@ class ProxyServer(Server):
         return behind(fields.block, client.info, trust)
 
     def _key(self, by: str, info: ClientInfo, target: bytes, fields: RequestFields) -> bytes:
-        """Return the octets that `split_by` or `hash_key` names."""
+        """Return the request's value for `by`, which is a `split_by` or `hash_key` setting."""
         kind, _, name = by.partition(":")
         if kind == "header":
             return b",".join(field_values(fields.block, name.encode()))
@@ -316,10 +318,10 @@ class ProxyServer(Server):
             return target.split(b"?", 1)[0]
         return _own_address(info)
 
-    # Answers of our own.
+    # Local replies.
 
     def _blocks(self, client: Client, head: RequestHead, started: float) -> bool:
-        """Turn away who is blocked."""
+        """Return 403 to a blocked client, except for readiness probes. True if rejected."""
         blocked, info = self.config.blocks.clients, self._client_info(client, head.fields)
         if blocked is None or info.address not in blocked or _asks_if_ready(client, head):
             return False
@@ -327,7 +329,7 @@ class ProxyServer(Server):
         return True
 
     def _sheds(self, client: Client, head: RequestHead, started: float) -> bool:
-        """Turn away a part of what comes, while there is more than this worker can do."""
+        """Shed load by returning 503 for a random fraction of requests. True if rejected."""
         if self.worker.rng.random() >= self.load.shed or _asks_if_ready(client, head):
             return False
         reply = Reply(503, "overloaded", "this worker is overloaded")
@@ -336,22 +338,23 @@ class ProxyServer(Server):
 
     def _answers_authority(self, client: Client, head: RequestHead, started: float) -> bool:
         """
-        Answer an ACME authority that asks whether a host is ours (RFC 8555 8.3), if it does.
+        Respond to an ACME HTTP-01 challenge (RFC 8555 8.3). Return False for other requests.
 
-        Its path is never `normal`, for the dot that begins it: no other request pays for this.
+        A path under `/.well-known` is never `normal`, because of the leading dot, so the fast path
+        does not pay for this check.
         """
         question = ACME_QUESTION.fullmatch(head.target)
         if question is None or head.method != b"GET":
             return False
         config = self.config
         if not config.acme_thumbprint or host_in(head.fields.host) not in config.acme_hosts:
-            return False  # A backend's own, maybe.
+            return False  # The challenge may be for a backend's own ACME client.
         answer = f"{question[1].decode()}.{config.acme_thumbprint}"
         self.answer(client, head, started, Reply(200, "ok", body=answer))
         return True
 
     def _answer_as_last(self, client: Client, head: RequestHead, started: float) -> None:
-        """Answer a request that asked to go no further (RFC 9110 7.6.2)."""
+        """Respond to an OPTIONS or TRACE request with `Max-Forwards: 0` (RFC 9110 7.6.2)."""
         if head.method == b"OPTIONS":
             reply = Reply(200, "ok", body="")
         else:
@@ -386,7 +389,7 @@ class ProxyServer(Server):
 
 
 def _own_address(info: ClientInfo) -> bytes:
-    """Return what tells a client from others, b"" for all who come by a socket file."""
+    """Return the client's address as a hash key, or b"" for a Unix socket client."""
     return b"" if info.address == UNIX else info.address.encode()
 
 

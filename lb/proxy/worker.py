@@ -1,8 +1,10 @@
-"""One worker: serves clients by the newest edition it got, on the sockets it was given.
+"""
+The worker process, which serves clients on the listening sockets that the supervisor gives it.
 
-It obeys the supervisor's channel and takes editions from the controller's stream. Without
-either controller or new editions it serves on by what it has. When the supervisor is gone
-it accepts nobody any more, finishes what runs and ends.
+A worker takes commands from the supervisor's channel, and config snapshots ("editions") from the
+controller's stream. If the controller is unavailable, the worker continues with its last snapshot.
+If the supervisor exits, the worker stops accepting connections, finishes its in-flight requests,
+and exits.
 """
 
 from __future__ import annotations
@@ -32,36 +34,37 @@ from lb.telemetry.metrics import Meters
 log = logging.getLogger(__name__)
 
 GC_AFTER_OBJECTS = 50_000
-FREED_BYTES_MAX = 4 * 1024 * 1024  # That wait for the next bodies, instead of going back.
-MESSAGES_MAX = 1024  # From the supervisor and not yet obeyed.
-FRAMES_MAX = 65_536  # Received and not yet decoded; the publisher has two editions on their way.
+FREED_BYTES_MAX = 4 * 1024 * 1024  # Freed memory that malloc keeps for reuse by later bodies.
+MESSAGES_MAX = 1024  # Pending commands from the supervisor.
+FRAMES_MAX = 65_536  # Frames not yet applied. The publisher may have two snapshots in flight.
 
-Queue = tuple[str, int]  # An address as the config writes it, and the slot whose queue it is.
+# An accept queue: the address as written in the config, and the worker slot that owns it.
+Queue = tuple[str, int]
 
 
 class Worker:
-    """All of one worker; `main` lives as long as the process."""
+    """The state of one worker process. `main` runs for the lifetime of the process."""
 
     def __init__(self, slot: int) -> None:
         self._slot = slot
         self._inbox: asyncio.Queue[tuple[Message, list[int]]] = asyncio.Queue(MESSAGES_MAX)
-        self._held: dict[Queue, socket.socket] = {}  # Given to us, and not opened.
+        self._held: dict[Queue, socket.socket] = {}  # Received, but not yet accepting.
         self._open: set[Queue] = set()
-        self._leaving: dict[Queue, bool] = {}  # Whether it is closed for good.
-        self._wanted: frozenset[str] = frozenset()  # The addresses of the newest edition.
+        self._leaving: dict[Queue, bool] = {}  # Queues to close; True if permanently.
+        self._wanted: frozenset[str] = frozenset()  # The addresses in the latest snapshot.
         self._frames: deque[Frame] = deque()
         self._assembly = Assembly()
         self._live_number = 0
         self._serving = False
-        self._server: ProxyServer | None = None  # None until we are welcomed,
-        self._meters: Meters | None = None  # as this is.
+        self._server: ProxyServer | None = None  # None until the "welcome" message.
+        self._meters: Meters | None = None  # None until the "welcome" message.
         self._stream: FrameStream | None = None
-        self._drain = 0.0  # Seconds for what runs when nobody says how many.
-        self._end: float | None = None  # The same, once this worker is to end.
-        self._followed = False  # Then: whether another program's workers serve on.
+        self._drain = 0.0  # Default drain timeout, in seconds.
+        self._end: float | None = None  # Drain timeout in seconds; set when shutdown begins.
+        self._followed = False  # Whether replacement workers take over after this one exits.
 
     async def main(self, fd: int) -> int:
-        """Do what the supervisor says until that is to end; return the exit status."""
+        """Run the commands that arrive on descriptor `fd` until shutdown. Return the exit code."""
         self._loop = asyncio.get_running_loop()
         self._hurry = asyncio.Event()
         self._post = SupervisorLink(
@@ -75,14 +78,14 @@ class Worker:
             self._stream.close()
         if self._server is not None:
             self._server.ready = False
-            self._server.config.cache.limit(0)  # No purge reaches us any more.
+            self._server.config.cache.limit(0)  # Disable the cache: purges no longer arrive.
             await self._finish(self._end)
             self._server.close()
         self._post.close()
         return 0
 
     async def _finish(self, seconds: float) -> None:
-        """Accept no more and let what runs end, until it must or we are told to hurry."""
+        """Drain for up to `seconds`, or until the supervisor orders an immediate stop."""
         draining = self._loop.create_task(self._listeners.drain(seconds, followed=self._followed))
         hurrying = self._loop.create_task(self._hurry.wait())
         await asyncio.wait({draining, hurrying}, return_when=asyncio.FIRST_COMPLETED)
@@ -93,7 +96,7 @@ class Worker:
             draining.cancel()
             await self._listeners.end_the_rest("immediate shutdown was requested")
 
-    # The supervisor's channel
+    # Commands from the supervisor.
 
     def _on_message(self, message: Message, fds: list[int]) -> None:
         if message["kind"] == "stop":
@@ -105,11 +108,11 @@ class Worker:
             "the supervisor has exited: no longer accepting connections, finishing in-flight "
             "requests"
         )
-        # A new supervisor wants our ports now, not after what stands in the inbox.
+        # Start draining, because a new supervisor needs to bind the same ports.
         self._inbox.put_nowait(({"kind": "drain", "seconds": self._drain, "followed": False}, []))
 
     async def _obey(self, message: Message, fds: list[int]) -> None:
-        """Do one thing that the supervisor said."""
+        """Run one command from the supervisor."""
         await {
             "welcome": self._begin,
             "sockets": self._take_sockets,
@@ -130,7 +133,9 @@ class Worker:
         daemon_log.adopt(message["log"])
 
     async def _take_edition(self, _: Message, fds: list[int]) -> None:
-        """Serve by this edition, from the program before ours: our controller is not up yet."""
+        """
+        Apply a snapshot from the previous version, during an upgrade, until a controller is up.
+        """
         edition = unpack(link.unseal(fds[0]))
         link.close_all(fds)
         if self._stream is None and edition.number > self._assembly.number:
@@ -154,7 +159,7 @@ class Worker:
             self._server.config.reopen_logs()
 
     async def _do_nothing(self, _: Message, __: list[int]) -> None:
-        """Answer "tend": an edition names other addresses, and `_tend_queues` follows anyway."""
+        """Handle "tend", which only wakes the main loop so that it runs `_tend_queues`."""
 
     def _take_asked(self) -> bool:
         if self._server is None:
@@ -163,13 +168,13 @@ class Worker:
         return asked
 
     def _show_lag(self, seconds: float) -> None:
-        """Show how late our loop was: what a worker with too much to do looks like."""
+        """Export the event loop lag, which indicates an overloaded worker."""
         if self._meters is not None:
             slot = self._meters.gauge("lb_worker_loop_lag_seconds", worker=str(self._slot))
             self._meters.view[slot] = max(0, int(seconds * 1e6))
 
     async def _begin(self, message: Message, fds: list[int]) -> None:
-        """Take up what the supervisor keeps for this slot."""
+        """Initialise from the metrics, snapshot and shared tables that the supervisor holds."""
         metrics, edition, tables = fds
         await self._take_settings(message, [])
         self._meters = meters = Meters(metrics)
@@ -186,16 +191,16 @@ class Worker:
         self._listeners = Listeners(self._loop, server)
         if message["stopping"]:
             self._listeners.say_goodbye(0.0)
-        # What lives from here to the end is not worth looking at in each collection, nor in one
-        # before: there is no garbage yet. What a request makes is freed by its counts: 700 objects,
-        # the default, are 40 requests.
+        # Freeze the long-lived objects so that the garbage collector never scans them. There is no
+        # garbage to collect before that. Request objects are freed by reference counting, so raise
+        # the threshold too: the default of 700 objects is only 40 requests.
         with no_collections():
             self._install(self._assembly.load(unpack(link.unseal(edition))))
             gc.freeze()
         gc.set_threshold(GC_AFTER_OBJECTS)
         link.close_all(fds)
 
-    # Queues
+    # Accept queues.
 
     def _queues(self) -> set[Queue]:
         return self._open | self._held.keys()
@@ -214,7 +219,8 @@ class Worker:
         gone = {queue for queue in self._queues() if queue[0] in message["addresses"]}
         if slots is not None:
             gone = {queue for queue in gone if queue[1] in slots}
-        # What a service manager holds is to take clients again one day, ours or another's.
+        # Sockets from the service manager (socket activation) outlive this process and may be used
+        # again, so they must not be shut down permanently.
         kept = {queue for queue in gone if queue[0] in given}
         self._leave(gone - kept, for_good=True)
         self._leave(kept, for_good=False)
@@ -227,11 +233,11 @@ class Worker:
                 self._leaving[queue] = for_good
 
     async def _tend_queues(self) -> None:
-        """Close what is to leave, open what the edition names, and say so."""
+        """Close removed queues, open those in the snapshot, and report the worker's status."""
         while self._leaving:
             queue, for_good = self._leaving.popitem()
             self._open.discard(queue)
-            lent = queue[1] != self._slot  # Its own worker serves, if it is not closed for good.
+            lent = queue[1] != self._slot  # This queue was borrowed from another worker.
             await self._listeners.close(*queue, for_good=for_good, followed=lent and not for_good)
         for queue in [queue for queue in self._held if queue[0] in self._wanted]:
             await self._listeners.open(*queue, self._held.pop(queue))
@@ -239,7 +245,7 @@ class Worker:
         self._say_where_we_are()
 
     def _say_where_we_are(self) -> None:
-        """Tell that we serve, and by which edition, once all its addresses are open."""
+        """Report "serving" and the active snapshot number, once all its addresses are open."""
         if self._server is None or any(
             (address, self._slot) not in self._open for address in self._wanted
         ):
@@ -251,12 +257,12 @@ class Worker:
             self._live_number = self._assembly.number
             self._stream.send("live", number=self._live_number)
 
-    # The controller's stream
+    # Messages from the controller.
 
     async def _open_stream(self, _: Message, fds: list[int]) -> None:
         if self._stream is not None:
             self._stream.close()
-        self._frames.clear()  # From a controller that is gone; the next sends what we lack.
+        self._frames.clear()  # Drop the old controller's frames; the new one resends the rest.
         self._stream = await link.open_stream(
             socket.socket(fileno=fds[0]), self._take_frame, self._stream_ended
         )
@@ -268,20 +274,20 @@ class Worker:
             self._server.config.ejections.attach(self._stream.send)
 
     def _stream_ended(self, stream: FrameStream) -> None:
-        """Decide by ourselves until there is a controller again."""
+        """Make outlier ejection decisions locally until a controller reconnects."""
         if stream is self._stream and self._server is not None:
             self._server.config.ejections.detach()
 
     def _take_frame(self, stream: FrameStream, frame: Frame) -> None:
         if stream is not self._stream:
-            return  # From a controller that another has followed.
+            return  # The frame is from a controller that has been replaced.
         assert len(self._frames) < FRAMES_MAX, "a publisher waits until we are live"
         self._frames.append(frame)
         if len(self._frames) == 1:
             self._loop.call_soon(self._next_frame)
 
     def _next_frame(self) -> None:
-        """Take in one frame; requests get their turn before the next."""
+        """Apply one frame, then yield to the event loop so that requests are not delayed."""
         if not self._frames:
             return
         frame = self._frames[0]
@@ -291,7 +297,8 @@ class Worker:
             understood = True
         finally:
             if not understood and self._stream is not None:
-                # Serve on by what we have: the controller sees the end and has us replaced.
+                # Keep serving with the current snapshot. The controller sees the stream close and
+                # has this worker replaced.
                 self._frames.clear()
                 self._stream.close()
         self._frames.popleft()
@@ -331,7 +338,7 @@ class Worker:
                 log.error("the controller sent an unknown message type %r", kind)
 
     def _install(self, change: EditionChange) -> None:
-        """Swap to an edition. An address that it left out is closed when we are told to."""
+        """Apply a snapshot. Removed addresses stay open until the supervisor says to close them."""
         if change.plans is not None:
             self._wanted = frozenset(
                 address for listener in change.plans.listeners for address in listener.addresses
@@ -355,7 +362,7 @@ class Worker:
 
 
 def main() -> int:
-    """Run one worker."""
+    """Run a worker process and return its exit code."""
     words = child.parse_words(fd=int, slot=int)
     daemon_log.start(f"worker {words.slot}")
     quiet_names()

@@ -1,1 +1,1 @@
-"""The backends' end of an exchange: who is asked, and by which connection or stream."""
+"""The upstream side of the proxy: endpoint selection, connection pools and backend protocols."""

@@ -1,4 +1,4 @@
-"""The backend's end of an exchange: a connection of its own, or a stream that shares one."""
+"""The interface to a backend for one attempt: an HTTP/1.1 connection or an HTTP/2 stream."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.running import RunningExchange
 
-POLL_S_MAX: Final = 660.0  # Consul's longest, 10 minutes, and what it adds to spread its answers
+POLL_S_MAX: Final = 660.0  # Longest long poll: Consul's maximum of 10 minutes, plus its jitter.
 
 
 class Opening(NamedTuple):
-    """How a connection begins that not every request may use."""
+    """Connection setup parameters. A request can reuse only a connection with the same ones."""
 
-    proxy_header: bytes = b""  # whose it is
-    name: str = ""  # of the site that TLS has asked for, where clients choose it
+    proxy_header: bytes = b""  # the PROXY protocol header, which identifies one client
+    name: str = ""  # the SNI name, if it comes from the Host header
 
 
 ANY: Final = Opening()
@@ -32,10 +32,16 @@ ANY: Final = Opening()
 
 def more_patience(exchange: RunningExchange, head: ResponseHead | None, pause: float) -> float:
     """
-    Return by how much a response may pause for longer than that: one with news, as a tunnel.
+    Return the seconds by which to extend an expired response timeout, or 0.
 
-    `head` is None until it has come: that of a long poll may take its time. Not if the client has
-    left, probably: only an event would tell.
+    Event streams and long polls may be silent for up to the tunnel timeout. They get no extension
+    after the client has half-closed: it has probably gone, and only the next write would show that.
+    An extension also enables TCP keepalive.
+
+    Args:
+        exchange: The request.
+        head: The response headers, or None if they have not arrived.
+        pause: The seconds for which the response body has been silent.
     """
     most = NEVER
     if exchange.left:
@@ -53,12 +59,12 @@ def more_patience(exchange: RunningExchange, head: ResponseHead | None, pause: f
 
 
 class Backend(ABC):
-    """What carries one try of an exchange."""
+    """Carries one attempt of a request. Every `now` argument is monotonic time in seconds."""
 
     __slots__ = ("clogged", "rests_for")
 
-    clogged: bool  # It reads slower than we send.
-    rests_for: float  # before the next exchange
+    clogged: bool  # The write buffer is full, because the backend reads slowly.
+    rests_for: float  # seconds to wait before the connection is reused
 
     @property
     def unsent(self) -> int:
@@ -76,61 +82,61 @@ class Backend(ABC):
         now: float,
     ) -> None:
         """
-        Send a request's head, and what is there of its body; answers go to `exchange`.
+        Send the request headers and any buffered body. Response events go to `exchange`.
 
-        The backend's clock runs once it has all that it needs to answer, and whenever it does not
-        read: a slow client is not its fault.
+        The response timeout runs only while the backend has the complete request or has stopped
+        reading it, so that a slow client does not count against the backend.
         """
 
     @abstractmethod
     def send(self, payload: Octets, body: RequestBody) -> None:
-        """Send more of the request's body."""
+        """Send more of the request body."""
 
     def bare_transport(self) -> asyncio.Transport | None:
-        """Return where more of the body may go as it is, past us; None where it may not now."""
+        """Return the transport to splice the request body to, or None if that is not possible."""
         return None
 
     @property
     def has_parted(self) -> bool:
-        """Whether it has served, and then said goodbye."""
+        """Whether the connection has delivered a response and then received GOAWAY."""
         return False
 
     @abstractmethod
     def waited(self, now: float) -> float:
         """
-        Return for how long the backend has had all that it needs to answer, or has read no more.
+        Return the seconds since the backend got the complete request or stopped reading it.
 
-        Less than 0: for how long it has been waiting for more of the request.
+        A negative result is the time for which the backend has waited for more of the request.
         """
 
     @abstractmethod
     def relay(self, data: bytes) -> None:
-        """Send octets of a tunnel."""
+        """Send tunnel data."""
 
     @abstractmethod
     def await_request(self) -> None:
-        """Learn that the client has been asked for the rest: the time is now its own."""
+        """Suspend the response timeout, because the client has been sent 100 Continue."""
 
     @abstractmethod
     def end_writing(self) -> None:
-        """Say that nothing more will be sent, and read on, with no more patience than usual."""
+        """Half-close the request side. Reading continues, without timeout extensions."""
 
     @abstractmethod
     def keep_alive(self) -> None:
-        """Let TCP notice a backend that vanished without a word."""
+        """Enable TCP keepalive, to detect a dead backend."""
 
     @abstractmethod
     def pause_reading(self) -> None:
-        """Stop reading, and the clock of the backend's stall with it: the client is slow."""
+        """Stop reading and suspend the stall timeout, because the client is slow."""
 
     @abstractmethod
     def resume_reading(self) -> None:
-        """Read on."""
+        """Resume reading."""
 
     @abstractmethod
     def release(self, exchange: RunningExchange, now: float) -> None:
-        """Be there for other exchanges: this one has had all that it wants."""
+        """Make the connection available for reuse after a complete response."""
 
     @abstractmethod
     def close(self) -> None:
-        """End it at once, whatever is under way; the exchange is not told."""
+        """Abort immediately, without notifying the request."""

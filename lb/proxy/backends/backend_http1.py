@@ -1,7 +1,7 @@
 """
-One connection to a backend: carries one exchange at a time, idles in its pool between.
+An HTTP/1.1 connection to a backend. It carries one request at a time, and is pooled in between.
 
-Methods are grouped by who calls them: the loop, the pool, the exchange.
+Methods are grouped by their caller: the event loop, the pool, or `Exchange`.
 """
 
 from __future__ import annotations
@@ -55,21 +55,21 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.running import RunningExchange
 
-COPIED_BYTES_MAX: Final = 8 * 1024  # up to here a slice costs less than a view
+COPIED_BYTES_MAX: Final = 8 * 1024  # Up to this size, copying is cheaper than a memoryview.
 _NOTHING: Final[Octets] = b""
-CROSSING_S: Final = 2.0  # an idle close and a request that cross on their way take less
+CROSSING_S: Final = 2.0  # A close this soon after a request may be an idle close that crossed it.
 
 
 class ResponsePhase(Enum):
-    """What the next octets from the backend are."""
+    """What the connection expects to receive next."""
 
-    IDLE = "idle"  # none are due
+    IDLE = "idle"  # nothing is expected
     HEAD = "head"
     BODY = "body"
     CLOSED = "closed"
 
 
-# An Enum's member costs a lookup in its class's class; these are looked up for each octet read.
+# Looking up an Enum member goes through its metaclass, which is too slow for every read.
 _IDLE: Final = ResponsePhase.IDLE
 _HEAD: Final = ResponsePhase.HEAD
 _BODY: Final = ResponsePhase.BODY
@@ -77,7 +77,7 @@ _CLOSED: Final = ResponsePhase.CLOSED
 
 
 class BackendConnection(Backend):
-    """Stands between a pool's backend and the exchange that runs on it. Nothing in it awaits."""
+    """The asyncio protocol for a backend connection. It uses only callbacks, and never awaits."""
 
     __slots__ = (
         "_body",
@@ -108,31 +108,33 @@ class BackendConnection(Backend):
     def __init__(self, pool: Http1Pool, expires: float, opening: Opening = ANY) -> None:
         self.pool = pool
         self.opening = opening
-        self._transport: asyncio.Transport = None  # type: ignore[assignment]  # until made
+        # set by `connection_made`
+        self._transport: asyncio.Transport = None  # type: ignore[assignment]
         self._exchange: RunningExchange | None = None
         self._phase = _IDLE
         self._buffer = b""
         self._body: BodyReader | None = None
-        self._head: ResponseHead | None = None  # of the response before, to compare with
+        # the last response's, reused if the next is identical
+        self._head: ResponseHead | None = None
         self._poll = select.poll()
-        self._splice: Splice | None = None  # what reads the present body instead of us
-        self._stall_s = 0.0  # that the present body may pause
-        self._unread = 0  # octets of an upload, when we last looked
-        self._paused = False  # in reading: the client is slow
-        self._whole = True  # all of the request has been sent
-        self._written_at = 0.0  # when the last of it was
-        self._chunked = False  # the request's body
-        self.rests_for = 0.0  # before the next exchange
-        self.quiet_since = 0.0  # while it is idle; may be yet to come
-        self.carried = 0  # exchanges so far
-        self.kept = False  # it has been in the pool since its last exchange
+        self._splice: Splice | None = None  # active while the kernel relays the response body
+        self._stall_s = 0.0  # the stall timeout of the current response body
+        self._unread = 0  # unacknowledged request bytes at the last check
+        self._paused = False  # Reading is paused because the client is slow.
+        self._whole = True  # The complete request has been sent.
+        self._written_at = 0.0  # time of the last write
+        self._chunked = False  # The request body is chunked.
+        self.rests_for = 0.0  # seconds to wait before the connection is reused
+        self.quiet_since = 0.0  # start of the idle period; in the future during `rests_for`
+        self.carried = 0  # requests so far
+        self.kept = False  # The connection has been idle in the pool, so it may be stale.
         self.clogged = False
-        self.owned = False  # somebody has logged in over it, and nobody else gets it
+        self.owned = False  # pinned to one client by NTLM or Negotiate authentication
         self.deadline = NEVER
-        self.expires = expires  # too old to be pooled after this
+        self.expires = expires  # not returned to the pool after this time
         self.idle_hint = -1
 
-    # Called by the loop.
+    # Called by the event loop.
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -140,7 +142,7 @@ class BackendConnection(Backend):
         self._poll.register(transport.get_extra_info("socket").fileno(), select.POLLIN)
         header = self.opening.proxy_header
         if header and transport.get_extra_info("tls") is None:
-            transport.write(header)  # Before a handshake it has been sent already.
+            transport.write(header)  # With TLS, it was sent before the handshake.
         self.pool.made(self)
 
     def data_received(self, data: bytes) -> None:
@@ -149,22 +151,23 @@ class BackendConnection(Backend):
             self._take_body(data)
         elif phase is _HEAD:
             data = self._buffer + data if self._buffer else data
-            while data and self._phase is _HEAD:  # Interim ones are as many as it likes.
+            while data and self._phase is _HEAD:  # There may be any number of 1xx responses.
                 data = self._take_head(data)
-                if data:  # Otherwise each head in bare LFs would scan all those that follow it.
+                if data:  # Convert once, or each header block with bare LFs would rescan the rest.
                     data = in_crlf(data)
         else:
-            self.close()  # An answer that nobody asked for (RFC 9112 9.2).
+            self.close()  # An unsolicited response (RFC 9112 9.2).
 
     def eof_received(self) -> bool:
-        return False  # The transport closes itself, connection_lost follows.
+        return False  # The transport closes itself and then calls `connection_lost`.
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._splice is not None:
             self._drop_splice()
         elif error is not None and self._exchange is not None:
             ended = self._take_last_words()
-            # EPIPE: its end had come before the reset, which only says that it reads no more.
+            # EPIPE means that the backend's FIN came before its reset. The reset then shows only
+            # that the backend has stopped reading.
             error = None if ended and isinstance(error, BrokenPipeError) else error
         phase, exchange = self._phase, self._exchange
         stale = self.kept and phase is _HEAD and not self._buffer and not self._has_worked()
@@ -190,7 +193,7 @@ class BackendConnection(Backend):
             )
 
     def _has_worked(self) -> bool:
-        """Whether the backend has had a whole request for longer than an idle close takes."""
+        """Whether the request was sent too long ago to have crossed an idle close."""
         return self._whole and monotonic() - self._written_at > CROSSING_S
 
     def pause_writing(self) -> None:
@@ -210,10 +213,10 @@ class BackendConnection(Backend):
 
     def is_fresh(self, now: float) -> bool:
         """
-        Whether it may still carry an exchange.
+        Whether the connection can be reused.
 
-        The kernel is asked too (0.3 us): octets or an end that came in this turn of the loop
-        would else be taken for the answer to what we are about to send (RFC 9112 9.2).
+        This also polls the socket (0.3 us). Otherwise, data or a FIN that arrived during this loop
+        iteration would be mistaken for the response to the next request (RFC 9112 9.2).
         """
         return (
             self._phase is _IDLE
@@ -222,7 +225,7 @@ class BackendConnection(Backend):
         )
 
     def _got_nothing(self) -> bool:
-        """Whether what came was for TLS alone: a backend sends tickets when it likes."""
+        """Whether the pending bytes were only TLS messages, such as late session tickets."""
         tls = self._transport.get_extra_info("tls")
         if tls is None:
             return False
@@ -231,24 +234,24 @@ class BackendConnection(Backend):
 
     @property
     def closed(self) -> bool:
-        """Whether it can carry nothing any more."""
+        """Whether the connection is closed or closing."""
         return self._phase is _CLOSED or self._transport.is_closing()
 
     @property
     def session(self) -> ssl.SSLSession | None:
-        """What the next connection to there may resume, None without TLS."""
+        """The TLS session for later connections to resume, or None without TLS."""
         tls = self._transport.get_extra_info("tls")
         return None if tls is None else tls.session
 
     def rest(self, now: float, until: float) -> None:
-        """Idle until then at most."""
+        """Mark the connection as idle. It is closed at monotonic time `until`."""
         self.kept = True
         self.quiet_since = now + self.rests_for
         self.rests_for = 0.0
         self.deadline = until
 
     def close(self) -> None:
-        """Close at once, whatever is under way; an exchange is not told."""
+        """Abort the connection immediately, without notifying the request."""
         self._exchange = None
         self._phase = _CLOSED
         self._drop_splice()
@@ -256,7 +259,7 @@ class BackendConnection(Backend):
             self._transport.abort()
 
     def on_deadline(self, now: float) -> None:
-        """Give up waiting: for the head, for more of a body, or for being used again."""
+        """Handle expiry of the response header timeout, the stall timeout or the idle timeout."""
         phase, exchange = self._phase, self._exchange
         if phase is _HEAD and self._unread:
             unread = unacknowledged(self._transport)
@@ -274,14 +277,14 @@ class BackendConnection(Backend):
             exchange.backend_failed(Failure.TIMEOUT, f"the upstream's timeouts.{what} expired")
 
     def _be_patient(self, head: ResponseHead | None) -> float:
-        """Let the response pause for longer if it brings news; return by how much."""
+        """Return the seconds by which to extend the timeout of an event stream or long poll."""
         exchange = self._exchange
         more = 0.0 if exchange is None else more_patience(exchange, head, self._stall_s)
         if head is not None:
             self._stall_s += more
         return more
 
-    # Called by the exchange.
+    # Called by `Exchange`.
 
     def begin(
         self,
@@ -302,7 +305,7 @@ class BackendConnection(Backend):
         if body is not None:
             self._chunked = fields.chunked
             payload = self._framed(body.begin(), body)
-            # Whoever expects 100-continue waits for the backend's word before its body.
+            # With Expect: 100-continue, the backend must respond before the body is sent.
             whole = body.last or fields.expects_continue
         if fields.login:
             self.owned = True
@@ -315,7 +318,7 @@ class BackendConnection(Backend):
         self.carried += 1
         self.deadline = now + self.pool.response_timeout if whole else NEVER
         if len(payload) > COPIED_BYTES_MAX:
-            self._unread = UNKNOWN  # It has its time once it has read so much.
+            self._unread = UNKNOWN  # The timeout restarts while the backend keeps reading.
             self._set_response_clock()
             self._transport.writelines([data, payload])
         else:
@@ -338,7 +341,7 @@ class BackendConnection(Backend):
         sealed = transport.get_extra_info("tls") is not None
         if self._chunked or waits or sealed:
             return None
-        # How it ended is said once: not to whoever moves octets past us, but to `connection_lost`.
+        # A socket error is reported only once, and must reach `connection_lost`, not the splice.
         return None if self._poll.poll(0) else transport
 
     def _framed(self, payload: Octets, body: RequestBody) -> Octets:
@@ -363,7 +366,7 @@ class BackendConnection(Backend):
         self.expires = 0.0
         if self._phase is _HEAD and self.deadline != NEVER:
             self.deadline = min(self.deadline, monotonic() + self.pool.response_timeout)
-        if self._phase is _BODY and self._stall_s != NEVER:  # Else it is a tunnel.
+        if self._phase is _BODY and self._stall_s != NEVER:  # NEVER means a tunnel.
             self._stall_s = self.pool.stall_timeout
             if not self._paused:
                 self.deadline = min(self.deadline, monotonic() + self._stall_s)
@@ -381,7 +384,7 @@ class BackendConnection(Backend):
 
     def pause_reading(self) -> None:
         if self._phase is _IDLE:
-            return  # All of it has come, and the next exchange has another client.
+            return  # The response is complete, and the next request has another client.
         self.deadline = NEVER
         if not self._transport.is_closing():
             self._paused = True
@@ -396,7 +399,7 @@ class BackendConnection(Backend):
         self._set_response_clock()
 
     def _set_response_clock(self) -> None:
-        """Set the backend's clock, if what is due is a head."""
+        """Restart or suspend the response header timeout, if headers are expected."""
         if self._phase is _HEAD:
             due = (self._whole or self.clogged) and not self._paused
             wait = self.pool.response_timeout
@@ -404,10 +407,10 @@ class BackendConnection(Backend):
                 wait = min(wait, FIRST_LOOK_S)
             self.deadline = monotonic() + wait if due else NEVER
 
-    # Reading.
+    # Response parsing.
 
     def _take_head(self, data: bytes) -> bytes:
-        """Take one head, and return what follows it if it was an interim one."""
+        """Parse one header block. After a 1xx response, return the bytes that follow it."""
         head = self._head
         if head is None or not data.startswith(head.octets):
             try:
@@ -431,7 +434,7 @@ class BackendConnection(Backend):
         return b""
 
     def _read_head(self, data: bytes) -> ResponseHead | None:
-        """Read a head that is not the last one again, None while it is not whole. BackendError."""
+        """Parse new response headers. Return None if incomplete; raise BackendError if invalid."""
         head = None if self._buffer else begun_response(data, self._head)
         if head is None or len(head.octets) > REPLY_HEAD_BYTES_MAX:
             seen = len(self._buffer)
@@ -446,7 +449,7 @@ class BackendConnection(Backend):
             head = read_response(data[: end + 4], self._head)
         self._head = head if len(head.octets) <= HEAD_REMEMBERED_MAX else None
         if self._head is None:
-            self._be_patient(head)  # Later nobody could say whether to.
+            self._be_patient(head)  # Decide now, since these headers are too large to retain.
         return head
 
     def _take_final(self, exchange: RunningExchange, head: ResponseHead, rest: Octets) -> None:
@@ -455,13 +458,13 @@ class BackendConnection(Backend):
         if fields.close or (not head.minor and (fields.chunked or not fields.persists)):
             self.expires = 0.0
             if head.status == 408 and self.kept and exchange.repeatable:
-                # It was tired of waiting before the request came (RFC 9110 15.5.9).
+                # The backend's idle timeout expired before the request came (RFC 9110 15.5.9).
                 self._fail("the backend timed out an idle keep-alive connection", Failure.STALE)
                 return
         now = monotonic()
         self._body = body = response_body(exchange.method, head.status, fields)
         if body is None:
-            if fields.length:  # To HEAD, or by its status: some servers send a body all the same.
+            if fields.length:  # The method or status forbids a body, but some servers send one.
                 self._mind_a_body(exchange.method)
             exchange.response_started(head, None, b"", now)
             self._end(rest, now)
@@ -472,7 +475,8 @@ class BackendConnection(Backend):
             self._fail(str(error))
             return
         if fields.chunked and rest_after is not None and not (fields.trailer or body.trailers):
-            head = head.with_length(len(payload))  # One write, and the client knows how much comes.
+            # The whole body is here, so send it in one write with Content-Length.
+            head = head.with_length(len(payload))
         self._phase = _BODY
         self.deadline = now + self._stall_s
         if not rest and fields.length < WAITING_BODY_MAX:
@@ -483,31 +487,31 @@ class BackendConnection(Backend):
 
     def _mind_a_body(self, method: bytes) -> None:
         """
-        Let no octets that should not follow this answer meet the next request.
+        Prevent an illegal response body from being read as the next request's response.
 
-        Looking for them before the connection is lent is not enough: they may come just after.
+        Polling before reuse is not enough, because the body may arrive just after the poll.
         """
         if self.owned:
-            return  # The next request is the same client's.
+            return  # The next request is from the same client.
         if method == b"HEAD":
             self.expires = 0.0
         else:
             self.rests_for = REST_S
 
     def _take_interim(self, exchange: RunningExchange, head: ResponseHead, rest: bytes) -> bytes:
-        """Pass an interim response on, or begin a tunnel; return what is still to be read."""
+        """Forward a 1xx response or start a tunnel. Return the bytes that remain to be parsed."""
         if head.status == 101 and exchange.upgrade and head.fields.upgrade == exchange.upgrade:
             self.expires = 0.0
             self._body = CloseBody()
             self._phase = _BODY
-            self._stall_s = NEVER  # the tunnel has a clock of its own
+            self._stall_s = NEVER  # The tunnel has its own idle timeout.
             self.deadline = NEVER
             exchange.switched(head, rest, monotonic())
             return b""
         if head.status == 101:
             self._fail("the backend switched protocols without an Upgrade request")
             return b""
-        self._set_response_clock()  # It lives, and works on the request.
+        self._set_response_clock()  # The backend is alive and working on the request.
         exchange.interim(head)
         return rest
 
@@ -531,14 +535,14 @@ class BackendConnection(Backend):
             self._begin_splice()
 
     def _begin_splice(self) -> bool:
-        """Have the kernel pass on what is left of a large body, if nobody here is to see it."""
+        """Try to relay the rest of a large body with splice(2). Return True if that started."""
         exchange, body, transport = self._exchange, self._body, self._transport
         if (
             exchange is None
             or self._phase is not _BODY
             or not isinstance(body, LengthBody)
             or body.left < SPLICED_MIN
-            or not self._whole  # What a failed write leaves to be read is ours to find.
+            or not self._whole  # After a failed write, this class must read the remaining data.
             or Splice.running >= SPLICES_MAX
             or transport.is_closing()
             or transport.get_extra_info("tls") is not None
@@ -549,13 +553,13 @@ class BackendConnection(Backend):
             return False
         try:
             self._splice = Splice(transport, client, body.left, self._passed, self._splice_ended)
-        except OSError:  # No descriptor, or no more memory for pipes: it is copied.
+        except OSError:  # Out of descriptors or pipe memory, so fall back to copying.
             return False
         transport.pause_reading()
         return True
 
     def _passed(self, octets: int) -> None:
-        """Keep account of what went from the backend to the client without us."""
+        """Account for bytes that were spliced from the backend to the client."""
         exchange, body = self._exchange, self._body
         assert exchange is not None, "it closes the splice when it ends"
         assert isinstance(body, LengthBody), "no other is spliced"
@@ -568,7 +572,7 @@ class BackendConnection(Backend):
         if isinstance(error, ConnectionError):
             self._fail("the backend reset the connection", Failure.RESET)
             return
-        # This finds the end, if that is what there is. Where splice(2) is forbidden, it copies.
+        # A normal read detects EOF, and copies the rest if splice(2) is not permitted.
         self._transport.resume_reading()
         if error is None:
             self._end(b"", monotonic())
@@ -579,10 +583,10 @@ class BackendConnection(Backend):
             splice.close()
 
     def _end(self, rest: Octets, now: float) -> None:
-        """The response is whole: hand the connection back."""
+        """Finish a complete response. `rest` holds any bytes that were received after it."""
         exchange = self._exchange
         if exchange is None:
-            return  # The exchange gave up while it took the last octets.
+            return  # The request was aborted while it processed the last data.
         if self._body is not None and self._body.trailers:
             exchange.trailed(self._body.trailers)
         self._exchange = None
@@ -591,14 +595,14 @@ class BackendConnection(Backend):
         if self._paused:
             self._paused = False
             self._transport.resume_reading()
-        # Octets after the end, or a request still being written, leave it in doubt.
+        # Reuse is unsafe if bytes followed the response, or if the request is not fully written.
         exchange.response_ended(now, reusable=not rest and not self.clogged)
 
     def _take_last_words(self) -> bool:
-        """Read what came before a reset; return if the backend had said that this was all."""
+        """Read the data that arrived before a reset. Return True if it ended with EOF."""
         self.expires = 0.0
         if self._transport.get_extra_info("tls") is not None:
-            return False  # What was to be read there has been read by TLS.
+            return False  # The TLS transport has already read it.
         for data in unread(self._transport):
             if self._exchange is None or not data:
                 return not data

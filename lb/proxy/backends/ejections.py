@@ -1,7 +1,9 @@
 """
-What a worker does about outliers: it tells the controller, which decides for the instance.
+The worker's side of outlier detection (passive health checks).
 
-While there is no controller it decides by itself, and tells the next one.
+A worker reports outliers to the controller, which decides on ejections for the whole instance.
+While no controller is connected, the worker decides by itself, and reports its decisions to the
+next controller.
 """
 
 from __future__ import annotations
@@ -19,13 +21,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-UNREPORTED_MAX: Final = 1024  # what was decided without a controller, and no other has been told
+UNREPORTED_MAX: Final = 1024  # local decisions that are retained for the next controller
 
 Report = Callable[..., None]
 
 
 class EjectionReporter:
-    """Passes on what answers show of endpoints; keeps ejections only while nobody else does."""
+    """Reports outliers and recoveries. It tracks ejections only while there is no controller."""
 
     def __init__(self, slot: int, rng: random.Random) -> None:
         self.slot = slot
@@ -35,7 +37,7 @@ class EjectionReporter:
         self._unreported: dict[tuple[str, str], dict[str, Any]] = {}
 
     def attach(self, report: Report) -> None:
-        """A controller is there: tell it what was decided without one."""
+        """Start reporting to a controller, and send it the decisions that were made without one."""
         self._report = report
         unreported, self._unreported = self._unreported, {}
         self._alone.clear()
@@ -43,11 +45,13 @@ class EjectionReporter:
             report(upstream=upstream, address=address, **fields)
 
     def detach(self) -> None:
-        """The controller is gone."""
+        """Make decisions locally, because the controller has disconnected."""
         self._report = None
 
     def found(self, upstream: LiveUpstream, address: str, cause: str) -> None:
-        """An endpoint failed too often in a row, or in its trial."""
+        """
+        Report that an endpoint had too many consecutive failures, or failed its trial request.
+        """
         if self._report is not None:
             self._report("outlier", upstream=upstream.name, address=address, cause=cause)
             return
@@ -73,7 +77,7 @@ class EjectionReporter:
             self._note(upstream, address, ejections, kind="outlier", cause=cause)
 
     def returned(self, upstream: LiveUpstream, address: str) -> None:
-        """An endpoint that was out has answered well in its trial."""
+        """Report that an ejected endpoint has passed its trial request."""
         if self._report is not None:
             self._report("returned", upstream=upstream.name, address=address)
             return

@@ -1,4 +1,4 @@
-"""One endpoint live in one worker: what is known of it, and what runs there."""
+"""The runtime state of one endpoint in one worker."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from lb.telemetry.tally import Slots, Tally
 
 class LiveEndpoint:
     """
-    An endpoint with its pool, its running exchanges, and its counters' places.
+    An endpoint with its connection pool, health, in-flight request count and metrics.
 
-    Those take longer to find than all else of an endpoint, and a thousand may come at once: see
-    to it by `begin_to_count` before it works on a request.
+    Allocating the metric series is the slowest part of creating an endpoint, and a thousand
+    endpoints may be added together, so it is deferred. Call `begin_to_count` before the endpoint
+    takes a request.
     """
 
     __slots__ = (
@@ -54,7 +55,7 @@ class LiveEndpoint:
         "weight",
     )
 
-    answers: Tally[int]  # by class of status; of a try, with the time to the first byte
+    answers: Tally[int]  # attempts by status class, with the time to first byte
     ejections: Slots[str]
     errors: Slots[str]
     retries: Slots[str]
@@ -62,25 +63,27 @@ class LiveEndpoint:
     def __init__(self, endpoint: Endpoint, pool: Pool) -> None:
         self.key = endpoint.key
         self.address = endpoint.address
-        self.place = "" if self.address == self.key else self.address  # for who reads logs
+        self.place = "" if self.address == self.key else self.address  # for the access log
         self.pool = pool
         self.health = Health.UNCHECKED
-        self.in_flight = 0  # with those of `failed_places`
+        self.in_flight = 0  # includes the failed requests in `failed_places`
         self.failed_places = FailedPlaces()
-        self.in_a_row = 0  # failures of any kind; not 0 while each of its answers matters
+        # consecutive failures of any kind; if non-zero, successes are reported too
+        self.in_a_row = 0
         self.latency = 0.0
-        self.leaves_at = NEVER  # when its last exchanges are cut, once it is leaving
-        self.soft_at = NEVER  # when they are asked to end
-        self.cold = False  # out, or not here yet: it is to start slowly
-        self.failures: deque[float] = deque(maxlen=FAILURES_MAX)  # in a row: see `is_outlier`
+        self.leaves_at = NEVER  # while draining, when `drain.force` expires
+        self.soft_at = NEVER  # while draining, when `drain.soft` expires
+        self.cold = False  # new or out of service, so slow start applies
+        # times of consecutive failures: see `is_outlier`
+        self.failures: deque[float] = deque(maxlen=FAILURES_MAX)
         self.ejection: Ejection | None = None
-        self.trying = False  # a request is on its way that decides whether it comes back
-        self.next_report_at = 0.0  # what is to be said of it has been said
+        self.trying = False  # A trial request is in flight, which may end the ejection.
+        self.next_report_at = 0.0  # rate limit for reports to the controller
         self.counts = False
         self.adopt(endpoint)
 
     def begin_to_count(self, upstream: str, meters: Meters) -> None:
-        """Have its series made, if it has none yet."""
+        """Allocate the endpoint's metric series, unless that has been done."""
         if self.counts:
             return
         self.counts = True
@@ -104,18 +107,18 @@ class LiveEndpoint:
         )
 
     def adopt(self, endpoint: Endpoint) -> None:
-        """Take on what an edition says of it."""
+        """Apply the endpoint's settings from a config snapshot."""
         self.weight = self.full_weight = endpoint.weight
         self.state = endpoint.state
         self.backup = endpoint.backup
         self.host = endpoint.host
-        self.id = endpoint.id  # what verdicts and ejections know it by
+        self.id = endpoint.id  # the key for health status and ejections
         # Plugins know it by this name. It is the same in every worker and on every instance.
         self.name = f"{endpoint.key} {endpoint.address}" if endpoint.host else endpoint.key
         self.authority = authority_of(endpoint.address, endpoint.host)
 
     def show(self) -> None:
-        """Write the gauges: at each tick, not at each request."""
+        """Update the gauges. This runs once per tick, to keep it off the request path."""
         if not self.counts:
             return
         view, (active, idle, busy) = self.answers.view, self._gauges
@@ -124,7 +127,7 @@ class LiveEndpoint:
         view[busy] = self.pool.busy_count
 
     def leave(self, now: float, drain: Drain | None) -> None:
-        """Take no more requests; what runs is asked to end, and cut, when `drain` says so."""
+        """Close idle connections and start the drain timers. `drain=None` sets no time limit."""
         self.pool.close_idle()
         if drain is None:
             self.leaves_at = self.soft_at = NEVER
@@ -134,14 +137,14 @@ class LiveEndpoint:
 
     @property
     def running(self) -> int:
-        """Return how many requests it works on."""
+        """The number of requests in flight, excluding `failed_places`."""
         return self.in_flight - self.failed_places.count
 
     @property
     def may_serve(self) -> bool:
-        """Whether neither people nor its checks are against it."""
+        """Whether the endpoint is active and is not failing its health checks."""
         return self.state is State.ACTIVE and self.health not in FAILING
 
     def stay(self) -> None:
-        """Be in use, as before."""
+        """Cancel the drain timers."""
         self.leaves_at = self.soft_at = NEVER

@@ -1,4 +1,4 @@
-"""Connections to one endpoint that speaks HTTP/1.1: each carries one exchange at a time."""
+"""The HTTP/1.1 connection pool of one endpoint. A connection carries one request at a time."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from lb.proxy.sockets.deadlines import NEVER, Deadlines
 if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
-EXCHANGES_MAX: Final = 1000  # that one connection carries
+EXCHANGES_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
 IDLE_HINT_MAX_S: Final = 60.0
 
 
 class Connecting(Awaited):
-    """A connection being made. Without its exchange it is pooled."""
+    """A pending connection. If its request stops waiting, the connection goes to the pool."""
 
     __slots__ = (
         "_connection",
@@ -46,7 +46,7 @@ class Connecting(Awaited):
         self._task.add_done_callback(self._done)
 
     def on_deadline(self, now: float) -> None:
-        """Give up connecting."""
+        """Cancel the connection attempt, because `timeouts.connect` has expired."""
         self.deadline = NEVER
         self._task.cancel()
 
@@ -59,7 +59,7 @@ class Connecting(Awaited):
         exchange, self.exchange = self.exchange, None
         if task.cancelled():
             if self._connection is not None:
-                self._connection.close()  # It may have stood just before.
+                self._connection.close()  # It may have connected just before the cancellation.
                 self._pool.lost(self._connection)
             if exchange is not None:
                 exchange.connect_failed(
@@ -88,7 +88,7 @@ class Connecting(Awaited):
 
 
 class Http1Pool(Pool):
-    """Makes, lends and keeps connections; the last one used is lent first, so extras age out."""
+    """Reuses idle connections in LIFO order, so that surplus connections time out."""
 
     def __init__(
         self,
@@ -98,10 +98,10 @@ class Http1Pool(Pool):
         rng: random.Random,
     ) -> None:
         self._idle: list[BackendConnection] = []
-        self._owned: set[BackendConnection] = set()  # idle, and each a client's alone
+        self._owned: set[BackendConnection] = set()  # idle, and pinned to one client each
         self._all: set[BackendConnection] = set()
         self._connecting: set[Connecting] = set()
-        self._rested: dict[BackendConnection, int] = {}  # how often each had carried, last time
+        self._rested: dict[BackendConnection, int] = {}  # request counts at the last `drop_unused`
         super().__init__(address, loop, deadlines, rng)
 
     @property
@@ -136,7 +136,7 @@ class Http1Pool(Pool):
         return None
 
     def _drop(self, connection: BackendConnection, now: float) -> None:
-        """Close one that is of no use any more, perhaps since the backend has closed it."""
+        """Close an unusable connection. If it has not timed out, the backend ended it early."""
         if now < connection.deadline:
             self.ended_early(connection)
         connection.close()
@@ -150,7 +150,7 @@ class Http1Pool(Pool):
         return connecting
 
     def put(self, connection: BackendConnection, now: float) -> None:
-        """Keep a connection whose response ended cleanly, if it is worth keeping."""
+        """Return a connection to the pool after a complete response, or close it if unusable."""
         if (
             self._closing
             or connection.closed
@@ -161,9 +161,12 @@ class Http1Pool(Pool):
             connection.close()
             return
         if self._context is not None and connection.carried == 1 and not self.by_host:
-            self._session = connection.session  # By now its tickets have come.
+            # TLS 1.3 sends session tickets after the handshake, so save the session for resumption
+            # only after the first response.
+            self._session = connection.session
         hint = connection.idle_hint
-        # Just under the backend's own bound, or its close meets our next request half way.
+        # Stay just under the backend's Keep-Alive timeout, so that its close cannot race with the
+        # next request.
         seconds = self._idle_s if hint < 0 else min(hint - 1.0, IDLE_HINT_MAX_S)
         if now < self.wary_until:
             seconds = min(seconds, self._limit.allowed(now))
@@ -171,16 +174,16 @@ class Http1Pool(Pool):
         self._idle.append(connection)
 
     def put_aside(self, connection: BackendConnection, now: float) -> bool:
-        """Keep a connection for the client who has logged in over it; False: it is closed."""
+        """Reserve an authenticated connection for its client. If False, it has been closed."""
         if self._closing or connection.closed or not connection.expires:
             connection.close()
             return False
-        connection.rest(now, NEVER)  # The login would be lost with it.
+        connection.rest(now, NEVER)  # No idle timeout: closing would lose the authentication.
         self._owned.add(connection)
         return True
 
     def take_back(self, connection: BackendConnection, now: float) -> bool:
-        """Lend a connection to its client once more; False: it is closed."""
+        """Reactivate a reserved connection for its client. If False, it is no longer usable."""
         if connection in self._owned:
             self._owned.remove(connection)
             if connection.is_fresh(now):
@@ -189,7 +192,12 @@ class Http1Pool(Pool):
         return False
 
     def _makes_room(self, connection: BackendConnection) -> bool:
-        """Let the oldest go for one of its own kind: hardly anybody else could use either."""
+        """
+        Evict the oldest idle connection if `connection` is specific to a client or SNI name.
+
+        Few requests can reuse such connections, so the newer one is more valuable. Return True if a
+        connection was evicted.
+        """
         if connection.opening == ANY or not self._idle:
             return False
         self._idle.pop(0).close()
@@ -216,21 +224,23 @@ class Http1Pool(Pool):
         for connection in self._all:
             connection.expires = 0.0
 
-    # Called by connections, and by those being made.
+    # Called by established and pending connections.
 
     def dialled(self, connecting: Connecting) -> None:
-        """Forget a connection that is no longer being made."""
+        """Stop tracking a connection attempt that has finished."""
         self._connecting.discard(connecting)
         self._deadlines.forget(connecting)
 
     def made(self, connection: BackendConnection) -> None:
-        """Count a connection from when it stands: uvloop makes its protocol before that."""
+        """
+        Start tracking a connection once it is established. uvloop creates its protocol earlier.
+        """
         self._all.add(connection)
         self._deadlines.watch(connection)
 
     def ended_early(self, connection: BackendConnection) -> None:
-        """Learn from a connection that the backend has closed, and we had not."""
-        if not connection.owned:  # Those idle for as long as their clients.
+        """Update the keep-alive timeout estimate after the backend closed an idle connection."""
+        if not connection.owned:  # Pinned connections stay idle for as long as their clients do.
             now = monotonic()
             self._limit.closed(now - connection.quiet_since, now)
             self.wary_until = self._limit.wary_until
@@ -244,5 +254,5 @@ class Http1Pool(Pool):
             self._idle.remove(connection)
 
     def make(self, opening: Opening) -> BackendConnection:
-        """Make the protocol of a connection to come."""
+        """Create the asyncio protocol for a new connection."""
         return BackendConnection(self, monotonic() + self.age(), opening)

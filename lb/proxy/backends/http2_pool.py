@@ -1,4 +1,4 @@
-"""Connections to one endpoint that speaks HTTP/2: few, and shared by all exchanges."""
+"""The HTTP/2 connection pool of one endpoint. Requests are multiplexed over few connections."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from lb.proxy.sockets.deadlines import NEVER, Deadlines
 if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
-LEARNT_S: Final = 600.0  # that we go by what a backend refused: another may be there by then
+LEARNT_S: Final = 600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
 
 
 class StreamWaiter(Awaited):
-    """An exchange that waits for a connection to be made, or for room on one."""
+    """A request that is waiting for a new connection, or for a free stream on an existing one."""
 
     __slots__ = ("_pool", "deadline", "started")
 
@@ -34,13 +34,13 @@ class StreamWaiter(Awaited):
         self.deadline = self.started + timeout
 
     def on_deadline(self, now: float) -> None:
-        """Give up waiting."""
+        """Fail the request, because `timeouts.connect` has expired."""
         detail = "the upstream's timeouts.connect expired"
         self._pool.turn_away(self, Failure.CONNECT_TIMEOUT, detail)
 
 
 class Dial:
-    """A connection being made, until the backend has said how many streams it takes."""
+    """A pending connection. It remains pending until the backend's SETTINGS frame has arrived."""
 
     __slots__ = ("_pool", "_task", "connection", "deadline")
 
@@ -52,7 +52,7 @@ class Dial:
         self._task.add_done_callback(self._done)
 
     def on_deadline(self, now: float) -> None:
-        """Give up: who waits for it has done so by now."""
+        """Cancel the connection attempt, and fail any requests that are still waiting."""
         self._pool.dial_failed(self, None)
         self._task.cancel()
         if self.connection is not None:
@@ -71,7 +71,7 @@ class Dial:
 
 
 class Http2Pool(Pool):
-    """Lends streams; makes a connection where none has room."""
+    """Opens streams on existing connections, and adds a connection when all of them are full."""
 
     def __init__(
         self,
@@ -83,15 +83,15 @@ class Http2Pool(Pool):
         self._connections: list[Http2BackendConnection] = []
         self._places: dict[StreamWaiter, None] = {}  # at most CONNECTS_MAX
         self._dials: set[Dial] = set()
-        self._head_max = HEAD_BYTES_MAX, 0.0  # and until when we go by it
-        self.resets_max = resets.RESETS_MAX  # on each connection
+        self._head_max = HEAD_BYTES_MAX, 0.0  # header size limit, and when it expires
+        self.resets_max = resets.RESETS_MAX  # RST_STREAM limit per connection
         self._resets_max_until = NEVER  # when a lower limit expires
         self.silent_since = 0.0  # Connections that have received nothing since are presumed dead.
         self.watch = deadlines.watch
         self.unwatch = deadlines.forget
         super().__init__(address, loop, deadlines, rng)
 
-    # Called by exchanges.
+    # Called by `Exchange`.
 
     def take(self, now: float) -> Backend | None:
         for connection in self._connections:
@@ -112,7 +112,7 @@ class Http2Pool(Pool):
         return place
 
     def turn_away(self, place: StreamWaiter, failure: Failure, detail: str) -> None:
-        """Have an exchange wait no more."""
+        """Remove a waiting request from the queue, and report a connection failure to it."""
         exchange = self._leave(place)
         if exchange is not None:
             exchange.connect_failed(failure, detail)
@@ -125,7 +125,7 @@ class Http2Pool(Pool):
         return exchange
 
     def _serve(self) -> None:
-        """Give streams to those who wait, the first first; make connections for the others."""
+        """Give streams to waiting requests in FIFO order, and open connections for the rest."""
         now, full = monotonic(), False
         for place in tuple(self._places):
             if place.exchange is None:
@@ -141,21 +141,21 @@ class Http2Pool(Pool):
             self._dials.add(dial)
             self.watch(dial)
 
-    # Called by connections, and by those being made.
+    # Called by established and pending connections.
 
     def make_shared(self) -> Http2BackendConnection:
-        """Make the protocol of a connection to come."""
+        """Create the asyncio protocol for a new connection."""
         if monotonic() >= self._resets_max_until:
             self.resets_max, self._resets_max_until = resets.RESETS_MAX, NEVER
         return Http2BackendConnection(self, self._loop, monotonic() + self.age())
 
     def head_max(self, now: float) -> int:
-        """Return how long a head may be, as far as we know before the backend says it."""
+        """Return the request header size limit to assume unless the backend announces one."""
         size, until = self._head_max
         return size if now < until else HEAD_BYTES_MAX
 
     def learn_head_max(self, size: int, now: float) -> None:
-        """Learn that a head one octet longer was too much."""
+        """Lower the header size limit to `size` bytes, after the backend rejected `size + 1`."""
         self._head_max = size, now + LEARNT_S
         for connection in self._connections:
             connection.learn_head_max(size)
@@ -170,7 +170,7 @@ class Http2Pool(Pool):
         self.silent_since = max(self.silent_since, since)
 
     def dial_failed(self, dial: Dial, error: BaseException | None) -> None:
-        """Learn that there is no connection; None: it took too long."""
+        """Fail all waiting requests after a connection error. `error` is None for a timeout."""
         if dial not in self._dials:
             return
         self._end(dial)
@@ -188,11 +188,11 @@ class Http2Pool(Pool):
             self.turn_away(place, failure, why)
 
     def ready(self, connection: Http2BackendConnection, now: float) -> None:
-        """Learn that a connection takes streams from now on."""
+        """Start using a connection that can now accept streams."""
         for dial in tuple(self._dials):
             if dial.connection is connection:
                 self._end(dial)
-        if connection not in self._connections:  # It may have taken none for a while.
+        if connection not in self._connections:  # A known connection may become ready again.
             self._connections.append(connection)
             self.watch(connection)
         connection.deadline = now + self._idle_s
@@ -201,7 +201,9 @@ class Http2Pool(Pool):
             self.rested(connection, now)
 
     def rested(self, connection: Http2BackendConnection, now: float) -> None:
-        """Learn that no stream is open on a connection."""
+        """
+        Start the idle timeout of a connection that has no streams, or close it if it is spent.
+        """
         connection.quiet_since = now
         if self._closing or now >= connection.expires or connection.is_spent(now):
             connection.close()
@@ -210,17 +212,17 @@ class Http2Pool(Pool):
             connection.deadline = min(now + idle_s, connection.doubted_at)
 
     def has_room(self) -> None:
-        """Learn that a stream has ended."""
+        """Wake the waiting requests, because a stream has closed."""
         if self._places:
             self._loop.call_soon(self._serve)
 
     def ended_early(self, connection: Http2BackendConnection) -> None:
-        """Learn from a connection that its backend has closed while it was idle."""
+        """Update the keep-alive timeout estimate after the backend closed an idle connection."""
         now = monotonic()
         self._limit.closed(now - connection.quiet_since, now)
 
     def gone(self, connection: Http2BackendConnection, why: str) -> None:
-        """Learn that a connection is no more."""
+        """Remove a closed connection. If it never became ready, fail the waiting requests."""
         self.unwatch(connection)
         if connection in self._connections:
             self._connections.remove(connection)
@@ -230,7 +232,7 @@ class Http2Pool(Pool):
                 self._end(dial)
                 self._refuse(Failure.TLS, why)
 
-    # What is idle.
+    # Idle connections.
 
     @property
     def idle_count(self) -> int:
@@ -244,7 +246,7 @@ class Http2Pool(Pool):
         super().close_idle()
         if not any(place.exchange for place in self._places):
             for dial in tuple(self._dials):
-                dial.on_deadline(monotonic())  # Nobody waits for it.
+                dial.on_deadline(monotonic())  # Cancel it, since no request is waiting.
 
     def drop_idle(self) -> None:
         for connection in tuple(self._connections):

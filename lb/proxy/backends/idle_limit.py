@@ -1,9 +1,10 @@
 """
-How long a backend keeps a connection on which nothing happens, learnt from its own closes.
+Learns a backend's keep-alive timeout by observing when it closes idle connections.
 
-Few backends say it, and some end each connection right after an answer. Whatever is sent at that
-moment is lost, which nobody can know beforehand (RFC 9112 9.3.1). So we stay below what was seen,
-and find out slowly whether it still holds, with requests that can be sent again.
+Few backends announce this timeout, and some close each connection just after a response. A request
+that is sent at that moment is lost, and the sender cannot foresee it (RFC 9112 9.3.1). The pool
+therefore stays below the shortest idle time observed. It raises that limit gradually, and tests the
+longer idle times only with requests that can be retried.
 """
 
 from __future__ import annotations
@@ -11,37 +12,37 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-REST_S = 0.02  # of silence: what a backend does unasked follows its answer at once
-MARGIN: Final = 0.75  # of the shortest idling that was ended
-DOUBLES_EVERY_S: Final = 60.0  # what is allowed, until the next close
+REST_S = 0.02  # A close or stray data that follows a response arrives within this time.
+MARGIN: Final = 0.75  # fraction of the shortest observed timeout that is considered safe
+DOUBLES_EVERY_S: Final = 60.0  # The allowed idle time doubles at this interval.
 FORGOTTEN_AFTER_S: Final = 600.0
 
 
 class IdleLimit:
-    """What one backend's closes say of it."""
+    """The estimated keep-alive timeout of one backend. All times are monotonic seconds."""
 
     __slots__ = ("_seen", "_shortest", "wary_until")
 
     def __init__(self) -> None:
         self._shortest = inf
-        self._seen = 0.0  # when a close last said something of others
-        self.wary_until = 0.0  # its closes are remembered until then
+        self._seen = 0.0  # when `_shortest` was last updated
+        self.wary_until = 0.0  # when the observations expire
 
     def closed(self, idled: float, now: float) -> None:
-        """The backend has closed a connection that had been idle so long, before we did."""
+        """Record that the backend closed a connection after it was idle for `idled` seconds."""
         if now >= self._seen + FORGOTTEN_AFTER_S:
             self._shortest = inf
         self.wary_until = now + FORGOTTEN_AFTER_S
-        if idled >= REST_S:  # Else it ended that one connection, and says nothing of others.
+        if idled >= REST_S:  # An immediate close reveals nothing about the idle timeout.
             self._shortest = min(idled, self._shortest * self._growth(now))
             self._seen = now
 
     def allowed(self, now: float) -> float:
-        """Return how long a connection may be idle and still be lent."""
+        """Return the maximum idle time after which a connection may still be reused."""
         return inf if now >= self.wary_until else self._shortest * MARGIN * self._growth(now)
 
     def suits(self, idled: float) -> bool:
-        """Whether a connection idle for so long may carry what cannot be sent again."""
+        """Whether a connection with this idle time is safe for a request that cannot be retried."""
         return REST_S <= idled < self._shortest * MARGIN
 
     def _growth(self, now: float) -> float:

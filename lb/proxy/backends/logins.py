@@ -1,9 +1,10 @@
 """
-The backend connections over which one client has logged in.
+Connection pinning for NTLM and Negotiate authentication.
 
-NTLM and Negotiate log in a connection and not a request (RFC 4559 6): whoever is put on it next
-is served as that user. So a connection that has carried such a login is its client's alone until
-either of the two ends, and all that the client asks of that upstream goes over it.
+These schemes authenticate a connection rather than a request (RFC 4559 6), so any later request on
+that connection is served as the same user. A backend connection that has carried such
+authentication is therefore reserved for its client connection until one of the two closes. All of
+the client's requests to that upstream use it.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from lb.proxy.backends.backend_http1 import BackendConnection
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
 
-LOGINS_MAX: Final = 8  # upstreams that one client connection is logged in to
+LOGINS_MAX: Final = 8  # pinned upstreams per client connection
 
 
 class Logins:
-    """Holds those of one client connection while they are idle."""
+    """The idle backend connections that are pinned to one client connection, one per upstream."""
 
     __slots__ = ("_kept",)
 
@@ -27,7 +28,7 @@ class Logins:
         self._kept: dict[str, tuple[LiveEndpoint, BackendConnection]] = {}
 
     def endpoint(self, upstream: LiveUpstream) -> LiveEndpoint | None:
-        """Return where the client has logged in, if that may still take requests."""
+        """Return the endpoint that the client is pinned to, if it can still take requests."""
         kept = self._kept.get(upstream.name)
         return kept[0] if kept is not None and upstream.serves(kept[0]) else None
 
@@ -38,7 +39,7 @@ class Logins:
         connection: Backend,
         now: float,
     ) -> None:
-        """Keep a connection for the next request to its upstream."""
+        """Reserve a connection for the client's next request to `upstream`."""
         assert isinstance(connection, BackendConnection), (
             "an HTTP/2 stream has no connection-level authentication"
         )
@@ -51,7 +52,7 @@ class Logins:
     def take(
         self, upstream: LiveUpstream, endpoint: LiveEndpoint, opening: Opening, now: float
     ) -> BackendConnection | None:
-        """Return the connection to an endpoint; one to another is of no more use."""
+        """Return the pinned connection if it is usable for `endpoint`, or else close it."""
         kept = self._kept.pop(upstream.name, None)
         if kept is None:
             return None
@@ -65,7 +66,7 @@ class Logins:
         return None
 
     def close(self) -> None:
-        """Close all: their client has gone."""
+        """Close all pinned connections, because the client has disconnected."""
         while self._kept:
             self._kept.popitem()[1][1].close()
 

@@ -1,9 +1,9 @@
 """
-An origin inside us: what answers in a backend's place, as a folder of files does, or a cache.
+Local origins: sources of responses inside the proxy, such as static files and the cache.
 
-An exchange meets it as it meets any backend, after `Exchange.serve`. So its answers pass plugins,
-slow clients and either protocol as those of backends do. There is no endpoint behind it: nobody is
-judged by what it says, and nothing is tried again.
+After `Exchange.serve`, a local origin is used through the same interface as a backend. Its
+responses therefore get the same plugins, backpressure and client protocols. It has no endpoint, so
+outlier detection and retries do not apply.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from lb.proxy.running import RunningExchange
 
 class LocalOrigin(Backend):
     """
-    Answers one exchange.
+    Base class for an object that produces the response to a request locally.
 
-    `begin` says `response_started`, then `response_continued` for more of the body, and at last
-    `response_ended`: at once, or later. Between `pause_reading` and `resume_reading` it says no
-    more than one piece of the body. `close` comes where the exchange has ended before; what fails
-    here is said by `end_early`.
+    `begin` must call `response_started`, then `response_continued` for any further body data, and
+    finally `response_ended`, either immediately or later. Between `pause_reading` and
+    `resume_reading`, it may deliver at most one more piece of the body. `close` is called if the
+    request ends early. An origin reports its own failures with `end_early`.
     """
 
     __slots__ = ()
@@ -31,18 +31,18 @@ class LocalOrigin(Backend):
         self.rests_for = 0.0
 
     def pause_reading(self) -> None:
-        """Say no more of the body: the client is slow."""
+        """Stop delivering the body, because the client is slow."""
 
     def resume_reading(self) -> None:
-        """Go on."""
+        """Resume delivering the body."""
 
     def release(self, exchange: RunningExchange, now: float) -> None:
-        """Learn that all of it has been taken."""
+        """Release resources after the whole response has been delivered."""
 
     def close(self) -> None:
-        """Learn that nobody wants the rest."""
+        """Release resources without delivering the rest of the response."""
 
-    # What a request says beyond its head is nothing to it.
+    # A local origin ignores the request body.
 
     def waited(self, now: float) -> float:
         return 0.0

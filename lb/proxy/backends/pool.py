@@ -1,4 +1,8 @@
-"""What the pools of all protocols share: how an endpoint is connected to, and by which terms."""
+"""
+Base class of the HTTP/1.1 and HTTP/2 connection pools: connecting, TLS and settings.
+
+Every `now` argument is monotonic time in seconds.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +30,18 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-CONNECTS_MAX: Final = 1024  # connections being made to one endpoint at a time
+CONNECTS_MAX: Final = 1024  # pending connections per endpoint
 AGE_S: Final = 600.0
-AGE_JITTER: Final = 0.2  # so that a fleet does not reconnect as one
-WARN_AGAIN_S: Final = 60.0  # of the same trouble
+AGE_JITTER: Final = 0.2  # so that connections do not all expire together
+WARN_AGAIN_S: Final = 60.0  # minimum interval between repeats of a warning
 
 
 A = TypeVar("A", bound=tls.App)
-_NO_POLICY: Final = Upstream("")  # what a pool has for a policy until it is told one
+_NO_POLICY: Final = Upstream("")  # placeholder until `configure` is called
 
 
 class Awaited:
-    """What an exchange waits for a connection by; it may lose interest."""
+    """A request's pending wait for a connection. Setting `exchange` to None cancels the wait."""
 
     __slots__ = ("exchange",)
 
@@ -46,7 +50,7 @@ class Awaited:
 
 
 class Pool(ABC):
-    """Connections to one endpoint of one upstream, in one worker."""
+    """One worker's connections to one endpoint of an upstream."""
 
     def __init__(
         self,
@@ -61,19 +65,19 @@ class Pool(ABC):
         self._rng = rng
         self._closing = False
         self._limit = IdleLimit()
-        self.wary_until = 0.0  # of what its backend closes: see there
-        self.send_proxy = ""  # the version of the PROXY header that connections begin with
+        self.wary_until = 0.0  # until then, avoid racing the backend's idle close: see `IdleLimit`
+        self.send_proxy = ""  # the PROXY protocol version to send, or ""
         self._context: ssl.SSLContext | None = None
         self._name = ""
-        self.by_host = False  # TLS asks for the site that the request is for
-        self.particular = False  # not every connection will do for every request
-        self._session: ssl.SSLSession | None = None  # by that context and name
+        self.by_host = False  # The SNI name comes from the request's Host header.
+        self.particular = False  # A connection can be reused only for a matching `Opening`.
+        self._session: ssl.SSLSession | None = None  # for TLS session resumption
         self._last_warning = ""
         self._next_warning_at = 0.0
         self.configure(_NO_POLICY)
 
     def configure(self, policy: Upstream) -> None:
-        """Take on an upstream's timeouts and bounds; also puts a closed pool back to use."""
+        """Apply an upstream's timeouts and limits. This also reopens a closed pool."""
         self.connect_timeout = policy.timeouts.connect
         self.response_timeout = policy.timeouts.response_header
         self.stall_timeout = policy.timeouts.stall
@@ -88,9 +92,10 @@ class Pool(ABC):
 
     def secure(self, context: ssl.SSLContext, name: str, *, by_host: bool = False) -> None:
         """
-        Speak TLS, by this; what was agreed on by other terms carries nothing more.
+        Use TLS with `context` and the SNI name `name`.
 
-        `by_host`: `name` is only for requests whose Host has none.
+        If the settings have changed, existing connections are not reused. If `by_host` is set, the
+        SNI name comes from the Host header, and `name` is the fallback if Host has no DNS name.
         """
         if context is not self._context or (name, by_host) != (self._name, self.by_host):
             self._context, self._name, self.by_host = context, name, by_host
@@ -98,60 +103,65 @@ class Pool(ABC):
             self._outdate()
 
     def _outdate(self) -> None:
-        """Use no connection again that was made by other terms, and no session."""
+        """Stop reusing the connections and TLS session that were made with the old settings."""
         self._session = None
         self.drop_idle()
 
     @property
     @abstractmethod
     def idle_count(self) -> int:
-        """Connections that nobody uses now."""
+        """The number of idle connections."""
 
     @property
     @abstractmethod
     def busy_count(self) -> int:
-        """Connections that carry an exchange now."""
+        """The number of connections that are carrying a request."""
 
-    # Called by exchanges.
+    # Called by `Exchange`.
 
     @abstractmethod
     def take(self, now: float) -> Backend | None:
-        """Lend what is there for an exchange, None if nothing is."""
+        """Return a reusable connection or a new stream, or None if a connection must be made."""
 
     @abstractmethod
     def take_of(self, opening: Opening, now: float, *, calm: bool = False) -> Backend | None:
         """
-        Lend what has rested, and began so.
+        Return a reusable connection that was opened with `opening`, or None.
 
-        With a PROXY header it is one client's alone.
-        `calm`: one that its backend will hardly close now.
+        The HTTP/2 pool ignores `opening` and `calm`.
+
+        Args:
+            opening: The PROXY header and SNI name that the connection must have used.
+            now: Monotonic time, in seconds.
+            calm: Skip connections that the backend may be about to close (RFC 9112 9.3.1). Set for
+                requests that cannot be retried.
         """
 
     @abstractmethod
     def connect(self, exchange: RunningExchange, opening: Opening = ANY) -> Awaited | None:
-        """Begin to make a connection for `exchange`; None if too many wait for one."""
+        """Start connecting for `exchange`. Return None if `CONNECTS_MAX` are already pending."""
 
     # Called by the upstream.
 
     def close_idle(self) -> None:
-        """Close what nobody uses, and from now on keep nothing."""
+        """Close idle connections, and close busy ones as soon as they become idle."""
         self._closing = True
         self.drop_idle()
 
     @abstractmethod
     def drop_idle(self) -> None:
-        """Close what nobody uses."""
+        """Close all idle connections."""
 
     @abstractmethod
     def drop_unused(self) -> None:
-        """Close what nobody has used since this was called before."""
+        """Close the idle connections that have not been used since the previous call."""
 
-    # Called by those being made.
+    # Called by pending connections.
 
     def dial(
         self, make: Callable[[], A], opening: Opening
     ) -> asyncio.Task[tuple[asyncio.Transport, A]]:
-        """Begin to connect; `make` makes the protocol, sending the header if there is no TLS."""
+        """Start connecting. `make` creates the protocol, which sends a non-TLS PROXY header."""
         loop, address = self._loop, self._address
         if address.startswith(HTTPS):
             return loop.create_task(self._dial_securely(make, opening))
@@ -177,7 +187,7 @@ class Pool(ABC):
         return tls.dial(connect, make, self._context, name, opening.proxy_header, self._session)
 
     def blame(self, error: BaseException) -> Failure:
-        """Say whose fault it is that there is no connection; log what only an operator can mend."""
+        """Classify a connection error. Log TLS errors and local resource shortages."""
         if isinstance(error, tls.TlsError):
             expected = "the name in the Host header" if self.by_host else self._name
             self._warn(f"{self._address} (expected: {expected})", in_words(error))
@@ -192,18 +202,19 @@ class Pool(ABC):
 
     def _warn(self, whom: str, trouble: str) -> None:
         now = monotonic()
-        new = trouble != self._last_warning and not self.by_host  # Clients' names are in its words.
+        # With `by_host`, the text includes names chosen by clients, which could flood the log.
+        new = trouble != self._last_warning and not self.by_host
         if new or now >= self._next_warning_at:
             self._last_warning, self._next_warning_at = trouble, now + WARN_AGAIN_S
             log.warning("%s: %s", whom, trouble)
 
     def age(self) -> float:
-        """Return for how many seconds a new connection is to be used."""
+        """Return the maximum lifetime of a new connection in seconds, with jitter."""
         return AGE_S * (1 + AGE_JITTER * (2 * self._rng.random() - 1))
 
 
 def in_words(error: BaseException) -> str:
-    """Say why there is no connection."""
+    """Describe a connection error, for logs and error responses."""
     if isinstance(error, tls.TlsError):
         return f"TLS handshake with the backend failed: {error}"
     if isinstance(error, ConnectionRefusedError):

@@ -1,8 +1,11 @@
 """
-One upstream live in one worker: who takes traffic now, and what is known of each endpoint.
+The runtime state of one upstream in one worker.
 
-A `LiveEndpoint` outlives editions: its pool, counts and latency stay as long as some edition
-has it, and until its last exchange ends after that.
+This module combines load balancing, concurrency limits and their queue, outlier detection, slow
+start and draining. Every `now` argument is monotonic time in seconds.
+
+A `LiveEndpoint` survives config changes. Its pool, counters and latency estimate last for as long
+as it is in the snapshot, and after that until its last request ends.
 """
 
 from __future__ import annotations
@@ -47,15 +50,15 @@ from lb.telemetry.metrics import Meters
 if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
-QUEUE_MAX: Final = 100_000  # requests that wait, whatever the file says
-WARM_EVERY_S: Final = 1.0  # weights of who has just come are looked at so often
-REPORT_EVERY_S: Final = 0.5  # the same thing of the same endpoint
-USUAL_OF: Final = 16  # answers, about
-COUNTED_AT_ONCE: Final = 25  # new endpoints whose series are made in one turn of the loop
+QUEUE_MAX: Final = 100_000  # hard limit on queued requests, regardless of the config
+WARM_EVERY_S: Final = 1.0  # interval between weight updates during slow start
+REPORT_EVERY_S: Final = 0.5  # minimum interval between outlier reports for an endpoint
+USUAL_OF: Final = 16  # approximate number of responses in the moving average of latency
+COUNTED_AT_ONCE: Final = 25  # new endpoints whose metric series are allocated per batch
 
 
 class Waiting:
-    """A request's place in the queue of an upstream whose endpoints are all at their limit."""
+    """A request that is queued because all endpoints are at their concurrency limit."""
 
     __slots__ = ("deadline", "exchange", "key")
 
@@ -65,12 +68,12 @@ class Waiting:
         self.deadline = deadline
 
     def on_deadline(self, now: float) -> None:
-        """It has waited long enough."""
+        """Fail the request, because `limits.queue_timeout` has expired."""
         self.exchange.queue_timed_out()
 
 
 class LiveUpstream:
-    """Gives out endpoints by policy, health and state; swapped into by each edition."""
+    """Selects endpoints by load balancing policy, health and state. `install` updates it."""
 
     def __init__(
         self,
@@ -83,28 +86,28 @@ class LiveUpstream:
         reporter: EjectionReporter | None = None,
     ) -> None:
         self.name = name
-        self.balancers: Mapping[str, type[Balancer[LiveEndpoint]]] = {}  # of plugins
+        self.balancers: Mapping[str, type[Balancer[LiveEndpoint]]] = {}  # provided by plugins
         self.ejections: Mapping[str, Ejection] = {}
-        self.trials: list[LiveEndpoint] = []  # ejected, and to be tried by the next request
+        self.trials: list[LiveEndpoint] = []  # ejected endpoints that are due a trial request
         self._ejected: list[LiveEndpoint] = []
-        self.unfit: set[LiveEndpoint] = set()  # who has just lost its new requests to others
+        self.unfit: set[LiveEndpoint] = set()  # endpoints that just stopped taking new requests
         self._reporter = reporter or EjectionReporter(0, rng)
         self._begun = False
-        self._warming: dict[LiveEndpoint, float] = {}  # since when
+        self._warming: dict[LiveEndpoint, float] = {}  # when each one's slow start began
         self._warm_at = NEVER
         self._workers = workers
-        self._limit = 0  # requests an endpoint works on for this worker; 0: none
+        self._limit = 0  # concurrent requests per endpoint in this worker; 0 means no limit
         self._full: set[LiveEndpoint] = set()
-        self._usual_s = 0.0  # that an answer took lately; kept for those who balance by it
-        self.has_pages = False  # something has been answered here that was no call of gRPC's
-        self._failed_at: set[LiveEndpoint] = set()  # whose failed requests keep their places
-        # At most limits.queue, and QUEUE_MAX. Who leaves does so from the middle, too.
+        self._usual_s = 0.0  # moving average of latency, for latency-based balancers
+        self.has_pages = False  # The upstream has served a response that was not gRPC.
+        self._failed_at: set[LiveEndpoint] = set()  # endpoints with `failed_places`
+        # Bounded by `limits.queue` and QUEUE_MAX. An OrderedDict allows removal from the middle.
         self._queue: OrderedDict[Waiting, None] = OrderedDict()
         self.policy = Upstream(name)
         self.budget = RetryBudget(self.policy.retries.budget)
         self.missed = MissedDeadlines()
         self.active = 0
-        self.expected = 0  # exchanges of which plugins want something, before they are active
+        self.expected = 0  # requests with plugin hooks, which may not be in `active` yet
         self.panicking = False
         self._loop = loop
         self._deadlines = deadlines
@@ -113,7 +116,7 @@ class LiveUpstream:
         self._endpoints: dict[tuple[str, str], LiveEndpoint] = {}
         self._usable: Sequence[LiveEndpoint] = ()
         self._preferable: Preferable | None = None  # Built when a plugin first needs it.
-        self._uncounted: deque[LiveEndpoint] = deque()  # at most those that there are
+        self._uncounted: deque[LiveEndpoint] = deque()  # awaiting `begin_to_count`
         self._leaving: set[LiveEndpoint] = set()
         self._queue_length = meters.gauge("lb_queue_length", upstream=name)
         self._panic = meters.gauge("lb_upstream_panic", upstream=name)
@@ -129,9 +132,14 @@ class LiveUpstream:
         ejections: Mapping[str, Ejection] | None = None,
     ) -> None:
         """
-        Serve by these from the next pick on; positions, pools and counts are kept.
+        Apply a config snapshot, preserving balancer positions, pools and counters.
 
-        `material` has the certificates that `policy.tls` names. `ejections` None: as before.
+        Args:
+            policy: The upstream's settings.
+            endpoints: All of its endpoints. Any others start to drain.
+            verdicts: Health status, by endpoint ID.
+            material: The certificates that `policy.tls` refers to.
+            ejections: Outlier ejections by endpoint ID, or None if they are unchanged.
         """
         self.policy = policy
         self.host_header, self.passed_over = policy.host_header, policy.retries.statuses
@@ -145,7 +153,7 @@ class LiveUpstream:
         leaving = {(live.key, live.address): live for live in self._leaving}
         for endpoint in endpoints:
             if not endpoint.address:
-                continue  # Its name leads nowhere now.
+                continue  # Its DNS name does not currently resolve.
             place = endpoint.key, endpoint.address
             known = before.pop(place, None)
             if known is None and (known := leaving.get(place)) is not None:
@@ -171,7 +179,8 @@ class LiveUpstream:
         self._leaving.update(before.values())
         for gone in self._leaving:
             if (gone.key, gone.address) not in self._endpoints:
-                # Many a DNS server gives a few of its addresses at a time: the others are well.
+                # Many DNS servers return only a subset of the addresses at a time. An omitted
+                # address is probably healthy, so its requests get no drain deadline.
                 only_dns = gone.host and (gone.key, gone.host) in names
                 gone.leave(now, None if only_dns else policy.drain)
         self._count_some()
@@ -180,29 +189,34 @@ class LiveUpstream:
         self._begun = True
 
     def eject(self, ejections: Mapping[str, Ejection]) -> None:
-        """Have these out from now on, and no others."""
+        """Replace the set of ejected endpoints, and rebuild the balancer."""
         self._take_ejections(ejections)
         self._balance(monotonic())
 
     def cut(self, key: str) -> None:
-        """Cut what still runs on a backend that is leaving, at the next tick."""
+        """Abort the in-flight requests of a draining backend at the next tick."""
         for live in self._leaving:
             if live.key == key:
                 live.leaves_at = 0.0
 
     def pick(self, tried: Collection[LiveEndpoint], key: bytes, now: float) -> LiveEndpoint | None:
-        """Return who gets the next request, None if nobody may."""
+        """Select an endpoint that is below its limit and not in `tried`, or return None."""
         if self._full:
             tried = self._full.union(tried) if tried else self._full
         return self.balancer.pick(tried, key, now)
 
     def pick_ejected(self, tried: Collection[LiveEndpoint]) -> LiveEndpoint | None:
-        """Return one that is out, for a request that nobody else takes: it may be well by now."""
+        """Return an ejected endpoint as a last resort, since it may have recovered, or None."""
         out = (live for live in self._ejected if live.may_serve and live.full_weight)
         return next((live for live in out if live not in tried and live not in self._full), None)
 
     def pick_trial(self, now: float, *, safe: bool) -> LiveEndpoint | None:
-        """Return an ejected endpoint for a request that decides whether it comes back."""
+        """
+        Return an ejected endpoint for a trial request, which decides whether it is restored.
+
+        `trials` must not be empty. `safe` means that the request can be retried. Other requests get
+        None until `UNSAFE_AFTER_S` after the ejection has expired.
+        """
         live = self.trials[0]
         assert live.ejection is not None, "only who is out is tried"
         if not safe and now < live.ejection.until + UNSAFE_AFTER_S:
@@ -212,7 +226,7 @@ class LiveUpstream:
         return live
 
     def judge(self, live: LiveEndpoint, blame: Blame, cause: str, now: float) -> None:
-        """Take what the end of a try says of its endpoint."""
+        """Report the result of an attempt to outlier detection."""
         if blame is Blame.WELL:
             self._is_well(live, now)
         elif blame is not Blame.NOBODY:
@@ -230,7 +244,7 @@ class LiveUpstream:
             self._reporter.returned(self, live.id)
 
     def _count_failure(self, live: LiveEndpoint, cause: str, now: float) -> None:
-        """Count a failure; too many in a row, or one in a trial, and it is out."""
+        """Count a failure. Report an outlier after too many in a row, or after a failed trial."""
         enough = is_outlier(live.failures, now, self.policy.outlier)
         ejection = live.ejection
         if ejection is not None:
@@ -241,11 +255,11 @@ class LiveUpstream:
 
     @property
     def rule(self) -> Outlier:
-        """By what endpoints are ejected."""
+        """The outlier detection settings."""
         return self.policy.outlier
 
     def pool(self) -> dict[str, bool]:
-        """Return the endpoints that take traffic by state and weight, each with its health."""
+        """Map the ID of each active endpoint with a non-zero weight to whether it is healthy."""
         return {
             live.id: live.health not in FAILING
             for live in self._endpoints.values()
@@ -253,7 +267,7 @@ class LiveUpstream:
         }
 
     def usable_keys(self) -> tuple[str, ...]:
-        """Return the keys of those that may take a request now, if only one that prefers them."""
+        """Return the keys of the backends that may take a request that prefers them."""
         able = self._able().endpoints
         return tuple(dict.fromkeys(live.key for live in able if live not in self._full))
 
@@ -271,7 +285,7 @@ class LiveUpstream:
         return self._able().pick(name, self._full.union(barred) if barred else self._full, key, now)
 
     def serves(self, live: LiveEndpoint) -> bool:
-        """Whether it may take requests of those who are there already."""
+        """Whether `live` may still take requests from clients that are pinned to it."""
         known = self._endpoints.get((live.key, live.address)) is live
         return known and live.may_serve and live.ejection is None
 
@@ -280,7 +294,7 @@ class LiveUpstream:
         return [live for live in self._endpoints.values() if live.key in keys or live.name in keys]
 
     def take(self, endpoint: LiveEndpoint) -> None:
-        """Count a request that begins on an endpoint."""
+        """Count the start of an attempt. Pair this with `give_back` or `keep_place`."""
         endpoint.in_flight += 1
         if not endpoint.counts:
             endpoint.begin_to_count(self.name, self._meters)
@@ -291,9 +305,9 @@ class LiveUpstream:
 
     def give_back(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
         """
-        Count a request that has ended without a failure of the endpoint's.
+        Count the end of an attempt in which the endpoint was not at fault.
 
-        `seconds` to its first byte are for who balances by them, 0 where it had none.
+        `seconds` is the time to first byte, for latency-based balancers, or 0 if it is unknown.
         """
         endpoint.in_flight -= 1
         balancer = self.balancer
@@ -307,10 +321,10 @@ class LiveUpstream:
             self._look_for_room(endpoint)
 
     def keep_place(self, endpoint: LiveEndpoint, seconds: float, now: float) -> None:
-        """Count a request that the endpoint has failed at: see `failed_places`."""
+        """End a failed attempt. It temporarily still counts as load. See `failed_places`."""
         endpoint.failed_places.keep(endpoint.in_a_row, now)
         self._failed_at.add(endpoint)
-        if self.balancer.observes and self._usual_s:  # Else nobody could be told apart by it.
+        if self.balancer.observes and self._usual_s:  # A penalty needs a baseline latency.
             self.balancer.observe(endpoint, max(seconds, endpoint.latency, self._usual_s), now)
         if self._full:
             self._look_for_room(endpoint)
@@ -330,7 +344,7 @@ class LiveUpstream:
                 self._loop.call_soon(self._admit)
 
     def wait(self, exchange: RunningExchange, key: bytes, now: float) -> Waiting | None:
-        """Queue for an endpoint; None if none is to be had, or the queue is full."""
+        """Queue a request. Return None if no endpoint is at its limit or the queue is full."""
         limits = self.policy.limits
         most = min(-(-limits.queue // self._workers), QUEUE_MAX)
         if not self._full or len(self._queue) >= most:
@@ -341,13 +355,13 @@ class LiveUpstream:
         return place
 
     def leave_queue(self, place: Waiting) -> None:
-        """Let a request wait no more."""
+        """Remove a request from the queue."""
         del self._queue[place]
-        place.deadline = NEVER  # Others may have passed in the same tick.
+        place.deadline = NEVER  # Its deadline may already be due in the current tick.
         self._deadlines.forget(place)
 
     def _admit(self) -> None:
-        """Give endpoints that have room to those who wait, the first first."""
+        """Assign endpoints with free capacity to queued requests, in FIFO order."""
         now = monotonic()
         while self._queue:
             place = next(iter(self._queue))
@@ -360,28 +374,28 @@ class LiveUpstream:
 
     @property
     def keys(self) -> set[str]:
-        """Keys of the endpoints it has, those that are leaving included."""
+        """The backend keys of all endpoints, including those that are draining."""
         return {live.key for live in (*self._endpoints.values(), *self._leaving)}
 
     @property
     def connections(self) -> int:
-        """Return how many connections to backends there are."""
+        """The number of open backend connections."""
         return sum(live.pool.idle_count + live.pool.busy_count for live in self._endpoints.values())
 
     def drop_idle(self) -> None:
-        """Close what nobody has used lately: its descriptors are needed."""
+        """Close connections that were not used recently, to free file descriptors."""
         for live in self._endpoints.values():
             live.pool.drop_unused()
 
     def leave(self) -> None:
-        """Be gone from the config: who was on the way here by then is still served."""
-        self.unfit.update(self._usable)  # Nobody looks any more whether they are well.
+        """Drain all endpoints of a removed upstream. Requests already routed here are served."""
+        self.unfit.update(self._usable)  # Their health is no longer checked.
         for live in self._endpoints.values():
             live.leave(monotonic(), self.policy.drain)
         self._leaving.update(self._endpoints.values())
 
     def on_tick(self, now: float) -> tuple[list[LiveEndpoint], list[LiveEndpoint]]:
-        """Show gauges; return endpoints whose last exchanges are to be cut now, or asked to end."""
+        """Update gauges and timers. Return the endpoints past `drain.force` and `drain.soft`."""
         self._meters.view[self._queue_length] = len(self._queue)
         self._count_some()
         if self._failed_at:
@@ -405,10 +419,12 @@ class LiveUpstream:
             self._balance(now)
         return overdue, asked
 
-    # Within.
+    # Internal helpers.
 
     def _able(self) -> Preferable:
-        """Return who takes requests, and then those of weight 0: they finish their sessions."""
+        """
+        Return the usable endpoints, plus those of weight 0, which still serve sticky sessions.
+        """
         able = self._preferable
         if able is None:
             finishing = [
@@ -421,12 +437,12 @@ class LiveUpstream:
         return able
 
     def _count_some(self) -> None:
-        """Make some of the series that are due: the rest at later ticks, or at a first request."""
+        """Allocate metrics for one batch of endpoints. Others wait for a tick or a request."""
         for _ in range(min(COUNTED_AT_ONCE, len(self._uncounted))):
             self._uncounted.popleft().begin_to_count(self.name, self._meters)
 
     def _balance(self, now: float) -> None:
-        """Give out who is eligible now, by weights as they are now."""
+        """Rebuild the balancer from the currently eligible endpoints and their weights."""
         for live in self._endpoints.values():
             live.weight = live.full_weight
         judged = [(live, live.health) for live in self._endpoints.values()]
@@ -443,16 +459,16 @@ class LiveUpstream:
         self._usable, self._preferable = usable, None
         self.balancer = make(self.policy.balance, usable, self._rng, self.balancer, self.balancers)
         if self._queue:
-            self._loop.call_soon(self._admit)  # There may be room that nobody gave back.
+            self._loop.call_soon(self._admit)  # The change may have added capacity.
 
     def _warm(self, usable: Sequence[LiveEndpoint], now: float) -> None:
-        """Give those that have come or come back a part of their weight."""
+        """Apply slow start: reduce the weight of new and recovered endpoints."""
         window = self.policy.slow_start
         before, self._warming = self._warming, {}
         ages = {}
         for index, live in enumerate(usable):
             if live.health in FAILING or live.ejection is not None:
-                continue  # For want of better: this is no recovery.
+                continue  # It is in use only as a last resort, and has not recovered.
             since = now if live.cold and live.health is not Health.CHECKING else before.get(live)
             if since is not None and now - since < window:
                 live.cold = False
@@ -492,17 +508,17 @@ class LiveUpstream:
             self._meters.view[live.ejections[ejection.cause]] += 1
 
     def _look_for_trials(self, now: float) -> None:
-        """Have the next request sent to each ejected endpoint whose time has come."""
+        """List the ejected endpoints that are due a trial request."""
         self.trials = []
         for live in self._ejected:
             if live.trying and not live.running:
-                live.trying = False  # The client left, or the like: that decides nothing.
+                live.trying = False  # The trial was inconclusive, for example if the client left.
             ejection, able = live.ejection, live.may_serve and not live.trying
             if able and ejection is not None and ejection.trial_due(self._reporter.slot, now):
                 self.trials.append(live)
 
     def _context(self, policy: UpstreamTls, material: Mapping[str, bytes]) -> ssl.SSLContext:
-        """Return what its backends are spoken to by; another one only for other terms."""
+        """Return the TLS client context. It is rebuilt only if the settings have changed."""
         key = policy, self.policy.protocol
         if self._tls is None or self._tls[0] != key:
             ca = material.get(policy.ca, b"") if policy.ca else None
@@ -527,7 +543,7 @@ class LiveUpstream:
         return kind(address, self._loop, self._deadlines, self._rng)
 
     def _speak(self, live: LiveEndpoint) -> None:
-        """Have an endpoint spoken to by the present protocol from the next request on."""
+        """Replace an endpoint's pool if the upstream's protocol has changed."""
         if isinstance(live.pool, Http2Pool) != (self.policy.protocol == HTTP2):
             live.pool.close_idle()
             live.pool = self._pool(live.address)

@@ -1,1 +1,1 @@
-"""Answers that a worker keeps, by what their backends allow, and gives to others who ask."""
+"""The in-memory HTTP response cache of a worker (a shared cache in the terms of RFC 9111)."""

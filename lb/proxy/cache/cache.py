@@ -1,9 +1,8 @@
 """
-A worker's cache: whether a request is answered by what is kept, waits for somebody's answer, or
-goes to a backend.
+Cache lookup: a request is served from the cache, joins a fetch in progress, or goes to a backend.
 
-It is asked where a request would go to one: plugins have seen it, so who is turned away by one of
-them gets nothing from here either.
+The lookup runs after the plugins' request hooks, so a request that a plugin rejects never gets a
+cached response. Every `now` argument is monotonic time in seconds.
 """
 
 from __future__ import annotations
@@ -35,40 +34,43 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
     from lb.telemetry.metrics import Meters
 
-QUESTIONS_MAX: Final = 1024  # fields of requests that are remembered as read
-QUESTION_BYTES_MAX: Final = 8192  # of each; with more of them a request is its backend's
+QUESTIONS_MAX: Final = 1024  # parsed request header blocks that are memoised
+QUESTION_BYTES_MAX: Final = 8192  # A request with larger headers bypasses the cache.
 SAFE: Final = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
-OF_TRACES: Final = frozenset({"traceparent", "tracestate", "x-request-id"})  # Of no person.
-_MARK: Final = b"any"  # Under which the time of the last write is.
+# These do not identify a user.
+OF_TRACES: Final = frozenset({"traceparent", "tracestate", "x-request-id"})
+_MARK: Final = b"any"  # table key for the time of the most recent write
 
 
 class Writes:
-    """What clients have changed through any worker of this instance, and when."""
+    """
+    When each URL was last changed by an unsafe request. All workers of an instance share this.
+    """
 
     __slots__ = ("_table",)
 
     def __init__(self, table: Table) -> None:
         self._table = table
         if not table.get(_MARK):
-            table.put(_MARK, monotonic())  # What is there is found sooner than what is not.
+            table.put(_MARK, monotonic())  # A lookup is faster if the key exists.
 
     @property
     def last(self) -> float:
-        """Differs once there was another."""
+        """The time of the most recent write to any URL."""
         return self._table.get(_MARK)
 
     def note(self, host: bytes, target: bytes, now: float) -> None:
-        """Void what was asked for before now."""
+        """Invalidate the responses for this URL whose fetch started no later than `now`."""
         self._table.put(host.lower() + target, now)
         self._table.put(_MARK, now)
 
     def since(self, asked: float, host: bytes, target: bytes) -> bool:
-        """Whether this was changed after it was asked for."""
+        """Whether the URL was written to at or after monotonic time `asked`."""
         return self._table.get(host.lower() + target) >= asked
 
 
 class WorkerCache:
-    """What the routes of a worker share."""
+    """The cache storage and invalidation state that all routes of a worker share."""
 
     def __init__(
         self, meters: Meters, purges: Purges, table: Callable[[str], Table], workers: int
@@ -83,11 +85,11 @@ class WorkerCache:
         self._questions: dict[bytes, tuple[bytes, Question | None]] = {}
 
     def limit(self, memory: int) -> None:
-        """Keep no more than this worker's share of an instance's memory."""
+        """Limit the cache to this worker's share of `memory`, the instance's total in bytes."""
         self.store.limit(memory // self._workers)
 
     def on_tick(self, now: float) -> None:
-        """Show what is counted."""
+        """Update the cache metrics."""
         view, store = self._meters.view, self.store
         view[self._bytes] = store.bytes
         view[self._evicted] += store.evicted
@@ -96,7 +98,7 @@ class WorkerCache:
     def route(
         self, route: Route, upstream: str, chain: Chain | None
     ) -> Callable[[RunningExchange, float], bool] | None:
-        """Return what answers a route's requests, None where it has no cache."""
+        """Return the cache lookup function for a route, or None if the route has no cache."""
         if route.cache is None:
             return None
         found = CacheView(self, self._meters, route.name, upstream, route.cache)
@@ -120,7 +122,7 @@ class WorkerCache:
         return question
 
     def holds(self, kept: Kept) -> bool:
-        """Whether an answer was neither purged nor changed since it was asked for."""
+        """Whether an entry is still valid. If a purge or a write has invalidated it, drop it."""
         number, last = self.purges.number, self.writes.last
         if kept.number == number and kept.written == last:
             return True
@@ -135,7 +137,7 @@ class WorkerCache:
         return True
 
     def told(self, worker: int, now: float, route: str, host: str, target: str) -> bytes:
-        """Return what is known of a URL, as JSON: for who wonders why it is not kept."""
+        """Return JSON that describes a URL's cache entries, and why its response was not cached."""
         found = [
             place
             for key, place in self.store.places.items()
@@ -152,7 +154,7 @@ class WorkerCache:
 
 
 class CacheView:
-    """The cache as one route uses it, for one upstream."""
+    """The cache as used by one route for one upstream, with that route's settings."""
 
     def __init__(
         self, cache: WorkerCache, meters: Meters, route: str, upstream: str, settings: Settings
@@ -164,13 +166,13 @@ class CacheView:
         )
         self.limits = Limits(settings.default_ttl, settings.stale)
         self.body_max = settings.body_max
-        self.sessions: list[bytes] = []  # fields of answers that are for one client
+        self.sessions: list[bytes] = []  # response headers that make a response private
         self.too_long = f"the response body exceeds route.{route}.cache.body_max"
         self._route = route
         self._upstream = upstream
 
     def answers(self, exchange: RunningExchange, now: float) -> bool:
-        """Answer a request, or have it wait; False if it is to go to a backend."""
+        """Serve a request from the cache, or coalesce it. Return False if it needs a backend."""
         head = exchange.forwarded_head()
         question = self.all.question(exchange.head.fields.block, head.fields.kept)
         if question is None or head.method not in (b"GET", b"HEAD") or exchange.has_content:
@@ -200,14 +202,14 @@ class CacheView:
         return self._ask(exchange, key, teller, question, kept, now)
 
     def count(self, exchange: RunningExchange, result: str) -> None:
-        """Note what became of a request here, in the words of log and metrics."""
+        """Record the request's cache status, such as "hit", for the access log and metrics."""
         exchange.cache = result
         self._view[self._counters[result]] += 1
 
     def _give(self, exchange: RunningExchange, kept: Kept, how: str) -> None:
         self.count(exchange, how)
         kept.used = True
-        exchange.backend_key = ""  # Not the folder's either, where that was looked into.
+        exchange.backend_key = ""  # Clear any value that the static file lookup has set.
         exchange.serve(kept if len(kept.body) <= PIECE else KeptPart(kept, self.all.store))
 
     def _ask(
@@ -219,18 +221,23 @@ class CacheView:
         old: Kept | None,
         now: float,
     ) -> bool:
-        """Have it ask a backend, for others too, or wait for who does already."""
+        """
+        Handle a miss or a stale entry `old`.
+
+        Return True if the request is served stale or waits for another request's fetch. Return
+        False if it must go to a backend, in which case other requests may wait for it.
+        """
         if exchange.outgoing.method != b"GET":
             self.count(exchange, "pass")
             return False
         place = self.all.store.place(key)
-        # News come to all who wait for them: nobody is to wait behind another.
+        # Long polls and event streams are never coalesced: each must reach the backend.
         until = place.told_until if teller is None else place.unshared_until
         personal = teller is None and not place.for_all
         alone = now < until or personal or may_be_late(exchange.head)
         lines = exchange.forwarded_lines()
         values = variant(place.names, lines)
-        if not place.for_all:  # Nor for what will be another's.
+        if not place.for_all:  # Private responses are coalesced only for the same identity.
             values = (b"\0" if teller is None else teller, *values)
         flight = place.flights.get(values)
         if old is not None:
@@ -255,16 +262,18 @@ class CacheView:
         return False
 
     def land(self, place: Place, flight: Flight | None) -> None:
-        """Let go who waits for an answer that is there, or will not be for all."""
+        """End a fetch and wake its waiters, whether or not the response was stored."""
         if flight is not None:
-            if place.flights.get(flight.values) is flight:  # Else another has taken its place.
+            if place.flights.get(flight.values) is flight:  # A newer fetch may have replaced it.
                 del place.flights[flight.values]
             flight.land()
         self.all.store.settle(place)
 
 
 def _teller(exchange: RunningExchange, question: Question, head: RequestHead) -> Teller:
-    """Return what a backend is told of who asks: also where a plugin takes it off the request."""
+    """
+    Return the request's identity (see `Teller`). Credentials count even if a plugin strips them.
+    """
     if question.told or exchange.client_info.subject or exchange.logged_in:
         return None
     if not exchange.claimed:

@@ -1,8 +1,9 @@
 """
-One asks a backend, and who wants the same waits for that answer.
+Request coalescing: concurrent misses for one cache key share one fetch.
 
-As soon as its head says that it is not for them they all go at once, and ask by themselves: nobody
-stands in a line for what is not to be had together.
+Waiters are released together as soon as the response headers show that the response cannot be
+shared with them, so requests for uncacheable responses are never serialised. They are also released
+after `WAIT_S_MAX`. Compare nginx's proxy_cache_lock.
 """
 
 from __future__ import annotations
@@ -19,35 +20,35 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.running import RunningExchange
 
-WAIT_S_MAX: Final = 30.0  # for another's answer; then it asks by itself
+WAIT_S_MAX: Final = 30.0  # After waiting this long, a request goes to the backend itself.
 # Fetches that one request may wait for. If the first is for another variant, is purged, or loses
 # its client, its waiters share one more fetch per variant. After that they all go to the backend.
 WAITS_MAX: Final = 2
 
 
 class Flight:
-    """An answer on its way, and who waits for it; `values` are what they have in common."""
+    """A fetch in progress, and its waiters. `values` identifies the variant that they share."""
 
     __slots__ = ("values", "waiting")
 
     def __init__(self, values: tuple[bytes, ...]) -> None:
         self.values = values
-        self.waiting: dict[Waiter, None] = {}  # one an exchange, in their order
+        self.waiting: dict[Waiter, None] = {}  # an ordered set, with one item per request
 
     def turn_away(self, kept: Kept) -> None:
-        """Let those go whom this answer will not be for."""
+        """Wake the waiters that `kept` will not match, because of Vary or their identity."""
         for waiter in tuple(self.waiting):
             if not kept.fits(waiter.teller, waiter.lines):
                 waiter.wake()
 
     def land(self) -> None:
-        """Let all go: the answer is there, or there will be none for them."""
+        """Wake all waiters, because the response has been stored or will not be."""
         for waiter in tuple(self.waiting):
             waiter.wake()
 
 
 class Waiter(LocalOrigin):
-    """Stands in a backend's place for one who waits; `lines`: what a backend would be told."""
+    """The local origin of a waiting request. `lines` holds the headers it would forward."""
 
     __slots__ = ("_exchange", "_flight", "deadline", "lines", "teller")
 
@@ -75,11 +76,11 @@ class Waiter(LocalOrigin):
         exchange.worker.deadlines.watch(self)
 
     def on_deadline(self, now: float) -> None:
-        """Wait no longer."""
+        """Stop waiting, because `WAIT_S_MAX` has passed."""
         self.wake()
 
     def wake(self) -> None:
-        """Have the exchange look again, in a turn of its own."""
+        """Schedule the request to repeat its cache lookup in the next loop iteration."""
         exchange = self._exchange
         if exchange is not None and self in self._flight.waiting:
             self._leave()

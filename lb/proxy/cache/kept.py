@@ -1,8 +1,9 @@
 """
-One answer that is kept, and how it is given: as an origin inside us.
+Cache entries, and the local origins that serve them.
 
-It is the same object for all who ask. Only whoever gets a long one has something of his own, which
-remembers how far he is.
+A small response is served directly by its entry, which all requests share. A body larger than
+`PIECE` is served by a per-request object that tracks the client's position. All times are monotonic
+seconds.
 """
 
 from __future__ import annotations
@@ -22,24 +23,25 @@ if TYPE_CHECKING:
     from lb.proxy.cache.store import CacheStore, Place
     from lb.proxy.running import RunningExchange
 
-PIECE: Final = 64 * 1024  # octets of a body that a client is given at a time
-FIELDS_REMEMBERED_MAX: Final = 1024  # octets of what a client asked by; most browsers need fewer
-OBJECTS_BYTES: Final = 2048  # that an answer takes beside its octets, about
-TAG_BYTES: Final = 128  # and each of its tags
+PIECE: Final = 64 * 1024  # body bytes that are sent to a client at a time
+# largest request header block to memoise; most browsers send less
+FIELDS_REMEMBERED_MAX: Final = 1024
+OBJECTS_BYTES: Final = 2048  # approximate memory overhead per entry
+TAG_BYTES: Final = 128  # approximate memory overhead per tag
 # A view that waits in a client's send buffer keeps the whole body alive, also after the entry is
 # unpinned. The end of a body is therefore copied: as much as such a buffer can hold.
 COPIED_TAIL: Final = 3 * PIECE
 
 _ABORTED: Final = Reply(503, "resource_limited", "the client stalled while cache.memory was full")
 _ALL_THERE: Final = LengthBody(0)
-# What a backend is told of who asks: None for somebody whom nobody else is, else the fields that
-# plugins write.
+# A request's identity as the backend sees it. None means that the request has credentials, and
+# matches no other request. Otherwise it holds the headers that plugins set.
 Teller = bytes | None
-Part = tuple[ResponseHead, int, int]  # and which octets of the body
+Part = tuple[ResponseHead, int, int]  # response headers, and the start and end offsets in the body
 
 
 class Kept(LocalOrigin):
-    """An answer, on its terms."""
+    """A cached response, with its freshness information (`terms`) and its variant."""
 
     __slots__ = (
         "_age", "_asked", "_head", "_via", "abandoned", "asked", "body", "counted", "etag", "lines",
@@ -56,7 +58,17 @@ class Kept(LocalOrigin):
         asked: float,
         number: int,
     ) -> None:
-        """`head`: status, status and reason as they came, and lines. `asked`: when it was."""
+        """
+        Create an entry.
+
+        Args:
+            place: The state of its cache key.
+            head: The status code, the code and reason phrase as received, and the header lines.
+            body: The body. If it is not yet complete, call `fill` later.
+            terms: Its freshness lifetime and related directives.
+            asked: When the fetch started.
+            number: The value of `Purges.number` when the fetch started.
+        """
         super().__init__()
         self.place = place
         self.status, self.text, self.lines = head
@@ -64,17 +76,17 @@ class Kept(LocalOrigin):
         self.terms = terms
         self.asked = asked
         self.stored = 0.0  # when the fetch was complete
-        self.number = number  # of purges, as it was asked for
-        self.names: tuple[bytes, ...] = ()  # the fields by which it differs from others,
-        self.values: tuple[bytes, ...] = ()  # and what its request said there
+        self.number = number  # `Purges.number` at the last validity check
+        self.names: tuple[bytes, ...] = ()  # the request headers that it varies by
+        self.values: tuple[bytes, ...] = ()  # their values in the request that fetched it
         self.teller: Teller = b""
         self.tags: frozenset[str] = frozenset()
-        self.written = -1.0  # the last write that it was compared with
+        self.written = -1.0  # `Writes.last` at the last validity check
         self.readers: dict[Reader, None] = {}  # clients that get it piece by piece
         self.progressed = 0.0  # when one of them last took a piece
         self.abandoned = 0.0  # when one of them last left early; 0 after one has finished
-        self.counted = False  # among what the store holds
-        self.used = False  # since it was last to make room
+        self.counted = False  # included in `CacheStore.bytes`
+        self.used = False  # the reference bit for second-chance eviction
         self.etag = b"".join(field_values(self.lines, b"etag")[:1])
         self.modified = b"".join(field_values(self.lines, b"last-modified")[:1])
         self.size = 0
@@ -82,11 +94,11 @@ class Kept(LocalOrigin):
         self._age = -1
         self._head: ResponseHead | None = None
         self._via = b""
-        # What the last client needed: many ask alike, and each of them so again.
+        # Memoises the last result of `part`, since many requests have identical headers.
         self._asked: tuple[ResponseHead, bytes, bytes, Part] | None = None
 
     def fill(self, body: bytes) -> None:
-        """Take the body, once it is whole."""
+        """Set the complete body, and compute the entry's size in memory."""
         self.body = body
         asked = self.place.size + sum(map(len, self.values)) + len(self.teller or b"")
         said = len(body) + len(self.lines) + len(self.tags) * TAG_BYTES
@@ -101,16 +113,18 @@ class Kept(LocalOrigin):
         return self.is_for(teller) and variant(self.names, lines) == self.values
 
     def left(self, now: float) -> float:
-        """Return for how many more seconds it may be given without a question."""
+        """Return the remaining freshness lifetime in seconds. It is negative for a stale entry."""
         return self.terms.lifetime - self.terms.age - (now - self.asked)
 
     @property
     def conditions(self) -> bytes:
-        """By which its backend is asked whether it still holds; b"" if it can't be."""
+        """The conditional headers for revalidation, or b"" if the entry has no validator."""
         return conditions(self.lines)
 
     def head(self, via: bytes, now: float) -> ResponseHead:
-        """Return the head that goes with all of it; the same for all who ask within a second."""
+        """
+        Return the full response's headers, with Age and Cache-Status. Rebuilt once per second.
+        """
         age = int(now - self.asked + self.terms.age)
         head = self._head
         if head is None or age != self._age or via is not self._via:
@@ -143,7 +157,7 @@ class Kept(LocalOrigin):
         return part
 
     def _select(self, method: bytes, wanted: Conditions, whole: ResponseHead) -> Part | None:
-        """Return less than all of it, if that will do."""
+        """Evaluate preconditions and Range. Return None if the full response is to be sent."""
         chosen = select(
             method,
             wanted,
@@ -155,7 +169,7 @@ class Kept(LocalOrigin):
             return None
         return head_of_part(whole, chosen), chosen.start, chosen.end
 
-    # As an origin.
+    # The `LocalOrigin` interface.
 
     def begin(
         self,
@@ -166,7 +180,7 @@ class Kept(LocalOrigin):
         body: RequestBody | None,
         now: float,
     ) -> None:
-        """Give all of it at once."""
+        """Serve the whole response synchronously."""
         answer, at, end = self.part(exchange, head, now)
         if at == end or head.method != b"GET":
             exchange.response_started(answer, None, b"", now)
@@ -230,7 +244,7 @@ class Reader:
 
 
 class KeptPart(LocalOrigin):
-    """A part of a kept answer, or a long one, for one client: piece by piece."""
+    """Streams a large cached body, or a range of it, to one client with backpressure."""
 
     __slots__ = ("_exchange", "_kept", "_paused", "_reader", "_store")
 

@@ -1,4 +1,4 @@
-"""What stands between a backend and who asks it on a route with a cache: it keeps a copy."""
+"""Response stages that update the cache: storing, revalidation, stale-if-error and invalidation."""
 
 from __future__ import annotations
 
@@ -35,20 +35,20 @@ if TYPE_CHECKING:
     from lb.proxy.cache.store import Place
     from lb.proxy.running import RunningExchange
 
-PARTIAL: Final = frozenset({206, 304, 412, 416})  # what only some get of an answer
+PARTIAL: Final = frozenset({206, 304, 412, 416})  # results of a request's Range or preconditions
 NO_ROOM: Final = "cache.memory is full"
 TOO_SLOW: Final = "the client was slow, and the part of cache.memory for slow clients is full"
 THROTTLED_S_MAX: Final = 0.5  # for which a recording may follow the pace of its client
-ALONE_S: Final = 120.0  # for which nobody waits for an answer that was for one client
-FAILED_S: Final = 1.0  # the same after a failure
+ALONE_S: Final = 120.0  # how long coalescing is disabled after an uncacheable response
+FAILED_S: Final = 1.0  # how long coalescing is disabled after a failure
 
 
 class Answer(Enum):
-    """What becomes of a backend's answer."""
+    """What the recorder does with the backend's response."""
 
     AWAITED = 1
     PASSES = 2
-    REPLACED = 3  # The client gets a kept one, and nothing of what comes.
+    REPLACED = 3  # The client gets a cached response, and the backend's is discarded.
 
 
 _AWAITED: Final = Answer.AWAITED
@@ -58,10 +58,10 @@ _REPLACED: Final = Answer.REPLACED
 
 class Recorder(ResponseStage):
     """
-    Judges an answer, and keeps it if that may be.
+    Forwards a backend's response, and stores a copy if it is cacheable.
 
-    `old` is an answer that is over: its backend is asked whether it still holds, and it may stand
-    in if there is no better one.
+    `old` is a stale entry for the same request, if there is one. The request is made conditional to
+    revalidate it (RFC 9111 4.3), and it may be served if the backend fails (RFC 5861 4).
     """
 
     __slots__ = (
@@ -83,31 +83,31 @@ class Recorder(ResponseStage):
     ) -> None:
         self._cache = cache
         self._exchange = exchange
-        self._request = exchange.outgoing  # with the client's own conditions
+        self._request = exchange.outgoing  # with the client's own conditional headers
         if old is not None and old.conditions:
             exchange.alter(_asking_whether(self._request, old))
         self._lines = exchange.forwarded_lines()
         self._place = place
-        self._flight = flight  # None: nobody may wait for this one
+        self._flight = flight  # None if no other request may wait for this fetch
         self._teller = teller
         self._old = old
         self._asked = now
         self._number = cache.all.purges.number
-        self._kept: Kept | None = None  # while it is recorded
+        self._kept: Kept | None = None  # the entry that is being recorded
         self._pieces: list[bytes] = []
-        self._held = 0  # octets of these
+        self._held = 0  # total bytes in `_pieces`
         self._answer = _AWAITED
-        # What a client that does not read has still to get: at most `body_max`, and counted.
+        # Data that was read ahead of a slow client. It is at most `body_max` bytes, and is counted.
         self._ahead: deque[bytes] = deque()
         self._pinned = 0  # bytes of `_held` that count as pinned, because the client is behind
         self._granted = 0  # bytes of `_pinned` that are within the protected share
         self._throttled = False  # The backend has had to wait for the client.
         self._timer: asyncio.TimerHandle | None = None  # runs for THROTTLED_S_MAX from then
         self._clogged = False
-        self._ended = False  # Nothing more comes.
+        self._ended = False  # The response has ended, but the client has not received all of it.
         self._reader: Reader | None = None  # replaces `_ahead` once the entry is complete
 
-    # The answer.
+    # Response events.
 
     def send_head(
         self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
@@ -120,13 +120,13 @@ class Recorder(ResponseStage):
             self._fail(now)
             self._give(old, "stale", now)
             if not exchange.over and body is not None and not body.ends_in(b""):
-                exchange.dismiss_backend(now)  # It may stop in the midst of its error.
+                exchange.dismiss_backend(now)  # Do not wait for an error body that may stall.
                 self.send_end(now)
         else:
             if head.status in PARTIAL:
-                self._cache.count(exchange, "pass")  # It says nothing of the whole,
+                self._cache.count(exchange, "pass")  # It does not describe the full response.
                 if old is not None and head.status == 206:
-                    self._cache.all.store.drop(old)  # but that this is another one.
+                    self._cache.all.store.drop(old)  # A 206 shows that the resource has changed.
                 if self._flight is not None:  # The next fetch may be partial as well.
                     self._suspend_coalescing(now)
                 self._land()
@@ -175,7 +175,7 @@ class Recorder(ResponseStage):
             self.after.send_end(now)
 
     def send_reply(self, reply: Reply) -> None:
-        """Learn that no backend has answered; or that its answer is not to be seen, nor whole."""
+        """Handle a local reply: either no backend responded, or its response was abandoned."""
         if self._answer is not _AWAITED:
             self._stop()
             self.after.send_reply(reply)
@@ -197,7 +197,8 @@ class Recorder(ResponseStage):
             self._fail(monotonic())
         self.after.fail_try(failure, detail)
 
-    # A slow client: what is recorded is here anyway, and others wait for it.
+    # Slow clients. A recorded body is in memory anyway and other requests may be waiting for it, so
+    # the recorder reads ahead of its own client.
 
     def pause(self) -> bool:
         self._clogged = True
@@ -223,7 +224,7 @@ class Recorder(ResponseStage):
         if self._kept is None and self._answer is not _REPLACED:
             self._let_go()
             self._exchange.leave(self)
-        return False  # It may have had to wait.
+        return False  # The backend may be paused, so let the caller resume it.
 
     @property
     def _behind(self) -> bool:
@@ -268,7 +269,7 @@ class Recorder(ResponseStage):
             self.after.send_data(piece)
 
     def _give_rest(self, kept: Kept, at: int, end: int) -> None:
-        """Have the client get these octets of a kept answer, which stays until it has."""
+        """Send bytes `at` to `end` from an entry, which stays pinned until they are sent."""
         if at < end:
             self._reader = Reader(self._cache.all.store, self._exchange, kept, at, end)
 
@@ -277,7 +278,7 @@ class Recorder(ResponseStage):
         del self._exchange
 
     def _stop(self) -> None:
-        """Keep nothing of what has not ended yet, and give no more of it."""
+        """Discard the incomplete recording, and send no more data to the client."""
         self._kept, self._answer, self._ended = None, _REPLACED, False
         self._ahead.clear()
         if self._reader is not None:
@@ -285,10 +286,10 @@ class Recorder(ResponseStage):
         self._let_go()
         self._land()
 
-    # What becomes of it.
+    # Cacheability and revalidation.
 
     def _stands_in(self, now: float) -> bool:
-        """Whether there is an old answer that may be given where its backend fails."""
+        """Whether the stale entry may be served if the backend fails (stale-if-error)."""
         old = self._old
         return (
             old is not None
@@ -297,7 +298,9 @@ class Recorder(ResponseStage):
         )
 
     def _marked(self, head: ResponseHead) -> ResponseHead:
-        """Return an answer's head as its client sees it (RFC 9211)."""
+        """
+        Return the headers for the client, with Cache-Status (RFC 9211) and without cache tags.
+        """
         said = self._exchange.worker.via + (b"; fwd=stale" if self._old else b"; fwd=miss")
         if self._kept is not None:
             said += b"; stored"
@@ -308,7 +311,7 @@ class Recorder(ResponseStage):
         return ResponseHead(head.octets, head.minor, head.status, head.text, fields)
 
     def _judge(self, head: ResponseHead, now: float, *, open_ended: bool) -> None:
-        """Find out whether it is kept, and let those go who wait for what is not for them."""
+        """Start recording if the response is cacheable, and wake the waiters that cannot use it."""
         place, exchange, lines = self._place, self._exchange, head.fields.kept
         terms = (
             "the response has neither Content-Length nor chunked encoding"
@@ -342,7 +345,7 @@ class Recorder(ResponseStage):
         kept.teller = self._teller
 
     def _terms(self, head: ResponseHead, now: float) -> Terms | str:
-        """Return on which terms it is kept, or why it is not."""
+        """Return the response's freshness information, or the reason why it is not cacheable."""
         cache = self._cache
         if brings_messages(head):
             return "the response is an event stream"
@@ -359,11 +362,11 @@ class Recorder(ResponseStage):
         return judge(status, lines, cache.limits, told=self._teller is None, now=wall)
 
     def _refuse(self, reason: str, now: float, alone: float = ALONE_S) -> None:
-        """Keep nothing, and have nobody wait for the next one."""
+        """Give up on caching the response, and disable coalescing for `alone` seconds."""
         self._kept = None
         self._let_go()
         self._place.reason = reason
-        if self._teller is None:  # What others may have together is another question.
+        if self._teller is None:  # Anonymous requests may still get a cacheable response.
             self._place.told_until = now + alone
         else:
             self._place.unshared_until = now + alone
@@ -390,7 +393,7 @@ class Recorder(ResponseStage):
             self._pieces.append(payload)
             return
         if self._clogged:
-            self._exchange.pause_backend()  # From here on it waits for this client.
+            self._exchange.pause_backend()  # From now on, the client's pace limits the backend.
         else:
             self._exchange.leave(self)
 
@@ -409,7 +412,7 @@ class Recorder(ResponseStage):
             self._timer = None
 
     def _renew(self, old: Kept, head: ResponseHead, now: float) -> Kept:
-        """Return an answer that still holds, with what its backend says of it now."""
+        """Return `old` updated with the headers of a 304 (RFC 9111 4.3.4). Store it if allowed."""
         cache = self._cache
         lines = renewed(old.lines, head.fields.kept)
         terms = self._terms_of(old.status, lines, now)
@@ -417,7 +420,7 @@ class Recorder(ResponseStage):
         what = old.status, old.text, kept_lines(lines)
         new = Kept(self._place, what, old.body, old.terms, self._asked, self._number)
         self._set_variant(new)  # The 304 may have changed Vary.
-        new.tags = old.tags | tags_of(lines)  # Many a 304 says none.
+        new.tags = old.tags | tags_of(lines)  # Many 304 responses omit the tags.
         new.fill(old.body)
         if isinstance(terms, str):
             self._refuse(terms, now)
@@ -428,7 +431,7 @@ class Recorder(ResponseStage):
         return new
 
     def _give(self, kept: Kept, how: str, now: float) -> None:
-        """Give the client what is kept, and nothing of what comes."""
+        """Send a cached response in place of the backend's. `how` is the cache status."""
         self._answer = _REPLACED
         self._cache.count(self._exchange, how)
         request = self._request
@@ -447,7 +450,7 @@ class Recorder(ResponseStage):
 
 
 class WriteWatcher(ResponseStage):
-    """Voids what was kept of that which a request has changed (RFC 9111 4.4)."""
+    """Invalidates cached responses after a successful unsafe request (RFC 9111 4.4)."""
 
     __slots__ = ("_cache", "_exchange")
     __deletable__ = ("_exchange",)  # For mypyc.
@@ -472,7 +475,7 @@ class WriteWatcher(ResponseStage):
 
 
 def _asking_whether(head: RequestHead, old: Kept) -> RequestHead:
-    """Return a request by which a backend is asked whether an answer still holds."""
+    """Return a conditional request that revalidates `old`, without the client's conditions."""
     fields = head.fields
     return altered(
         head,

@@ -1,8 +1,9 @@
 """
-All that a worker keeps, by what was asked: never more octets than it may.
+Cache storage for one worker: entries by cache key, within a fixed memory limit.
 
-What has to go is what came first, but for what was asked for since it was last looked at: that
-gets a second chance. So who asks for ever new things pushes out his own.
+Eviction uses the second-chance (CLOCK) algorithm: the oldest entry is evicted, unless it has been
+used since it was last examined. A client that requests ever new URLs therefore mostly evicts its
+own entries.
 
 Memory that cannot be freed until a client has read it is "pinned". Readers that fit into half of
 the cache are protected: they always get their whole response. Further readers are served too, but
@@ -21,9 +22,9 @@ from lb.proxy.cache.kept import Kept, Reader, Teller
 if TYPE_CHECKING:
     from lb.proxy.cache.flight import Flight
 
-VARIANTS_MAX: Final = 16  # of one URL
-PLACES_MAX: Final = 10_000  # URLs of which nothing is kept, and it is known why,
-PLACES_BYTES_MAX: Final = 8 * 1024**2  # and how long they may be together
+VARIANTS_MAX: Final = 16  # variants per cache key
+PLACES_MAX: Final = 10_000  # keys that have only metadata, such as why a response was not cached
+PLACES_BYTES_MAX: Final = 8 * 1024**2  # total size of those keys
 # A reader that takes no piece for this long has stalled. Not Final: tests patch it.
 STALLED_S = 1.0
 RECLAIM_SCAN_MAX: Final = 64  # pinned entries that are examined for one allocation
@@ -34,7 +35,7 @@ Key = tuple[str, str, bytes, bytes, bytes, tuple[bytes, bytes] | None, bytes, bo
 
 
 class Place:
-    """What is known of one URL: its answers, who fetches one now, and why one was not kept."""
+    """The state of one cache key: its variants, fetches in progress and coalescing hints."""
 
     __slots__ = (
         "answers", "failed_until", "flights", "for_all", "key", "names", "reason", "size",
@@ -44,18 +45,19 @@ class Place:
     def __init__(self, key: Key) -> None:
         self.key = key
         self.size = sum(len(part) for part in (*key[2:5], key[6], *(key[5] or ())) if part)
-        self.answers: list[Kept] = []  # the newest last
-        self.flights: dict[tuple[bytes, ...], Flight] = {}  # by what they say in these fields:
-        self.names: tuple[bytes, ...] = ()
+        self.answers: list[Kept] = []  # the variants, newest last
+        self.flights: dict[tuple[bytes, ...], Flight] = {}  # keyed by the values of `names`
+        self.names: tuple[bytes, ...] = ()  # the request headers that the last response varied by
         self.varies = False  # whether any entry stored here has depended on request headers
-        self.reason = ""  # why the last answer was not kept
-        self.for_all = True  # its last answer was, or there was none
-        # Until then nobody waits for another's answer, and nobody does whom the backend knows;
+        self.reason = ""  # why the last response was not cached
+        self.for_all = True  # False if the last cached response was limited to one identity
+        # Coalescing is disabled until these times, for requests without and with credentials.
         self.unshared_until = self.told_until = 0.0
-        self.failed_until = 0.0  # and so long an old one stands in at once
+        # Until then, stale-if-error applies without contacting the backend.
+        self.failed_until = 0.0
 
     def find(self, teller: Teller, lines: bytes) -> Kept | None:
-        """Return the answer to a request, fresh or not."""
+        """Return the newest variant that matches a request, even if it is stale, or None."""
         names: tuple[bytes, ...] = ()
         values: tuple[bytes, ...] = ()
         for kept in reversed(self.answers):
@@ -67,12 +69,12 @@ class Place:
 
 
 class CacheStore:
-    """Places, and the answers in them."""
+    """The cache index, with memory accounting and eviction."""
 
     def __init__(self) -> None:
         self.places: dict[Key, Place] = {}
         self.bytes_max = 0
-        self.bytes = 0  # of what is kept, and of what is on its way here
+        self.bytes = 0  # stored entries, plus responses that are being recorded
         self.pinned = 0  # the part of `bytes` that waits for clients
         self.evicted = 0
         self._unprotected: OrderedDict[Kept, None] = OrderedDict()  # pinned beyond the share
@@ -81,14 +83,14 @@ class CacheStore:
         self._empty_bytes = 0
 
     def place(self, key: Key) -> Place:
-        """Return the place of what is asked for, made if need be; see `settle`."""
+        """Return the `Place` for a key, creating it if necessary. Call `settle` after using it."""
         place = self.places.get(key)
         if place is None:
             place = self.places[key] = Place(key)
         return place
 
     def settle(self, place: Place) -> None:
-        """Learn that somebody is through with a place: one where nothing is kept may go."""
+        """Finish using a `Place`. If it has no entries or fetches, it becomes evictable."""
         if place.answers or place.flights:
             self._fill(place)
         elif self.places.get(place.key) is place:
@@ -102,13 +104,15 @@ class CacheStore:
                     del self.places[oldest.key]
 
     def _fill(self, place: Place) -> None:
-        """Count it no more among those of which nothing is kept."""
+        """Remove a `Place` from the list of empty ones."""
         if self._empty.pop(place.key, None) is not None:
             self._empty_bytes -= place.size
 
     def keep(self, kept: Kept) -> bool:
-        """Keep an answer, in the place of the one before to the same question; False: no room."""
-        place = kept.place = self.place(kept.place.key)  # Its own may have gone meanwhile.
+        """
+        Store an entry, replacing the same variant. Return False if there is not enough memory.
+        """
+        place = kept.place = self.place(kept.place.key)  # The original may have been evicted.
         for other in [each for each in place.answers if _same(each, kept)]:
             self.drop(other)
         if len(place.answers) >= VARIANTS_MAX:
@@ -123,7 +127,7 @@ class CacheStore:
         return True
 
     def drop(self, kept: Kept) -> None:
-        """Let go of an answer."""
+        """Remove an entry from the cache. Its memory stays counted while it has readers."""
         if kept in self._order:
             del self._order[kept]
             self._uncount(kept)
@@ -131,7 +135,7 @@ class CacheStore:
             self.settle(kept.place)
 
     def hold(self, octets: int) -> bool:
-        """Make room for so much more, and count it; False if there can't be as much."""
+        """Reserve `octets` bytes, evicting entries if necessary. Return False on failure."""
         if octets > self.bytes_max:
             return False
         if self.bytes + octets > self.bytes_max and not self.reclaim():
@@ -206,20 +210,20 @@ class CacheStore:
         return not self.overpinned
 
     def _uncount(self, kept: Kept) -> None:
-        """Count it no more, if nobody has it any more."""
+        """Stop counting an entry's memory once it is neither stored nor being read."""
         if kept.counted and not kept.readers and kept not in self._order:
             kept.counted = False
             self.bytes -= kept.size
 
     def limit(self, octets: int) -> None:
-        """Keep no more than this from now on."""
+        """Set the memory limit in bytes, and evict entries that exceed it."""
         self.bytes_max = octets
         while self.bytes > octets and self._order:
             self.drop(next(iter(self._order)))
 
 
 def _same(one: Kept, other: Kept) -> bool:
-    """Whether two answer the same question."""
+    """Whether the new entry `other` replaces `one`: the same variant, for the same audience."""
     return (one.names, one.values) == (other.names, other.values) and (
         one.teller == other.teller or one.terms.for_all
     )

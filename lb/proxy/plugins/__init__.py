@@ -1,1 +1,1 @@
-"""Plugins at work in a worker."""
+"""The plugin runtime of a worker: plugin life cycle, chains, and per-request hooks."""

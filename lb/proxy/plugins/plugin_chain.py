@@ -1,9 +1,10 @@
 """
-The plugins that a request passes, one after the other, and what becomes of one that fails.
+Plugin chains: calling each plugin's hooks in order, and handling their failures.
 
-A chain is worked out once for a listener and a route; a request only walks through it. Nothing
-that a plugin raises gets past here: it becomes an answer ("closed") or is passed over ("open"),
-and is counted, logged with the request's id, and at some point enough.
+A chain is built once per listener and route, so a request only iterates over it. Exceptions from
+hooks never propagate. With `on_error = "closed"` the client gets a 500, and with "open" the plugin
+is skipped. Each failure is counted and is logged with the request ID. A circuit breaker temporarily
+disables a plugin that fails repeatedly.
 """
 
 from __future__ import annotations
@@ -23,18 +24,22 @@ from lb.plugin.code import FAILURES, described, line_in
 from lb.plugin.state import RequestState
 from lb.telemetry.metrics import BOUNDS, SUM, Meters
 
-SLOW_S: Final = 0.005  # Of one call, in which nobody else is served.
+SLOW_S: Final = 0.005  # A hook call that blocks the event loop for longer than this is slow.
 SLOW_AGAIN_S: Final = 10.0
 SLOW_LOGGED_EVERY_S: Final = 10.0
-ERRORS_MAX = 5  # Within the next, and no success: then it is off. Not Final, as tests set it.
+# This many errors within ERRORS_WITHIN_S, with no success, disable a plugin. Not Final: tests patch
+# it.
+ERRORS_MAX = 5
 ERRORS_WITHIN_S: Final = 10.0
-OFF_S = 30.0  # Until it is tried again. Not Final, likewise.
+OFF_S = 30.0  # How long a plugin stays disabled. Not Final: tests patch it.
 
 Outcome = Reply | Awaitable[Reply | None] | None
 
 
 class LivePlugin:
-    """One use of a plugin in this worker: the plugin, and how it has done so far."""
+    """
+    One configured plugin instance in this worker, with its circuit breaker and timing metrics.
+    """
 
     __slots__ = (
         "_errors",
@@ -69,14 +74,14 @@ class LivePlugin:
         self.name = type(plugin).name
         self.place = place
         self.file = file
-        self.digest = ""  # of its code
+        self.digest = ""  # hash of its source code
         self.open = passes_over
         self.off_until = 0.0
         self.on_off = on_off
         self._log = plugin.ctx.log
         self._meters = meters
-        self.well_at = -ERRORS_WITHIN_S  # when a hook was last asked that did not fail
-        self._errors: deque[tuple[float, str]] = deque(maxlen=ERRORS_MAX)  # when, and at whose
+        self.well_at = -ERRORS_WITHIN_S  # time of the last successful hook call
+        self._errors: deque[tuple[float, str]] = deque(maxlen=ERRORS_MAX)  # time and client
         self._said_at = 0.0
         self._slow_at = -SLOW_AGAIN_S
         self._slow_logged_at = -SLOW_LOGGED_EVERY_S
@@ -87,7 +92,11 @@ class LivePlugin:
         }
 
     def failed(self, hook: str, error: BaseException, req: Request) -> Reply | None:
-        """Count, log and bound a failure; return the answer that it is to the client, if any."""
+        """
+        Count and log a failure, and trip the circuit breaker if necessary.
+
+        Return the 500 reply for the client, or None if the plugin fails open.
+        """
         now = monotonic()
         view = self._meters.view
         view[self._meters.counter("lb_plugin_errors_total", plugin=self.name, hook=hook)] += 1
@@ -103,10 +112,13 @@ class LivePlugin:
         return None if self.open else self.refusal()
 
     def _is_due_to_some(self, error: BaseException, now: float) -> bool:
-        """Whether it may fail at what some clients send, or one: then it is to serve the others."""
+        """
+        Whether only some clients seem to cause the failures, so the plugin should stay enabled.
+        """
         if now - self.well_at < ERRORS_WITHIN_S:
             return True
-        # A route may have had no other client of late. Who hangs makes each of them wait.
+        # The route may have had only one client recently. A timeout is never excused in this way,
+        # because a plugin that hangs delays every client.
         one = len({client for _, client in self._errors}) == 1
         return one and self.well_at > -ERRORS_WITHIN_S and not isinstance(error, TimeoutError)
 
@@ -120,18 +132,18 @@ class LivePlugin:
         self._log.debug("%s", "".join(traceback.format_exception(error)))
 
     def checked(self, hook: str, outcome: Any, req: Request) -> Outcome:
-        """Return what a hook gave if it can be an answer; else it has failed."""
+        """Return a hook's result if its type is valid, and otherwise treat it as a failure."""
         if outcome is None or isinstance(outcome, Reply) or isawaitable(outcome):
             return outcome
         what = type(outcome).__name__
         return self.failed(hook, TypeError(f"the hook returned {what} instead of reply(...)"), req)
 
     def refusal(self) -> Reply:
-        """The answer where it ought to have been asked, and could not be."""
+        """Return the 500 reply for a plugin that fails closed."""
         return Reply(500, "plugin_error", f"plugin {self.name} failed")
 
     def timed(self, hook: str, seconds: float, req: Request) -> None:
-        """Look at how long a call took: it was slow, or is of the sample."""
+        """Record the duration of a hook call that was slow or was sampled for metrics."""
         if req.sampled and (base := self._seconds.get(hook)) is not None:
             view = self._meters.view
             view[base + bisect_left(BOUNDS, seconds)] += 1
@@ -140,10 +152,10 @@ class LivePlugin:
             self._log_slow(hook, seconds, req.request_id)
 
     def _log_slow(self, hook: str, seconds: float, request_id: str) -> None:
-        """Say that it keeps everybody waiting."""
+        """Warn that a hook is repeatedly blocking the event loop."""
         now = monotonic()
         again, self._slow_at = now - self._slow_at <= SLOW_AGAIN_S, now
-        # Once may be the machine's doing, which gave the processor to somebody else.
+        # A single slow call may only mean that the process was preempted.
         if again and now - self._slow_logged_at >= SLOW_LOGGED_EVERY_S:
             self._slow_logged_at = now
             self._log.warning(
@@ -154,7 +166,7 @@ class LivePlugin:
 
 
 class Chain:
-    """What the requests of one listener and route pass, in order."""
+    """The ordered plugins for the requests of one listener and route."""
 
     __slots__ = (
         "_asking",
@@ -179,18 +191,21 @@ class Chain:
         cookies: Iterable[str] = (),
     ) -> None:
         self.lives = tuple(lives)
-        self.replaced = frozenset(replaced)  # Errors of backends that get a page of the operator's.
-        self.withheld = tuple(withheld)  # Headers that no client may write.
-        self.cookies = frozenset(each.encode() for each in cookies)  # That are others' alone.
-        self.running = 0  # Exchanges that are under way.
-        self.sampling = False  # The next one is measured, for the metrics.
+        self.replaced = frozenset(replaced)  # Backend statuses that get a custom error page.
+        self.withheld = tuple(withheld)  # Identity headers to strip from client requests.
+        # Other plugins' private cookies.
+        self.cookies = frozenset(each.encode() for each in cookies)
+        self.running = 0  # In-flight requests that use this chain.
+        self.sampling = False  # Time the next request's hooks for the metrics.
         self._asking: tuple[tuple[RequestHook, LivePlugin, int], ...] = ()
         self._responding: tuple[tuple[ResponseHook, LivePlugin, int], ...] = ()
         self._finishing: tuple[tuple[Callable[[Request, Result], None], LivePlugin, int], ...] = ()
         self.arrange(monotonic())
 
     def arrange(self, now: float) -> None:
-        """Work out whom to ask: who is off is not asked, and if it must be, answers for it."""
+        """
+        Rebuild the hook lists. A disabled plugin is skipped, or returns 500 if it fails closed.
+        """
         asking, responding, finishing = [], [], []
         for at, live in enumerate(self.lives):
             plugin: Any = live.plugin
@@ -209,17 +224,19 @@ class Chain:
         self._asking = tuple(asking)
         self._responding = tuple(reversed(responding))
         self._finishing = tuple(reversed(finishing))
-        self.responds = bool(responding or self.replaced)  # Whether anybody looks at responses,
-        self.finishes = bool(finishing)  # or wants to know of the end,
-        self.tells = self.responds or self.finishes  # or one of the two.
+        self.responds = bool(responding or self.replaced)  # The chain needs to see responses.
+        self.finishes = bool(finishing)  # The chain has `on_finish` hooks.
+        self.tells = self.responds or self.finishes
 
     def ask(self, req: Request, after: int = -1) -> Outcome:
         """
-        Ask those that come after a place; None once all have been.
+        Run the `on_request` hooks of the plugins after index `after`.
 
-        An awaitable is whoever stands at `req.asked` waiting: go on after that place.
+        Return None if all of them pass, or else the first reply or awaitable. An awaitable belongs
+        to the plugin at index `req.asked`. To continue once it finishes, pass that index as
+        `after`.
         """
-        state: RequestState = req  # the same, and quicker to ask
+        state: RequestState = req  # The same object, typed for faster attribute access.
         asking = self._asking
         if after >= 0:
             asking = tuple(each for each in asking if each[2] > after)
@@ -249,7 +266,7 @@ class Chain:
         return None
 
     def respond(self, req: Request, res: Response, after: int | None = None) -> Outcome:
-        """Show a response to those that were asked of its request, the last one first."""
+        """Run `on_response` in reverse order, for the plugins that saw the request."""
         state: RequestState = req
         before = monotonic()
         last = state.asked if after is None else after - 1
@@ -274,7 +291,7 @@ class Chain:
         return None
 
     def finish(self, req: Request, end: Result) -> None:
-        """Tell those that were asked how it went."""
+        """Run `on_finish` in reverse order, for the plugins that saw the request."""
         before = monotonic()
         for hook, live, at in self._finishing:
             if at > req.asked:
@@ -297,7 +314,7 @@ def _refuse(live: LivePlugin) -> RequestHook:
 
 
 def _tell_late(live: LivePlugin) -> Callable[[Request, Result], None]:
-    """Return what tells one that is off of those alone that it was asked about before."""
+    """Wrap `on_finish` so that it runs only for requests begun before the plugin was disabled."""
     plugin: Any = live.plugin
     since = live.off_until - OFF_S
 

@@ -1,12 +1,13 @@
 """
-What plugins have to say of an exchange.
+Applies a plugin chain to one request: replies, header changes and body transforms.
 
-Only exchanges of which plugins want something have this. A plugin's answer, its changes to the
-two heads, its hand on the two bodies: each is worked in before the exchange goes on. That is one
-class, whatever plugins do: two that share their methods would each make the other slower, since
-Python remembers at each place the class that it saw there last (measured: 7.2 us without, 10.9
-beside one of a subclass). While a hook waits (`async def`), what comes of the
-request is held as for a slow backend, and what comes of the response is put aside.
+A `PluginHooks` object is created only if plugins need more than to inspect the request. While an
+async hook is pending, the request body is buffered as for a slow backend, and response events are
+queued.
+
+One class handles everything that plugins can do. Python's inline caches remember the last class
+seen at each call site, so two classes that share methods would slow each other down (measured: 7.2
+us with one class, and 10.9 us when a subclass is also in use).
 """
 
 from __future__ import annotations
@@ -34,9 +35,11 @@ from lb.proxy.plugins.plugin_chain import Chain, LivePlugin, Outcome
 if TYPE_CHECKING:
     from lb.proxy.backends.endpoint import LiveEndpoint
 
-HOOK_SECONDS_MAX = 30.0  # That a hook may wait. Not Final, as tests set it.
-REPLACED_BYTES_MAX: Final = 64 * 1024  # Read of an answer that nobody gets, to keep a connection.
-_KEPT_OF_ERRORS: Final = ("Allow", "Retry-After", "WWW-Authenticate")  # What clients act by.
+HOOK_SECONDS_MAX = 30.0  # Timeout for an async hook. Not Final: tests patch it.
+# Bytes of a discarded response to read so that its connection can be reused.
+REPLACED_BYTES_MAX: Final = 64 * 1024
+# Copied to custom error pages.
+_KEPT_OF_ERRORS: Final = ("Allow", "Retry-After", "WWW-Authenticate")
 
 Then = Callable[[Reply | None], None]
 
@@ -45,12 +48,19 @@ def open_with_plugins(
     exchange: Exchange, chain: Chain, key: bytes, otherwise: Reply | None = None
 ) -> None:
     """
-    Ask the plugins, then go on: to a backend, `key` by its balancer, or with an answer of ours.
+    Run the `on_request` hooks, and then continue with the request.
 
-    Where plugins only ask, nearly all requests pass as they came, and are plain from here on.
+    Most requests pass unchanged, and incur no further plugin overhead unless the chain has response
+    or finish hooks.
+
+    Args:
+        exchange: The request.
+        chain: The plugins of its listener and route.
+        key: The hash key, for hash load balancing.
+        otherwise: A local reply to send, instead of proxying, if no plugin replies.
     """
     req = Request(exchange)
-    if chain.withheld:  # A proxy in front passes on what its clients wrote.
+    if chain.withheld:  # Strip them even from a trusted proxy, which forwards its clients' headers.
         for name in chain.withheld:
             req.headers.remove(name)
     if chain.cookies and any(name in exchange.head.fields.block for name in chain.cookies):
@@ -66,7 +76,7 @@ def open_with_plugins(
 
 
 def _drop_cookies(req: Request, names: Collection[bytes]) -> None:
-    """Keep from a backend what would open other doors to it."""
+    """Strip the private cookies of other plugins, which a backend could replay elsewhere."""
     kept = without_cookies(req.headers.all("cookie"), [name.decode() for name in names])
     if kept is not None:
         req.headers.set("Cookie", kept)
@@ -80,8 +90,8 @@ def _as_it_came(req: RequestState, exchange: Exchange) -> bool:
         return not req.touched
     if headers.changed:
         return False
-    # Names that plugins looked after are asked for where others may pass for them, or come again:
-    # `metadata_of`, `request_trailers`.
+    # The names of headers that plugins claimed are still needed if a client could smuggle them in
+    # by another spelling or in trailers. See `metadata_of` and `request_trailers`.
     upstream = exchange.upstream
     passes = upstream is not None and upstream.policy.underscores_in_headers
     passes = passes or bool(exchange.head.fields.trailer)
@@ -90,22 +100,24 @@ def _as_it_came(req: RequestState, exchange: Exchange) -> bool:
 
 class PluginHooks(ResponseStage):
     """
-    Walks a chain with a request, then with its response, and tells it of the end.
+    Runs a chain's request, response and finish hooks for one request.
 
-    It is told of each event first, and has the exchange go on with what plugins made of it: at
-    once, or later. Once they want nothing of a body, that goes past it.
+    It receives each event first, and passes the plugins' result on to the exchange, either
+    immediately or after an async hook. It removes itself from the path of a body that no plugin
+    transforms.
     """
 
-    # What most exchanges never need costs them nothing.
-    plugin = ""  # Whose answer it is.
-    _aside: list[Callable[[], None]] | None = None  # What came while a hook waited.
-    _early: list[tuple[bytes, bool]] | None = None  # Of the body, before all had been asked.
+    # Class-level defaults, so that requests that never use these do not pay to initialise them.
+    plugin = ""  # The name of the plugin that replied.
+    _aside: list[Callable[[], None]] | None = None  # Response events queued during an async hook.
+    _early: list[tuple[bytes, bool]] | None = None  # Body data received during async `on_request`.
     _outward: tuple[Transform, ...] = ()
     _tries: tuple[Try, ...] = ()
-    # What is answered in a response's place once that has ended: its connection stays.
+    # A replacement reply, sent after the backend's response ends so that the connection is
+    # reusable.
     _instead_of: Reply | None = None
-    _unwanted = 0  # Octets that have come of it.
-    _shown = False  # Plugins have seen the response, or are seeing it.
+    _unwanted = 0  # Bytes of the discarded response that have been read.
+    _shown = False  # The `on_response` hooks have run or are running.
     _waited: asyncio.Future[Reply | None] | None = None
     _wait_ends: asyncio.TimerHandle | None = None
 
@@ -113,7 +125,7 @@ class PluginHooks(ResponseStage):
         self._exchange = exchange
         self._chain = chain
         self._req = req
-        self._state: RequestState = req  # the same, and quicker to ask
+        self._state: RequestState = req  # The same object, typed for faster attribute access.
         chain.running += 1
         if exchange.upstream is not None:
             exchange.upstream.expected += 1
@@ -121,10 +133,10 @@ class PluginHooks(ResponseStage):
         if chain.responds:
             exchange.precede(self)
 
-    # Asking.
+    # The request phase.
 
     def begin(self, outcome: Outcome, key: bytes, otherwise: Reply | None) -> None:
-        """Go on with what the plugins that have been asked want."""
+        """Continue from `outcome`, the result of the first pass over the `on_request` hooks."""
         self._instead = key, otherwise
         if outcome is None and otherwise is None and _as_it_came(self._req, self._exchange):
             self._exchange.inlet = None
@@ -148,7 +160,7 @@ class PluginHooks(ResponseStage):
             self._go_on_asking(self._chain.ask(self._req, self._req.asked))
 
     def _enter(self) -> None:
-        """Send what the plugins made of the request."""
+        """Apply the plugins' changes to the request, and forward it."""
         key, otherwise = self._instead
         exchange, req = self._exchange, self._req
         upstream = exchange.upstream
@@ -160,9 +172,9 @@ class PluginHooks(ResponseStage):
         exchange.alter(_altered_request(exchange.head, req))
         early = self._take_early()
         for payload, whole in early or ():
-            # Only now is it known who changes it, and how it is framed.
+            # The transforms and the body framing were not known until now.
             self.request_data(payload, whole=whole)
-            if exchange.over or self._shown:  # It is being answered.
+            if exchange.over or self._shown:  # A local reply is already in progress.
                 return
         if req.new_body is not None:
             exchange.replace_body(req.new_body)
@@ -177,17 +189,17 @@ class PluginHooks(ResponseStage):
         exchange.look(key, preferred, barred, now)
 
     def _take_early(self) -> list[tuple[bytes, bool]] | None:
-        """Hold nothing of the body any more; return what was held."""
+        """Stop buffering the request body, and return the data that was buffered."""
         early, self._early = self._early, None
         if early:
             self._exchange.worker.room += sum(len(payload) for payload, _ in early)
         return early
 
-    # Called by the exchange.
+    # Called by `Exchange` and the previous response stage.
 
     @property
     def claimed(self) -> tuple[str, ...]:
-        """The request's fields that plugins have written or taken out, there or not."""
+        """Names of the request headers that plugins set or removed, even if they were absent."""
         headers = self._state._headers
         return () if headers is None else headers.claimed
 
@@ -197,16 +209,16 @@ class PluginHooks(ResponseStage):
         return self._aside is not None
 
     def request_data(self, payload: bytes, *, whole: bool) -> None:
-        """Take octets of the request's body, through the plugins that change it."""
+        """Pass request body data through the plugins' transforms, and forward it."""
         exchange, req = self._exchange, self._req
         if self._early is not None:
             self._early.append((payload, whole))
             exchange.worker.room -= len(payload)
             if exchange.bytes_in > REPLAY_BYTES_MAX or exchange.worker.room < 0:
-                exchange.hold_request()  # Until there is a backend that takes it.
+                exchange.hold_request()  # Pause reading until a backend is connected.
             return
         if req.new_body is not None:
-            return  # It goes nowhere.
+            return  # A plugin has replaced the body, so the original is discarded.
         if req.transforms:
             try:
                 payload = (_through if whole else _passed)(req.transforms, payload)
@@ -218,7 +230,7 @@ class PluginHooks(ResponseStage):
         exchange.forward_request_data(payload, whole=whole)
 
     def send_reply(self, reply: Reply) -> None:
-        """Show an answer of our own to the plugins, and send it as they have it."""
+        """Run the `on_response` hooks on a local reply, and send the result."""
         if self._shown or not self._chain.responds or self._req.asked < 0:
             self.after.send_reply(reply)
             return
@@ -234,13 +246,13 @@ class PluginHooks(ResponseStage):
     def send_head(
         self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
     ) -> None:
-        """Take a response's head, and show it to the plugins."""
+        """Run the `on_response` hooks on the response headers."""
         chain, exchange = self._chain, self._exchange
         if not chain.responds or self._shown:
             self.after.send_head(head, body, payload, now)
             return
         if head.status in chain.replaced and (page := self._page_for(head)) is not None:
-            self._replace(head, body, page, now)  # Plugins are shown that one.
+            self._replace(head, body, page, now)  # The hooks run on the error page instead.
             return
         self._shown = True
         res = Response(head, exchange.backend_key, body is not None, exchange.endpoint_name)
@@ -259,7 +271,7 @@ class PluginHooks(ResponseStage):
         self._show(res, outcome, then)
 
     def _page_for(self, head: ResponseHead) -> Reply | None:
-        """Return the operator's page for a backend's error; None if its listener is leaving."""
+        """Return the custom page for a backend's error, or None if the listener was removed."""
         exchange = self._exchange
         listener, _, upstream = exchange.place
         page = exchange.worker.error_pages.get((listener, head.status))
@@ -276,9 +288,9 @@ class PluginHooks(ResponseStage):
     def _replace(
         self, head: ResponseHead, body: BodyReader | None, reply: Reply, now: float
     ) -> None:
-        """Answer otherwise: after the backend's answer if that ends soon, else in the midst."""
+        """Replace the response. A short one is read to its end first, to reuse the connection."""
         length = head.fields.length
-        if length < 0:  # An error is hardly a stream of events.
+        if length < 0:  # An error response is unlikely to be an endless stream.
             soon = head.status >= 400 and body is not None and not body.open_ended
         else:
             soon = length <= REPLACED_BYTES_MAX
@@ -288,7 +300,7 @@ class PluginHooks(ResponseStage):
             self._exchange.replace_response(reply, now)
 
     def send_data(self, payload: Octets) -> None:
-        """Take more of the response's body, through the plugins that change it."""
+        """Pass response body data through the plugins' transforms, and forward it."""
         if self._aside is not None:
             data = bytes(payload)
             self._aside.append(lambda: self.send_data(data))
@@ -308,7 +320,7 @@ class PluginHooks(ResponseStage):
             self.after.send_data(payload)
 
     def send_end(self, now: float) -> None:
-        """Take the end of the response, and what is left of a body that plugins change."""
+        """Flush the response transforms, and end the response."""
         if self._aside is not None:
             self._aside.append(lambda: self.send_end(now))
             return
@@ -326,7 +338,7 @@ class PluginHooks(ResponseStage):
         self.after.send_end(now)
 
     def fail_try(self, failure: Failure, detail: str) -> None:
-        """Take the failure of a try, in its turn."""
+        """Forward the failure of an attempt, after any response events that are queued."""
         if self._aside is not None:
             self._aside.append(lambda: self.fail_try(failure, detail))
         elif self._instead_of is not None:
@@ -335,22 +347,23 @@ class PluginHooks(ResponseStage):
             self.after.fail_try(failure, detail)
 
     def tried(self, backend: str, cause: str, began: float, now: float) -> None:
-        """Remember a try, for plugins that hear of the end."""
+        """Record an attempt for the `on_finish` hooks. `began` and `now` are monotonic times."""
         if self._chain.finishes:
             since = began - self._exchange.started
             self._tries += (Try(backend, cause, since, now - began),)
 
     def ending(self) -> None:
-        """Wait no more: the exchange is about to be counted and logged."""
+        """Cancel any pending hook, just before the request is counted and logged."""
         self._take_early()
         if self._wait_ends is not None:
             self._stop_waiting()
         own = self._state._id
         if own is not None:
-            self._exchange.request_id = own.encode()  # Also where nothing was sent on.
+            # Log it even if the request was not forwarded.
+            self._exchange.request_id = own.encode()
 
     def ended(self, end: str, now: float) -> None:
-        """Tell the plugins how it went."""
+        """Run the `on_finish` hooks. `end` is the request's outcome."""
         chain, exchange = self._chain, self._exchange
         chain.running -= 1
         if exchange.upstream is not None:
@@ -370,10 +383,10 @@ class PluginHooks(ResponseStage):
                 ),
             )
 
-    # Responses as the plugins have them.
+    # Applying the plugins' changes to responses.
 
     def _reworked(self, reply: Reply, res: Response) -> Reply:
-        """Return a reply of ours as the plugins changed it."""
+        """Return a local reply with the plugins' changes applied."""
         fields = tuple(res.headers) if res._headers is not None else reply.headers
         body: str | bytes | None = reply.body
         if res.transforms and res.has_body:
@@ -393,7 +406,7 @@ class PluginHooks(ResponseStage):
         now: float,
         res: ResponseState,
     ) -> None:
-        """Send a response on as the plugins changed it."""
+        """Forward a response with the plugins' changes applied."""
         if res.transforms and body is not None:
             try:
                 payload = _passed(res.transforms, payload)
@@ -408,10 +421,10 @@ class PluginHooks(ResponseStage):
         if not self._outward and self._aside is None:
             self._exchange.leave(self)
 
-    # Waiting for a hook.
+    # Async hooks.
 
     def _show(self, res: Response, outcome: Outcome, then: Then) -> None:
-        """Go on once all plugins have seen a response."""
+        """Call `then` once all `on_response` hooks have finished, or one of them has replied."""
         if outcome is None or isinstance(outcome, Reply):
             then(outcome)
             return
@@ -426,9 +439,9 @@ class PluginHooks(ResponseStage):
         self._wait("on_response", self._req.answering, outcome, shown_on)
 
     def _wait(self, hook: str, at: int, work: Awaitable[Reply | None], then: Then) -> None:
-        """Have a hook's coroutine run; `then` gets what it gives, or what its failure means."""
+        """Run an async hook as a task. `then` receives its reply, an error reply, or None."""
         if self._wait_ends is not None:
-            self._stop_waiting()  # One whose exchange is being answered otherwise.
+            self._stop_waiting()  # The pending hook is obsolete, because a local reply took over.
         loop = asyncio.get_running_loop()
         live = self._chain.lives[at]
         if hook == "on_request" and self._early is None:
@@ -438,7 +451,7 @@ class PluginHooks(ResponseStage):
             self._exchange.pause_backend()
         future = loop.create_task(contained(work))
         if isinstance(work, Coroutine):
-            # One that is cancelled before its first step would be said to be forgotten.
+            # Avoid a "never awaited" warning if the task is cancelled before it starts.
             future.add_done_callback(lambda _: work.close())
         self._waited = future
         self._wait_ends = loop.call_later(HOOK_SECONDS_MAX, future.cancel)
@@ -449,7 +462,7 @@ class PluginHooks(ResponseStage):
     ) -> None:
         if self._waited is not done:
             if not done.cancelled():
-                done.exception()  # The exchange has ended: nobody wants it.
+                done.exception()  # The result is obsolete. Mark any exception as retrieved.
             return
         self._waited = None
         if self._wait_ends is not None:
@@ -477,20 +490,20 @@ class PluginHooks(ResponseStage):
             self._resume()
 
     def _resume(self) -> None:
-        """Have more come, unless another hook waits by now: what it puts aside stays bounded."""
+        """Resume the response unless another hook is pending, so that `_aside` stays bounded."""
         if self._aside is None:
             self._exchange.resume_response()
 
-    # Failing and ending.
+    # Failures and cancellation.
 
     def _blame(self, hook: str, error: BaseException) -> Reply | None:
-        """Count a failure on a transform's part, whose plugin is not known: the last to look."""
+        """Attribute a transform's failure to the last plugin that ran, as its owner is unknown."""
         at = self._req.answering if hook == "on_response" else self._req.asked
         live = self._chain.lives[min(max(at, 0), len(self._chain.lives) - 1)]
         return live.failed(hook, error, self._req)
 
     def _transform_failed(self, hook: str, error: BaseException) -> None:
-        """A body that is changed in part can neither be passed on nor be passed over."""
+        """End the request even if the plugin fails open, since the body is partly transformed."""
         reply = self._blame(hook, error)
         self._exchange.end_early(
             reply or Reply(500, "plugin_error", "a plugin failed while processing a body")
@@ -541,7 +554,7 @@ def _altered_response(head: ResponseHead, res: ResponseState, *, has_body: bool)
     return ResponseHead(head.octets, head.minor, status, text, fields)
 
 
-# `Any`, as what a plugin's transform returns may be anything: compiled, a type would be held to.
+# Typed as `Any` because a transform may return anything, and mypyc enforces declared types.
 def _passed(transforms: tuple[Any, ...], payload: Octets) -> bytes:
     data = bytes(payload)
     for each in transforms:
@@ -552,7 +565,7 @@ def _passed(transforms: tuple[Any, ...], payload: Octets) -> bytes:
 
 
 def _through(transforms: tuple[Any, ...], payload: Octets) -> bytes:
-    """Pass a whole body, or what is left of one, through one transform after the other."""
+    """Pass the final data of a body through each transform in turn, and flush each one."""
     data = bytes(payload)
     for each in transforms:
         data = (_octets(each.chunk(data)) if data else b"") + _octets(each.end())

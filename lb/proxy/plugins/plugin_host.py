@@ -1,8 +1,8 @@
 """
-The plugins of the present edition, live in one worker: made, kept over editions, let go.
+The life cycle of plugins in one worker: starting, keeping them across reloads, and stopping.
 
-What did not change keeps its plugin, and with it all that it knows. What is gone runs on until
-the last request that began with it has ended, and is stopped then.
+A plugin whose code and settings are unchanged keeps its instance, and therefore its state. A
+removed plugin is stopped after the last request that uses it has finished.
 """
 
 from __future__ import annotations
@@ -37,20 +37,23 @@ from lb.proxy.sockets.deadlines import NEVER
 from lb.telemetry.metrics import Meters
 from lb.telemetry.tally import Slots
 
-EVENTS_MAX: Final = 100  # That one plugin counts.
-TASKS_MAX: Final = 1000  # That one plugin has under way beside its hooks.
+EVENTS_MAX: Final = 100  # Counters per plugin.
+TASKS_MAX: Final = 1000  # Background tasks per plugin.
 PERIOD_MIN: Final = 0.05
-START_AGAIN_S = 1.0  # after a start that failed, then twice as long, and so on. Tests set it.
+START_AGAIN_S = 1.0  # Initial backoff after a failed start; it doubles each time. Tests patch it.
 START_AGAIN_S_MAX: Final = 60.0
-START_SHARE_MAX: Final = 0.01  # of a worker's time: nobody else is served while one starts.
-START_S_MAX: Final = 5.0  # One that took longer is left: a worker that hangs for 10 is replaced.
-QUICK_START_S: Final = 0.1  # Each edition may try one that fails so soon: some come by themselves.
+START_SHARE_MAX: Final = 0.01  # Fraction of a worker's time for retries, since a start blocks it.
+# A slower failed start is not retried, because a worker that hangs for 10 s is replaced.
+START_S_MAX: Final = 5.0
+# A start that failed faster than this is retried with every config snapshot. Slower ones are not,
+# because some snapshots arrive without any operator action.
+QUICK_START_S: Final = 0.1
 
 log = logging.getLogger(__name__)
 
 
 class LiveContext:
-    """What one use of a plugin may use of this worker."""
+    """The worker's implementation of the plugin context, for one configured plugin instance."""
 
     def __init__(
         self,
@@ -77,15 +80,15 @@ class LiveContext:
 
     @property
     def instances(self) -> int:
-        """How many instances live."""
+        """The number of running Accord instances."""
         return self._host.instances
 
     def now(self) -> float:
-        """Return the monotonic clock, which all processes of a machine share."""
+        """Return monotonic time in seconds. All processes on a machine share this clock."""
         return monotonic()
 
     def count(self, event: str) -> Count:
-        """Return a counter of a plugin's own."""
+        """Return a function that increments a counter. Raise ValueError beyond `EVENTS_MAX`."""
         if event not in self._counts and len(self._counts) >= EVENTS_MAX:
             raise ValueError(f"a plugin can have at most {EVENTS_MAX} counters")
         slot, view = self._counts[event], self._host.meters.view
@@ -96,15 +99,15 @@ class LiveContext:
         return add
 
     def table(self, name: str) -> Table:
-        """Return numbers that the workers of this instance share."""
+        """Return a table of numbers that the workers of this instance share."""
         return self._host.table(f"{self._name}/{name}")
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
-        """Do something again and again."""
+        """Call `call` periodically. The period is at least `PERIOD_MIN` seconds."""
         self._schedule(max(seconds, PERIOD_MIN), call)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do something beside."""
+        """Run a coroutine in the background. Raise RuntimeError beyond `TASKS_MAX` tasks."""
         if self._stopped or len(self._tasks) >= TASKS_MAX:
             work.close()
             if not self._stopped:
@@ -117,7 +120,7 @@ class LiveContext:
         task.add_done_callback(self._ended)
 
     def stop(self) -> None:
-        """End all that goes on beside."""
+        """Cancel all timers and background tasks."""
         self._stopped = True
         for timer in self._timers:
             timer.cancel()
@@ -145,16 +148,16 @@ class LiveContext:
     def _guard(self, what: str, call: Callable[[], object]) -> None:
         try:
             given = call()
-            if isinstance(given, Coroutine):  # Else an `async def` would never do anything.
+            if isinstance(given, Coroutine):  # Otherwise an `async def` callback would never run.
                 self.spawn(given)
         except FAILURES as error:
             self.log.error("plugin %s failed in %s: %s", self._name, what, described(error))
 
 
 class PluginHost:
-    """Makes chains for plans, and keeps plugins over editions."""
+    """Owns a worker's plugin instances, and builds their chains from the active config."""
 
-    _plans: WorkerConfig  # said by `install`
+    _plans: WorkerConfig  # set by `install`
 
     def __init__(
         self,
@@ -176,11 +179,11 @@ class PluginHost:
         self._sources: Mapping[str, bytes] = {}
         self._everywhere: tuple[PluginUse, ...] = ()
         self._chains: dict[tuple[str, str, str], Chain | None] = {}
-        self._told: dict[str, frozenset[str]] = {}  # What plugins tell the backends of an upstream.
+        self._told: dict[str, frozenset[str]] = {}  # Identity headers, by upstream.
         self._retired: list[Chain] = []
         self._off: set[LivePlugin] = set()
         self._broken: dict[PluginUse, _Broken] = {}
-        self._collects = False  # Code was let go, and waits for the collector.
+        self._collects = False  # Plugin code was unloaded, so a garbage collection is due.
 
     def install(
         self,
@@ -189,11 +192,11 @@ class PluginHost:
         listeners: Iterable[Listener],
     ) -> None:
         """
-        Serve by these plans from now on.
+        Apply the plugin config in `plans` to all new requests.
 
-        Of the `listeners` those that the plans have no more keep the plugins they had.
-        All of it was checked before it came here: a plugin that fails to start nevertheless
-        fails at each of its requests, as `on_error` says, until a later start goes well.
+        Any of `listeners` that is no longer in `plans` keeps its existing plugins. The config has
+        already been validated. If a plugin still fails to start, each of its requests is handled
+        according to `on_error` until a retry succeeds.
         """
         self._plans = plans
         require_public(plans.public_only)
@@ -208,7 +211,8 @@ class PluginHost:
             *(listener.plugins for listener in plans.listeners),
             *(route.plugins for route in plans.routes),
         ]
-        for use in dict.fromkeys(use for uses in sections for use in uses):  # Once a route's path.
+        # A route appears once per path, so remove duplicates.
+        for use in dict.fromkeys(use for uses in sections for use in uses):
             live = self._lives.get(use)
             if live is None or live.digest != self._code[use.plugin].digest:
                 live = self._make(use)
@@ -225,25 +229,25 @@ class PluginHost:
         self._collects |= forget(modules)
 
     def _serve_by(self, lives: dict[PluginUse, LivePlugin]) -> None:
-        """Have requests that come from now on pass these."""
+        """Use `lives` for new requests, and retire the existing chains."""
         self._retired += [chain for chain in self._chains.values() if chain is not None]
         self._chains = {}
         self._lives = lives
         self._broken = {
             use: live.plugin
             for use, live in lives.items()
-            # A listener that is leaving may have one whose code is gone.
+            # A removed listener may have a plugin whose code is no longer available.
             if isinstance(live.plugin, _Broken) and use.plugin in self._code
         }
         self._told = self._told_by(self._plans)
 
     @property
     def names(self) -> set[str]:
-        """Of all plugins that there are, those that requests of an earlier config use included."""
+        """The names of all loaded plugins, including those that only in-flight requests use."""
         return {live.name for live in self._contexts}
 
     def chain(self, listener: Listener, route: Route | None, upstream: str) -> Chain | None:
-        """Return what requests pass between a listener and an upstream; None if nothing."""
+        """Return the chain for a listener, route and upstream, or None if it would do nothing."""
         key = (listener.name, route.name if route is not None else "", upstream)
         if key not in self._chains:
             lives = self._lives_on(listener, route)
@@ -259,7 +263,7 @@ class PluginHost:
         return [self._lives[use] for use in (*self._everywhere, *listener.plugins, *own)]
 
     def _told_by(self, plans: WorkerConfig) -> dict[str, frozenset[str]]:
-        """Return upstream: in which headers plugins say who somebody is, on any way there."""
+        """Map each upstream to the identity headers that plugins set on any route to it."""
         if not any(live.plugin.identity_headers for live in self._lives.values()):
             return {}
         told: dict[str, frozenset[str]] = {}
@@ -282,13 +286,14 @@ class PluginHost:
 
     def on_tick(self, now: float) -> bool:
         """
-        Let go of what ended; try again what was off; measure the next request of each chain.
+        Stop unused plugins, re-enable disabled ones, and sample each chain's next request.
 
-        Returns whether a plugin has started at last: requests pass other chains from now on.
+        Return True if a plugin has started after earlier failures. The caller must then discard any
+        chains that it has cached.
         """
         started = bool(self._broken) and self._start_again(now)
         if self._collects:
-            # Classes and modules are cycles, and a worker's collector is all but idle.
+            # Classes and modules form reference cycles, and a worker rarely collects garbage.
             self._collects = False
             gc.collect()
         if self._retired:
@@ -300,7 +305,7 @@ class PluginHost:
                 if due:
                     chain.arrange(now)
         for live in due:
-            live.well_at = -ERRORS_WITHIN_S  # What answered for it meanwhile was not it.
+            live.well_at = -ERRORS_WITHIN_S  # Ignore successes recorded for its placeholder hook.
             live.plugin.ctx.log.warning("plugin %s (%s) is enabled again", live.name, live.place)
         self._off -= due
         for name in {live.name for live in due}:
@@ -308,7 +313,7 @@ class PluginHost:
         return started
 
     def _start_again(self, now: float) -> bool:
-        """Try those that could not be started; return whether one has."""
+        """Retry the failed starts that are due. Return True if any of them succeeded."""
         due = [use for use, broken in self._broken.items() if broken.due <= now]
         lives = self._lives | {use: self._again(use, self._lives[use]) for use in due}
         if lives == self._lives:
@@ -317,12 +322,14 @@ class PluginHost:
         return True
 
     def _again(self, use: PluginUse, live: LivePlugin) -> LivePlugin:
-        """Try once more to start a plugin; return what stands for it if that is in vain."""
+        """
+        Retry starting a plugin. Return the new instance, or the placeholder `live` on failure.
+        """
         plugin = self._start(use, self._broken[use])
         return live if plugin is live.plugin else self._live(use, plugin)
 
     def let_go(self) -> None:
-        """Stop plugins that no edition has and no request uses any more."""
+        """Stop the plugins that are neither configured nor used by an in-flight request."""
         self._retired = [chain for chain in self._retired if chain.running]
         used = {live for chain in self._retired for live in chain.lives}
         used.update(self._lives.values())
@@ -361,7 +368,7 @@ class PluginHost:
         return self._live(use, plugin)
 
     def _start(self, use: PluginUse, before: _Broken | None = None) -> Plugin[Any]:
-        """Make a plugin and start it. One that fails is stood in for: by who did `before`."""
+        """Create and start a plugin. On failure, return `before` or a new `_Broken` placeholder."""
         code = self._code[use.plugin]
         context = LiveContext(use.plugin, use.place, self, self._rng)
         plugin: Plugin[Any] | None = None
@@ -371,17 +378,17 @@ class PluginHost:
             plugin = cls(configure(cls, json.loads(use.settings)), context)
             guarded(plugin.start, f"plugin {use.plugin}", code.file)
         except (PluginError, *FAILURES) as error:
-            context.stop()  # What it had begun goes on no more.
+            context.stop()  # Cancel any timers and tasks that it has started.
             broken = before or _Broken(None, context)
             broken.reason = error.message if isinstance(error, PluginError) else described(error)
             broken.put_off(began, monotonic())
-            if plugin is not None:  # What only it may say, nobody else says meanwhile.
+            if plugin is not None:  # Keep protecting its headers and cookies while it is broken.
                 broken.identity_headers, broken.private_cookies = (
                     plugin.identity_headers,
                     plugin.private_cookies,
                 )
                 broken.session_headers = plugin.session_headers
-                with suppress(PluginError):  # It may have nothing to let go of yet.
+                with suppress(PluginError):  # `stop` may fail after an incomplete start.
                     guarded(plugin.stop, f"plugin {use.plugin}", code.file)
             return broken
         if before is not None:
@@ -391,7 +398,8 @@ class PluginHost:
     def _live(self, use: PluginUse, plugin: Plugin[Any]) -> LivePlugin:
         code = self._code[use.plugin]
         for each in ("identity_headers", "private_cookies", "session_headers"):
-            if isinstance(getattr(plugin, each), str):  # ("x-user") is one name, not seven letters.
+            # Accept ("x-user") without a comma as one name.
+            if isinstance(getattr(plugin, each), str):
                 setattr(plugin, each, (getattr(plugin, each),))
         live = LivePlugin(
             plugin,
@@ -444,16 +452,16 @@ class PluginHost:
 
 
 class _Broken(Plugin[None]):
-    """Stands for a plugin that could not be started here, though it could where it was checked."""
+    """A placeholder for a plugin that passed validation but failed to start in this worker."""
 
     name = "broken"
     reason = ""
-    took = 0.0  # for its last start, in which nobody was served
-    due = 0.0  # when it is tried again
+    took = 0.0  # seconds for which the last start attempt blocked the worker
+    due = 0.0  # monotonic time of the next attempt
     _pause = 0.0
 
     def put_off(self, began: float, now: float) -> None:
-        """Have it tried again later than the last time, and the later the longer a start takes."""
+        """Schedule the next attempt with exponential backoff, or later if this one was slow."""
         self._pause = min(self._pause * 2 or START_AGAIN_S, START_AGAIN_S_MAX)
         self.took = took = now - began
         self.due = NEVER if took > START_S_MAX else now + max(self._pause, took / START_SHARE_MAX)
