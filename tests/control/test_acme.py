@@ -191,7 +191,7 @@ def test_what_is_no_answer_of_acme_is_told_in_words() -> None:
     """As in the hours in which an authority is being mended."""
     answer = Response()
     answer.status_code, answer.reason = 503, "Service Unavailable"
-    assert in_words(errors.ClientError(answer)) == "it answered 503 Service Unavailable"
+    assert in_words(errors.ClientError(answer)) == "the CA returned 503 Service Unavailable"
 
 
 def test_members_make_the_same_account_of_their_secret() -> None:

@@ -157,7 +157,7 @@ def test_every_kind_of_write_has_its_words() -> None:
         "patch-upstream": "a:1 now has weight 2; c:1 now has weight 4; ",
         "remove-backend": "n removed; ",
         "renew-lease": "lease of c:1 renewed; ",
-        "remove-upstream": "forgotten; ",
+        "remove-upstream": "upstream removed from the registry; ",
     }
     for kind, start in starts.items():
         assert lines[kind].startswith(f"audit: app: {start}")
@@ -166,7 +166,7 @@ def test_every_kind_of_write_has_its_words() -> None:
         "audit: lease expired: app c:1 is suspect (kept after a mass expiry); "
     )
     assert lines["expire-leases"].endswith("by lease")
-    assert lines["move-member"].startswith("audit: c is at 10.0.0.4:9901 now; ")
+    assert lines["move-member"].startswith("audit: member c changed its address to 10.0.0.4:9901; ")
     assert lines["restore"].startswith("audit: restored from a backup: app ")
     assert lines["end-intents"].startswith(
         "audit: temporary change expired: app c:1 now has state active"
@@ -178,8 +178,8 @@ def test_every_kind_of_write_has_its_words() -> None:
     assert "cache purged: tag a or b, path /x, route shop; " in lines["purge-cache"]
     assert lines["move-registry"].startswith("audit: registry migrated to etcd://10.0.0.9; ")
     assert lines["take-lock"].startswith("audit: lock nightly is held by db1 with fencing token ")
-    assert lines["release-lock"].startswith("audit: lock nightly is free; ")
-    assert lines["end-locks"].startswith("audit: lock nightly is free; ")
+    assert lines["release-lock"].startswith("audit: lock nightly was released; ")
+    assert lines["end-locks"].startswith("audit: lock nightly was released; ")
 
 
 OF_ROLLOUTS = {"offer-rollout", "vote-on-rollout", "end-rollout", "expire-rollout"}
@@ -224,7 +224,7 @@ def test_a_level_is_raised() -> None:
 
     line = line_of(Applied(1, 1, registry, True, command, _reply()))
 
-    assert line == "audit: feature level 1; revision 0, by group"
+    assert line == "audit: cluster feature level set to 1; revision 0, by group"
 
 
 def _reply() -> Any:

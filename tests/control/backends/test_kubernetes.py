@@ -154,7 +154,7 @@ async def test_a_service_that_stays_as_it_is_is_told_of_with_each_list(
 
 
 @pytest.mark.parametrize(
-    ("status", "says"), [(401, "token"), (403, "a Role in shop"), (500, "500: because")]
+    ("status", "says"), [(401, "token"), (403, "a Role in namespace shop"), (500, "500: because")]
 )
 async def test_a_refusal_says_what_would_mend_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, status: int, says: str

@@ -81,8 +81,8 @@ def test_two_groups_are_named_and_how_to_wipe_one() -> None:
     decision = decide("a", LISTED, (), answers)
 
     assert isinstance(decision, Wait)
-    assert "b (h2:1) holds g" in decision.why
-    assert "c (h3:1) holds k" in decision.why
+    assert "b (h2:1) is in cluster g" in decision.why
+    assert "c (h3:1) is in cluster k" in decision.why
     assert "remove raft/" in decision.why
 
 

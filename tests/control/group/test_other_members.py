@@ -10,5 +10,5 @@ def test_clocks_that_differ_are_named() -> None:
 
     told = clocks_apart(news, 1_000.0)
 
-    assert "b's is 60 s behind, c's is 3600 s ahead;" in told
+    assert "b is 60 s behind, c is 3600 s ahead;" in told
     assert clocks_apart({"d": news["d"], "old": {}}, 1_000.0) == ""
