@@ -128,7 +128,7 @@ async def test_one_that_is_killed_at_work_is_an_error_once(folder: Folder) -> No
         task = asyncio.ensure_future(parser.parse())
         await asyncio.sleep(0)
         os.kill(pid_of(parser), signal.SIGKILL)
-        with pytest.raises(OurError, match="died: silently"):
+        with pytest.raises(OurError, match="died: no error output"):
             await task
         await parser.parse()
 

@@ -330,7 +330,7 @@ def test_body_slower_than_its_rate_is_given_up(
             sent += 1
         answer = read_all(sock)
         assert answer.startswith(b"HTTP/1.1 408 ")
-        assert b"slower than listener.web.limits.body_rate" in answer
+        assert b"more slowly than listener.web.limits.body_rate" in answer
         assert sent > 3, "as long as the grace lasted"
         met = proxy.reading.refresh().by("lb_limit_rejections_total", "limit")
         assert met == {("body_rate",): 1}

@@ -552,5 +552,5 @@ async def test_no_group_is_founded_after_a_reload_has_named_a_store(
 async def test_a_registry_moves_to_one_place_at_a_time(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(MoveRegistry(by=BY, at=1.0, to="etcd://127.0.0.1:1/a"))
-        with pytest.raises(RefusedError, match="has moved to etcd"):
+        with pytest.raises(RefusedError, match="was migrated to etcd"):
             await move_to(group, "etcd://127.0.0.1:1/b", BY)

@@ -184,5 +184,5 @@ def test_a_damaged_name_is_said(tmp_path: Path) -> None:
     settle_name(tmp_path, "a")
     (tmp_path / "node.json").write_bytes(b"{")
 
-    with pytest.raises(StartError, match=r"node\.json cannot be used"):
+    with pytest.raises(StartError, match=r"cannot load .*node\.json"):
         settle_name(tmp_path, "a")

@@ -150,7 +150,7 @@ async def test_no_certificate_and_old_tls_and_none_at_all(tmp_path: Path) -> Non
         b = Instance(claim_of("b", 2), with_secret())
         async with instances(b):
             for asks, other in ((a, b), (b, a)):
-                with pytest.raises((PeerRefused, PeerUnreachable), match=r"`group\.tls`"):
+                with pytest.raises((PeerRefused, PeerUnreachable), match=r"`cluster\.tls`"):
                     await asks.peers.call(other.address, "who", {}, PATIENCE)
 
 

@@ -92,7 +92,7 @@ def test_what_need_not_be_sure_waits_for_what_must() -> None:
 def test_a_promise_cannot_be_declared_unimportant() -> None:
     storage = new_log(fake_disk(), persist(entry(1), hard=(1, 7, 0)))
 
-    with pytest.raises(AssertionError, match="must be sure"):
+    with pytest.raises(AssertionError, match="must be durable"):
         storage.write([persist(hard=(2, 0, 0), must_sync=False)])
 
 
