@@ -525,7 +525,7 @@ def test_an_encoded_slash_in_front_of_another_method() -> None:
 
 def test_a_method_of_two_routes_for_a_server_that_folds_case() -> None:
     routes = router(to("guarded", path="/v1", methods=("POST",)), to("rest"))
-    with pytest.raises(ClientError, match="write POST"):
+    with pytest.raises(ClientError, match="use POST"):
         ask(routes, "/v1/x", method="post")
     assert name(ask(routes, "/v1/x", method="patch")) == "rest"  # Both are the other one's.
 
@@ -535,7 +535,7 @@ def test_what_proves_who_asks_is_not_told() -> None:
     proof = "of-the-cdn-0123456789"
     routes = router(to("a", headers=(("x-origin", proof),)))
     for shown, says in (([], "x-origin is ***, not none"), ([proof], "x-origin: ***")):
-        reasons = routes.explain("http", "a", "/", "GET", lambda _, shown=shown: shown)  # type: ignore[misc]
+        reasons = routes.explain(("http"), "a", "/", "GET", lambda _, shown=shown: shown)  # type: ignore[misc]
         assert reasons[0].why.endswith(says)
 
 

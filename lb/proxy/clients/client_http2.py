@@ -475,7 +475,7 @@ class Http2Connection(Http2Socket):
         name = host.decode("ascii").lower().partition(":")[0]
         if transport is not None and tls is not None and tls.misdirects(transport, name):
             raise ClientError(
-                421, "this connection was established for a different hostname"
+                421, "this connection is for a different hostname"
             )  # RFC 9110 15.5.20
         self._host = host
 
