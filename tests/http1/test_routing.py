@@ -534,7 +534,7 @@ def test_what_proves_who_asks_is_not_told() -> None:
     """Whoever may read may ask for an explanation."""
     proof = "of-the-cdn-0123456789"
     routes = router(to("a", headers=(("x-origin", proof),)))
-    for shown, says in (([], "x-origin is ***, not none"), ([proof], "x-origin: ***")):
+    for shown, says in (([], "x-origin to be ***, not none"), ([proof], "x-origin: ***")):
         reasons = routes.explain(("http"), "a", "/", "GET", lambda _, shown=shown: shown)  # type: ignore[misc]
         assert reasons[0].why.endswith(says)
 

@@ -474,9 +474,7 @@ class Http2Connection(Http2Socket):
         tls = self.server.tls_of(self.listener)
         name = host.decode("ascii").lower().partition(":")[0]
         if transport is not None and tls is not None and tls.misdirects(transport, name):
-            raise ClientError(
-                421, "this connection is for a different hostname"
-            )  # RFC 9110 15.5.20
+            raise ClientError(421, "this connection is for another hostname")  # RFC 9110 15.5.20
         self._host = host
 
     def response_fields(self, head: ResponseHead) -> tuple[Fields, int]:

@@ -66,7 +66,7 @@ def test_a_store_that_went_back_is_not_followed(tmp_path: Path) -> None:
             until(lambda desk=desk: "went back to revision" in detail(desk), "it is noticed")  # type: ignore[misc]
             assert weight(desk) == 5
             assert desk.ask("PATCH", FIRST, {"weight": 6}).code == "no-quorum"
-            assert "choose a different path in the store" in detail(desk)
+            assert "set cluster.store to a new path" in detail(desk)
         for desk in (a, b):
             desk.go_by(f"{server.url}/two")
             until(lambda desk=desk: write(desk, 6) == 200, "it goes on with what it has")  # type: ignore[misc]
