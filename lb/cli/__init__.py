@@ -1,8 +1,8 @@
-"""The command `lb`: words to calls.
+"""
+The `lb` command-line interface.
 
-`tree` names all commands and loads only the one that is asked for, so that `lb status` is not
-slowed by what `lb check` needs. Commands that talk to an instance use `client`; what they print
-goes through `output`.
+`tree` lists all commands and imports only the one that is run, so that `lb status` does not pay for
+the imports of `lb check`. Commands call the admin API through `client` and print through `output`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from lb.cli.tree import lb
 
 
 def main() -> None:
-    """Run `lb` with the words on the command line, and exit as the contract says."""
-    # Whoever starts us may have it ignored, and then nobody learns how a child ended.
+    """Run `lb` with the process's arguments, and exit with the command's exit code."""
+    # The parent may have left SIGCHLD ignored, which would discard our children's exit statuses.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     lb(prog_name="lb")

@@ -1,4 +1,4 @@
-"""`python -m lb.cli` is `lb`, where no script is installed."""
+"""Entry point for `python -m lb.cli`, which is equivalent to the `lb` script."""
 
 from __future__ import annotations
 

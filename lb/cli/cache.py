@@ -1,4 +1,4 @@
-"""`lb cache`: void what was kept, on all instances."""
+"""`lb cache`: purge cached responses on all instances."""
 
 from __future__ import annotations
 
@@ -76,4 +76,4 @@ def purge(tag: tuple[str, ...], host: str | None, path: str | None, route: str |
     written = write("POST", "/v1/cache/purges", said)
     tell(written, f"purged: {words}")
     if written.plain.get("behind") or written.plain.get("unreachable"):
-        click.get_current_context().exit(1)  # A script is not to go on as if all had.
+        click.get_current_context().exit(1)  # Scripts must notice an incomplete purge.

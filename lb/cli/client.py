@@ -1,7 +1,8 @@
-"""Talking to an instance's admin API: which one, over what, and what its answers mean here.
+"""
+The CLI's admin API client: finds the instance, sends requests and maps errors to exit codes.
 
-By `plain_http`: this must start quickly. Not here: retries by ourselves. Every write is safe
-to repeat, and the person or script that repeats it should know.
+It uses `plain_http` to keep startup fast. It never retries automatically: writes are safe to
+repeat, but the user or script should know when that happens.
 """
 
 from __future__ import annotations
@@ -29,26 +30,27 @@ if TYPE_CHECKING:
     import ssl
     from http.client import HTTPResponse
 
-HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}  # Of a write's options.
-SECONDS_MAX = 15.0  # For one answer; a reload takes 5 at most, a write without quorum as long.
+# Write options that are sent as headers.
+HEADERS = {"if_match": "If-Match", "idempotency_key": "Idempotency-Key"}
+SECONDS_MAX = 15.0  # Response timeout. A reload, or a write without a quorum, takes up to 5 s.
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 TOKEN_BYTES_MAX = 4096
 
-Query = Mapping[str, object]  # What is false, empty or None stays unsaid.
+Query = Mapping[str, object]  # False, empty and None values are omitted.
 
 
 class UnreachableError(OperatorError):
-    """The instance does not answer, or not to us."""
+    """The instance cannot be reached, or does not accept this client."""
 
     exit_status = ExitCode.UNREACHABLE
 
 
 class ProblemError(OperatorError):
-    """The instance said no, with an RFC 9457 problem; `exit_status` is what that means."""
+    """An RFC 9457 problem response from the admin API, with the matching `exit_status`."""
 
     def __init__(self, status: int, problem: dict[str, Any]) -> None:
         detail = printable(str(problem.get("detail") or f"the admin API returned status {status}"))
-        # Only errors of a config have lines.
+        # Only config errors have the multi-line `text` field.
         super().__init__(problem.get("text") or detail, printable(str(problem.get("hint") or "")))
         self.status = status
         self.problem = problem
@@ -59,13 +61,17 @@ class ProblemError(OperatorError):
 
 
 class UnknownOutcomeError(OperatorError):
-    """A write was sent, and nobody told what became of it."""
+    """A write was sent but got no response, so it may or may not have been applied."""
 
     exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
 class Said(dict[str, Any]):
-    """What an instance said. Where it lacks what we ask for, it is of another version, or none."""
+    """
+    A JSON response object in which a missing key raises UnreachableError.
+
+    A missing key means that the server runs another version, or is not Accord.
+    """
 
     address = ""
 
@@ -79,7 +85,7 @@ class Said(dict[str, Any]):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A good answer of the admin API."""
+    """A successful admin API response: its status and parsed JSON body."""
 
     status: int
     plain: Any
@@ -105,17 +111,18 @@ def exit_status_of(status: int) -> ExitCode:
 @dataclass(frozen=True, slots=True)
 class Admin:
     """
-    One instance's admin API. `address` is `host:port` or `unix:/path`.
+    A client for one instance's admin API. `address` is `host:port` or `unix:/path`.
 
-    Over TLS it is believed by `ca`, $LB_CA, or the system's authorities. Where our own config file
-    names it, `own_cert` is the certificate that it must show, whatever names are in that.
+    With TLS, the server is verified against `ca`, $LB_CA or the system's CAs. If the address comes
+    from the local config file, `own_cert` pins the server's certificate, and host names are not
+    checked.
     """
 
     address: str
     secure: bool = False
     own_cert: str = ""
     ca: str = ""
-    base: str = ""  # The path below which a proxy has it.
+    base: str = ""  # Path prefix, if the API is behind a proxy.
 
     def get(self, path: str, **query: object) -> Answer:
         return self.ask("GET", path, query=query)
@@ -130,7 +137,15 @@ class Admin:
         headers: dict[str, str] | None = None,
         seconds: float = SECONDS_MAX,
     ) -> Answer:
-        """Send one request; an answer that is an error is raised as what it means."""
+        """
+        Send one request and return the response. `seconds` is the socket timeout.
+
+        Raises:
+            ProblemError: The response has an error status.
+            UnreachableError: The connection failed, a GET got no response, or the server is not
+                Accord.
+            UnknownOutcomeError: A write was sent but got no response.
+        """
         target = _target(path, query or {})
         status, plain = self._exchange(method, target, body, headers or {}, seconds)
         if status >= 400:
@@ -139,9 +154,9 @@ class Admin:
         return Answer(status, plain)
 
     def readiness(self, seconds: float = SECONDS_MAX) -> tuple[bool, str]:
-        """Whether the instance is ready, and if not, why."""
+        """Return whether the instance is ready and, if not, the reason."""
         status, plain = self._exchange("GET", "/readyz", None, {}, seconds)
-        if status in (401, 403, 429):  # Waiting for that to change would be in vain.
+        if status in (401, 403, 429):  # Waiting would not fix an access error.
             raise ProblemError(status, plain if isinstance(plain, dict) else {})
         reason = plain.get("reason", "") if isinstance(plain, dict) else ""
         return status == 200, str(reason)
@@ -150,7 +165,7 @@ class Admin:
     def stream(
         self, path: str, query: Query, headers: dict[str, str], silence: float
     ) -> Iterator[HTTPResponse]:
-        """Open an answer that goes on and on; `silence` is how long nothing may come."""
+        """Open an event stream. `silence` is the read timeout, in seconds."""
         from http.client import HTTPConnection, HTTPException  # noqa: PLC0415 - see `plain_http`
 
         sent = {**_headers(), "Accept": "text/event-stream", **headers}
@@ -201,7 +216,7 @@ class Admin:
         if status >= 400:
             return status, plain
         if not isinstance(plain, dict):
-            raise _not_ours(self.address)  # A redirect to a login, for one.
+            raise _not_ours(self.address)  # For example, a redirect to a login page.
         said = Said(plain)
         said.address = self.address
         return status, said
@@ -212,7 +227,7 @@ class Admin:
     def _connected(self, seconds: float) -> socket.socket:
         context = None
         if self.secure:
-            # $LB_CA is for instances elsewhere: of our own we know the very certificate.
+            # $LB_CA is for remote instances; the local instance's certificate is pinned.
             ca = self.ca or ("" if self.own_cert else os.environ.get("LB_CA", ""))
             context = tls_context(self.own_cert, ca)
         try:
@@ -221,13 +236,13 @@ class Admin:
             raise self._nobody(error) from None
 
     def _nobody(self, error: OSError | UnicodeError) -> UnreachableError:
-        """Say why no connection came about."""
-        if isinstance(error, UnicodeError):  # By IDNA, to which each name is put.
+        """Convert a connection failure to an error with a hint."""
+        if isinstance(error, UnicodeError):  # Raised by the IDNA encoding of the host name.
             return UnreachableError(
                 f"the host name in {self.address} is invalid",
                 "each dot-separated part of a host name must have 1 to 63 characters",
             )
-        if verify_message := getattr(error, "verify_message", ""):  # TLS's, which few load.
+        if verify_message := getattr(error, "verify_message", ""):  # Avoids importing `ssl`.
             return UnreachableError(
                 f"cannot verify the certificate of {self.address}: {verify_message}",
                 "set $LB_CA to the CA certificate file, and use a host name that the certificate"
@@ -246,10 +261,10 @@ class Admin:
 
     def _knock(self, connection: HttpConnection, headers: dict[str, str]) -> None:
         """
-        See that we are let in, before anything is written.
+        Check with a GET that the server accepts this connection, before sending a write.
 
-        By TLS 1.3 a client learns only from the first answer whether its certificate will do,
-        and of a write that had no answer nobody could say what became of it.
+        In TLS 1.3, a client learns that its certificate was rejected only when it first reads. If
+        that happened on a write, the outcome would have to be reported as unknown.
         """
         try:
             connection.ask("GET", f"{self.base}/livez", headers, b"", ANSWER_BYTES_MAX)
@@ -264,7 +279,7 @@ class Admin:
                 hint = "if a client certificate is required, set $LB_CERT and $LB_KEY"
             elif not isinstance(error, TimeoutError):
                 hint = "if the admin API uses TLS, put https:// before its address"
-            else:  # The supervisor holds its socket, whatever becomes of the controller.
+            else:  # The supervisor keeps the socket open even if the controller is down.
                 hint = (
                     "the controller process is stuck or restarting, but the workers may still be"
                     " serving traffic; check the instance's log"
@@ -283,7 +298,7 @@ def _target(path: str, query: Query) -> str:
 
 
 def _headers() -> dict[str, str]:
-    """Return what every request says of us."""
+    """Return the headers for every request: User-Agent and, if there is a token, Authorization."""
     token = _token()
     return {
         "User-Agent": f"lb/{__version__}",
@@ -292,7 +307,7 @@ def _headers() -> dict[str, str]:
 
 
 def tls_context(own_cert: str, ca: str) -> ssl.SSLContext:
-    """Return by whom an instance is believed over TLS, and what we show it."""
+    """Return the client TLS context, with the trusted CAs and any client certificate."""
     import ssl  # noqa: PLC0415 - see `plain_http`
 
     from lb.pem import new_context  # noqa: PLC0415
@@ -300,13 +315,13 @@ def tls_context(own_cert: str, ca: str) -> ssl.SSLContext:
     try:
         context = new_context(ssl.PROTOCOL_TLS_CLIENT)
         if own_cert and not ca:
-            read_named(own_cert, 0)  # OpenSSL would wait for a pipe that a config names.
+            read_named(own_cert, 0)  # OpenSSL would block if the path were a named pipe.
         if ca or own_cert:
             context.load_verify_locations(ca or own_cert)
         else:
             context.load_default_certs()
         if own_cert and not ca:
-            # This very certificate, by whomever it was signed: its names say nothing more.
+            # Pin this exact certificate, regardless of its issuer and host names.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             context.check_hostname = False
         if cert := os.environ.get("LB_CERT", ""):
@@ -333,7 +348,7 @@ def _not_ours(address: str) -> UnreachableError:
 
 
 def _token() -> str:
-    """Return the token; nothing of it is ever shown, as terminals and CI keep what they print."""
+    """Return the API token, or "". Errors never quote it, because terminals and CI keep logs."""
     source, token = "$LB_TOKEN", os.environ.get("LB_TOKEN", "").strip()
     if not token:
         source, token = "the file named by $LB_TOKEN_FILE", _token_of_file()
@@ -356,11 +371,11 @@ def _token_of_file() -> str:
         raise UnreachableError(f"cannot read $LB_TOKEN_FILE: {error}") from None
 
 
-# Which instance
+# Selecting the instance
 
 
 def find_admin(given: str | None = None, config: str | None = None) -> Admin:
-    """Return the instance that is meant: by option, environment, config file or default."""
+    """Return the admin API from `--admin`, $LB_ADMIN, the config file or the default, in order."""
     if chosen := given or said("admin") or os.environ.get("LB_ADMIN"):
         return admin_at(chosen)
     named = named_by_config(config or said("config")) or Named(DEFAULT_ADMIN)
@@ -371,7 +386,7 @@ def find_admin(given: str | None = None, config: str | None = None) -> Admin:
 
 
 def admin_at(text: str) -> Admin:
-    """Return the instance that an option or the environment names."""
+    """Return a client for an address from `--admin` or $LB_ADMIN."""
     secure = text.startswith("https://")
     base = ""
     if not text.startswith("unix:"):
@@ -382,14 +397,14 @@ def admin_at(text: str) -> Admin:
 
 
 def admin_address(text: str) -> str:
-    """Read a URL, an address or a unix socket's path as `host:port` or `unix:/path`."""
+    """Normalize a URL, address or Unix socket address to `host:port` or `unix:/path`."""
     if text.startswith("unix:"):
         path = "/" + text.removeprefix("unix:").lstrip("/")
         return f"unix:{path}"
     if "://" in text:
         try:
             parts = urlsplit(text)
-        except ValueError:  # Half a pair of brackets.
+        except ValueError:  # Unbalanced IPv6 brackets.
             parts = urlsplit("")
         if parts.scheme not in ("http", "https"):
             raise UsageError(
@@ -414,7 +429,7 @@ def write(
     seconds: float = SECONDS_MAX,
     **more: object,
 ) -> Answer:
-    """Have the instance that is meant do something, as the options say that go with a write."""
+    """Send a write to the selected instance, adding the current command's `query` options."""
     query = {**click.get_current_context().meta.get(QUERY, {}), **more}
     named = {header: value for name, header in HEADERS.items() if (value := query.pop(name, None))}
     instance = find_admin()
@@ -424,5 +439,5 @@ def write(
 
 
 def path_of(*words: str) -> str:
-    """Join path segments, each percent-encoded whole."""
+    """Join path segments, percent-encoding each one, including any slashes in it."""
     return "/" + "/".join(quote(word, safe=":", errors="surrogateescape") for word in words)

@@ -1,4 +1,4 @@
-"""`lb client`: who asks most now, and who is kept out for a while, on all instances."""
+"""`lb client`: list the busiest clients, and block or unblock clients on all instances."""
 
 from __future__ import annotations
 

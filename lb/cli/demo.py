@@ -1,10 +1,10 @@
 """
-`lb demo`: toy backends, an instance in front of them or a group of three, a trickle of load.
+`lb demo`: sample backends behind one instance or a cluster of three, with light traffic.
 
-The process that a person started keeps everything else: it starts toys and instances, starts
-a killed one again, sends a trickle through each instance, and says what to try and who leads.
-Instances are in process groups of their own, so that Ctrl-C is for the keeper alone; should it
-be killed itself, the kernel tells them to stop (PR_SET_PDEATHSIG), and toys end with their input.
+The main process (`Keeper`) starts the backends and instances, restarts any that are killed, sends
+requests through each instance, and prints suggestions and leader changes. The children have their
+own process groups, so Ctrl-C reaches only the main process. If that process is killed, instances
+get SIGTERM through PR_SET_PDEATHSIG, and backends exit when their stdin closes.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from lb import supervisor
 from lb.errors import StartError
 from lb.supervisor.children import environment
 
-LETTERS = "abc"  # Toys that the file names,
-SPARE = "d"  # and one that waits to be added to a group's upstream.
+LETTERS = "abc"  # The backends in the config file.
+SPARE = "d"  # An extra backend that the user can add in the cluster demo.
 MEMBERS = "abc"
-REST_SECONDS = 8.0  # What was killed stays down so long: enough to watch what happens.
-LOOK_SECONDS = 0.05  # Between two looks whether it is time to say what to try.
+REST_SECONDS = 8.0  # Restart delay, long enough to observe the failure.
+LOOK_SECONDS = 0.05  # Polling interval until the demo is ready.
 START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 10.0
 TRICKLE_SECONDS = 0.25
@@ -118,7 +118,7 @@ GROUP_ADVICE = """
 
 @dataclass(frozen=True, slots=True)
 class DemoInstance:
-    """An instance's name and ports; one alone has no port for others."""
+    """An instance's name and ports. `peer` is 0 for a standalone instance."""
 
     name: str
     proxy: int
@@ -127,7 +127,11 @@ class DemoInstance:
 
 
 def run(proxy: int, admin: int, first_toy: int, *, group: bool) -> int:
-    """Run the demo until it is stopped. A group has three ports from `proxy` and `admin` on."""
+    """
+    Run the demo until it is stopped, and return the exit status.
+
+    With `group`, the cluster uses three consecutive ports from `proxy` and three from `admin`.
+    """
     names = MEMBERS if group else ["demo"]
     fixed = {first + index for first in (proxy, admin) for index in range(len(names))}
     if len(fixed) < 2 * len(names) or max(fixed) > 65535:
@@ -148,13 +152,13 @@ def run(proxy: int, admin: int, first_toy: int, *, group: bool) -> int:
         write_files(folder, places, toys)
         return asyncio.run(Keeper(folder, places, toys).main())
     except KeyboardInterrupt:
-        return 0  # Before the keeper listened for it.
+        return 0  # Ctrl-C arrived before the signal handlers were installed.
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def refuse_taken(places: Sequence[DemoInstance], command: str) -> None:
-    """Say at once that a port is taken, and by whom where it is one of us. StartError."""
+    """Raise StartError if a port is in use, with a specific message if Accord is using it."""
     away = 100 if max(places[-1].proxy, places[-1].admin) < 65_000 else -100
     others = f"{command} --port {places[0].proxy + away} --admin-port {places[0].admin + away}"
     for place in places:
@@ -174,7 +178,7 @@ def refuse_taken(places: Sequence[DemoInstance], command: str) -> None:
 
 
 def write_files(folder: str, places: Sequence[DemoInstance], toys: dict[str, int]) -> None:
-    """Write each instance's config file, and the secret of a group."""
+    """Write each instance's config file and the cluster secret."""
     secret = Path(folder, "secret")
     secret.touch(0o600)
     secret.write_text(secrets.token_hex(32) + "\n", encoding="ascii")
@@ -186,7 +190,7 @@ def write_files(folder: str, places: Sequence[DemoInstance], toys: dict[str, int
 def config_text(
     folder: str, own: DemoInstance, places: Sequence[DemoInstance], toys: dict[str, int]
 ) -> str:
-    """Return one instance's config file."""
+    """Return the text of one instance's config file."""
     members = ", ".join(f'{each.name} = "127.0.0.1:{each.peer}"' for each in places)
     return CONFIG.format(
         name=own.name,
@@ -202,7 +206,9 @@ def config_text(
 
 
 def free_ports(first: int, count: int, taken: set[int]) -> tuple[int, ...]:
-    """Return ports from `first` on that nobody uses. Below those that the kernel gives out."""
+    """
+    Return `count` free ports from `first` upwards, rather than ephemeral ones from the kernel.
+    """
     found: list[int] = []
     for port in range(first, min(first + PORTS_TRIED_MAX, 65536)):
         if port not in taken and _is_free(port):
@@ -226,7 +232,7 @@ def _is_free(port: int) -> bool:
 
 
 class Keeper:
-    """Keeps toys and instances alive until a signal comes, and tells what happens."""
+    """Supervises the demo's backends and instances, and prints what happens to them."""
 
     def __init__(self, folder: str, places: Sequence[DemoInstance], toys: dict[str, int]) -> None:
         self._folder = folder
@@ -239,7 +245,7 @@ class Keeper:
         self._failed = 0
 
     async def main(self) -> int:
-        """Run until SIGINT or SIGTERM, or until an instance cannot even start."""
+        """Run until SIGINT, SIGTERM or an instance failure, and return the exit status."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._stop.set)
@@ -280,7 +286,9 @@ class Keeper:
         running: dict[str, Process],
         start: Callable[[str], Awaitable[Process]],
     ) -> None:
-        """Start something again when it ends; an instance that cannot start ends the demo."""
+        """
+        Restart a process whenever it exits. An instance that exits with an error ends the demo.
+        """
         while True:
             status = await running[name].wait()
             if status > 0 and running is self._instances:
@@ -298,7 +306,7 @@ class Keeper:
             await asyncio.sleep(TRICKLE_SECONDS)
 
     async def _watch(self) -> None:
-        """Say what to try once there is a leader and all serve, and after that who leads."""
+        """Print suggestions once all instances are serving, and then report leader changes."""
         loop = asyncio.get_running_loop()
         started, greeted = loop.time(), False
         while True:
@@ -319,7 +327,11 @@ class Keeper:
             await asyncio.sleep(WATCH_SECONDS if greeted else LOOK_SECONDS)
 
     async def _agreed_leader(self, voters: int) -> str:
-        """Return whom most call their leader, and nobody another, who know so many voters."""
+        """
+        Return the leader that a majority reports, or "" if there is none or they disagree.
+
+        Every reporting instance must also know at least `voters` voters.
+        """
         said = [each for place in self._places.values() if (each := await _group_at(place))]
         leaders = {str(each["leader"]) for each in said}
         formed = all(
@@ -362,7 +374,7 @@ class Keeper:
 
 
 async def _group_at(place: DemoInstance) -> dict[str, Any] | None:
-    """Return what an instance says of its group, or None where it does not answer or know."""
+    """Return an instance's cluster status, or None if it is unreachable or knows no leader."""
     body = await answer_of(place.admin, "/v1/cluster")
     try:
         plain = json.loads(body or b"{}")
@@ -372,7 +384,7 @@ async def _group_at(place: DemoInstance) -> dict[str, Any] | None:
 
 
 async def _start(*words: str, stdin: int) -> Process:
-    """Start a module of ours, where Ctrl-C does not reach it."""
+    """Run `python -m` with `words` in a new process group, which Ctrl-C does not reach."""
     return await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", *words),
         stdin=stdin,
@@ -394,7 +406,7 @@ async def _end(process: Process) -> None:
 
 
 def lb_command() -> str:
-    """Return the word that runs this very `lb` from the folder that the demo was started in."""
+    """Return the shell command that runs this installation of `lb` from the current directory."""
     script = Path(sys.executable).with_name("lb")
     found = shutil.which("lb")
     if found is not None and script.exists() and os.path.samefile(found, script):
@@ -406,12 +418,12 @@ def lb_command() -> str:
 
 
 def say(line: str) -> None:
-    """Tell the person what happens."""
+    """Print a progress message to stderr."""
     print(f"demo: {line}", file=sys.stderr, flush=True)
 
 
 async def answer_of(port: int, path: str = "/") -> bytes | None:
-    """Return the body of a good answer to one GET, or None where there is none."""
+    """Send a GET to a loopback port. Return the body of a 200 response, or else None."""
     try:
         async with asyncio.timeout(ANSWER_SECONDS_MAX):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -427,11 +439,11 @@ async def answer_of(port: int, path: str = "/") -> bytes | None:
 
 
 def serve(path: str) -> int:
-    """Be one instance, until whoever started us is gone."""
+    """Run one instance, which stops when its parent process exits."""
     keeper = os.getppid()
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     if os.getppid() != keeper:
-        return 0  # It ended before prctl: no signal will come.
+        return 0  # The parent exited before prctl, so no signal will arrive.
     # The demo watches this process, so it stays through upgrades.
     return supervisor.run(path, stays=True)
 

@@ -1,4 +1,4 @@
-"""`lb events`: what changes in the registry, as it changes."""
+"""`lb events`: list recent changes, or follow the registry's event stream."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from lb.cli.stream import StreamedEvent, StreamEndedError, events_of
 from lb.cli.units import DURATION
 from lb.printable import as_json
 
-SILENCE_SECONDS_MAX = 60.0  # The server has something to say more often, if only a bookmark.
-AGAIN_SECONDS = (0.2, 1.0, 2.0, 5.0)  # Between tries to go on after a stream has ended.
-FORGOTTEN_SECONDS = 86_400.0  # Who takes a backend out for longer says so, with --for.
+SILENCE_SECONDS_MAX = 60.0  # Read timeout. The server sends bookmarks more often than this.
+AGAIN_SECONDS = (0.2, 1.0, 2.0, 5.0)  # Reconnection backoff.
+FORGOTTEN_SECONDS = 86_400.0  # Flag states older than this that were set without --for.
 CHANGES_MAX = 10_000
 CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events are revisions.
 
@@ -72,17 +72,17 @@ def _show_changes(instance: Admin, since: float | None) -> None:
 
 
 def now() -> float:
-    """Return the time of day, as changes have it."""
+    """Return the Unix time, the clock that change timestamps use."""
     return datetime.now(UTC).timestamp()
 
 
 def told_of(change: dict[str, Any]) -> str:
-    """Say what one change was, and whose."""
+    """Format a change and its author."""
     return f"{change['text']}  {whose(change['by'] or {})}".rstrip()
 
 
 def _follow(instance: Admin, first: int | None) -> None:
-    """Print events for ever; one that was printed is not asked for again."""
+    """Print events indefinitely, reconnecting as needed without repeating any."""
     place = Cursor(first)
     tries = 0
     while True:
@@ -95,7 +95,7 @@ def _follow(instance: Admin, first: int | None) -> None:
 
 
 def _until_it_ends(instance: Admin, place: Cursor) -> str:
-    """Print one stream's events; return why it ended, where another may go on."""
+    """Print one connection's events. Return why it ended, or raise if a retry is pointless."""
     try:
         for event in _stream(instance, place):
             print_event(event)
@@ -103,7 +103,7 @@ def _until_it_ends(instance: Admin, place: Cursor) -> str:
         return f"the stream ended: {error}"
     except UnreachableError as error:
         if place.next is None:
-            raise  # There was no stream yet: more likely a wrong address than an outage.
+            raise  # On the first connection, a wrong address is more likely than an outage.
         return error.message
     except ProblemError as error:
         if error.status != 503:
@@ -113,7 +113,7 @@ def _until_it_ends(instance: Admin, place: Cursor) -> str:
 
 
 def _show(instance: Admin, first: int) -> None:
-    """Print what is remembered, up to the revision that is the newest now."""
+    """Print the retained events from revision `first` up to the current revision."""
     newest, place = newest_revision(instance), Cursor(first)
     if place.is_past(newest):
         return
@@ -132,30 +132,32 @@ def _show(instance: Admin, first: int) -> None:
 
 
 class Cursor:
-    """How far a reader is: `next` is the first revision that it has not seen, None any to come."""
+    """
+    A position in the stream. `next` is the first unseen revision, or None for new events only.
+    """
 
     def __init__(self, first: int | None) -> None:
         self.next = first
-        self.last: int | None = None  # What Last-Event-ID says, once there was one.
+        self.last: int | None = None  # The value for Last-Event-ID, once known.
 
     def note(self, event: StreamedEvent) -> None:
-        """Take from an event how far all has been seen."""
+        """Advance the position past `event`."""
         if event.kind == CREATED and self.next is None:
             self.next = event.plain.get("from")
         elif event.number is not None:
             self.next, self.last = event.number + 1, event.number
 
     def is_past(self, revision: int) -> bool:
-        """Whether all up to a revision has been seen."""
+        """Return whether all revisions up to and including `revision` have been seen."""
         return self.next is not None and self.next > revision
 
     def in_words(self) -> str:
-        """Say where it goes on."""
+        """Describe the resume position, for the reconnection message."""
         return "" if self.next is None else f" from revision {self.next}"
 
 
 def _stream(instance: Admin, place: Cursor) -> Iterator[StreamedEvent]:
-    """Yield one connection's revisions, and keep the place."""
+    """Yield one connection's revision events, advancing `place`."""
     headers = {} if place.last is None else {"Last-Event-ID": str(place.last)}
     query = {"from": None if place.next is None else str(place.next)}
     with instance.stream("/v1/events", query, headers, SILENCE_SECONDS_MAX) as response:
@@ -169,12 +171,12 @@ def _stream(instance: Admin, place: Cursor) -> Iterator[StreamedEvent]:
 
 
 def newest_revision(instance: Admin) -> int:
-    """Return the revision that the instance is at."""
+    """Return the instance's current registry revision."""
     return int(instance.get("/v1/status").plain["cluster"]["revision"])
 
 
 def print_event(event: StreamedEvent) -> None:
-    """Print one event: an object, or a line for each thing that it changed."""
+    """Print an event as one JSON object, or as one line per change."""
     if wants_json():
         put(as_json(event.plain))
         return
@@ -183,7 +185,7 @@ def print_event(event: StreamedEvent) -> None:
 
 
 def lines_of(event: StreamedEvent) -> Iterator[str]:
-    """Yield an event in words."""
+    """Yield the text lines for an event."""
     plain = event.plain
     at = plain.get("at")
     when = utc_time(at) if at else "-"
@@ -211,7 +213,7 @@ def _lock(plain: dict[str, Any]) -> str:
 
 
 def _kind(plain: dict[str, Any]) -> str:
-    """Say what an event is about that changed no backend: a split, a client, a purge, a member."""
+    """Describe an event that changed no backend or lock, such as a split, block or purge."""
     if "shares" in plain:
         shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in plain["shares"].items())
         return f"route {plain['route']} is split {shares or 'as in the config file'}"
@@ -234,7 +236,7 @@ def _field(name: str, value: Any) -> str:
 
 
 def intent_of(backend: dict[str, Any]) -> str:
-    """Say what somebody wants of a backend, since and until when, and why."""
+    """Describe a backend's administrative state: its age, author, note and expiry."""
     if not (changed := backend.get("changed")):
         return str(backend["state"])
     age = now() - changed["at"]
@@ -245,7 +247,7 @@ def intent_of(backend: dict[str, Any]) -> str:
 
 
 def whose(by: dict[str, Any]) -> str:
-    """Return who made a write, in words: `(ops through a: more load)`."""
+    """Format the author of a write, for example `(ops via a: more load)`."""
     who = by.get("token") or by.get("source") or ""
     through = f" via {by['member']}" if by.get("member") else ""
     note = f": {by['note']}" if by.get("note") else ""

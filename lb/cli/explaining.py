@@ -1,4 +1,4 @@
-"""`lb explain`: why a request goes where it goes, or went where it went."""
+"""`lb explain`: show how a request would be routed, or how a recent one was handled."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def _print_exchange(plain: dict[str, Any]) -> None:
 
 
 def _of_cache(worker: dict[str, Any]) -> str:
-    """Say whether a worker has the answer, or why not."""
+    """Describe a worker's cached response, or why it has none."""
     for each in worker["kept"]:
         left = each["left_s"]
         rest = (

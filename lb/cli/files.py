@@ -1,4 +1,4 @@
-"""Commands about config files: `init`, `check` and `config`."""
+"""Config file commands: `init`, `check` and `config`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from lb.errors import ExitCode, OperatorError
 
 
 class ExistsError(OperatorError):
-    """`lb init` never writes over a file."""
+    """The file exists, and `lb init` never overwrites a file."""
 
 
 @click.command()
@@ -104,9 +104,9 @@ def check(ctx: click.Context, config: str | None, place: str | None, file: str |
 
 def _judge_as_service(path: str, config: Config) -> list[str]:
     """
-    Have what root may read, and the service may not, be the error that it is going to be.
+    Load the config again as the service user, who may be unable to read files that root can.
 
-    Files that routes serve are only warned of: return these warnings.
+    Return warnings for unreadable static files. Raise ConfigErrors for other unreadable files.
     """
     from lb.cli.service_user import service_user  # noqa: PLC0415 - only root needs it
 
@@ -123,7 +123,7 @@ def _judge_as_service(path: str, config: Config) -> list[str]:
         if found := [each for each in error.problems if not each.message.startswith(lent)]:
             raise ConfigErrors(found) from None
     except PermissionError:
-        pass  # Root of a container may not be allowed to be anybody else.
+        pass  # In a container, root may not be allowed to switch users.
     return warnings
 
 
@@ -179,7 +179,7 @@ def diff() -> None:
     plain = in_force["config"]
     live = live_differences(loaded.config, instance.get("/v1/upstreams").plain["upstreams"])
     running, wanted = (
-        Config.model_validate(each, context=HIDDEN_TOO)  # Its secrets are not shown to anyone.
+        Config.model_validate(each, context=HIDDEN_TOO)  # The API returns secrets redacted.
         for each in (plain, loaded.config.model_dump(mode="json"))
     )
     changes = compare(running, wanted)

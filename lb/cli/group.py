@@ -1,4 +1,4 @@
-"""`lb cluster`: who the members are, how the group is, and what is to be done about it."""
+"""`lb cluster`: cluster status, membership changes and recovery."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from lb.cli.options import admin_options, note_option, output_option, query, yes
 from lb.cli.output import answer, colour, confirm, print_table, put, span
 from lb.cli.tree import LazyGroup
 
-GROUP_SECONDS_MAX = 30.0  # For an answer that waits for others: to be caught up, to be elected.
+GROUP_SECONDS_MAX = 30.0  # Timeout for operations that wait for catch-up or an election.
 HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")
-HASH_SHOWN = 8  # Letters of a config's hash: enough to see which ones differ.
+HASH_SHOWN = 8  # Characters of a config hash to show; enough to tell configs apart.
 
 
 class GroupCommands(LazyGroup):
-    """`lb cluster`."""
+    """The lazily loaded subcommands of `lb cluster`."""
 
     PLACES: ClassVar[dict[str, tuple[str, str]]] = {
         "status": ("group:status", "Show the cluster's health, leader and members."),
@@ -256,7 +256,7 @@ def renumber() -> None:
 
 
 def is_well(plain: dict[str, Any]) -> bool:
-    """Whether nothing has to be done about a group."""
+    """Return whether a cluster status needs no attention."""
     fine = plain["state"] in ("ok", "alone") and not plain.get("detail")
     return bool(fine and plain.get("quorum", True))
 
@@ -298,5 +298,5 @@ def _named(names: list[str]) -> str:
 
 
 def _act(method: str, path: str, body: dict[str, Any] | None = None) -> Any:
-    """Have the group do something, and return what it says of that."""
+    """Send a cluster operation with the longer timeout, and return the response body."""
     return write(method, path, body, seconds=GROUP_SECONDS_MAX).plain

@@ -1,8 +1,8 @@
-"""`lb cluster cert`: a small authority of the group's own, and a certificate for each member.
+"""
+`lb cluster cert`: create a private cluster CA and member certificates.
 
-Members believe no other authority, so there is nothing to buy and nobody to ask. Everything
-is made here, by the cryptography library, and no key leaves the folder. No other command loads
-this module: that library takes 40 ms.
+Members trust only the cluster CA, so no public CA is involved. Keys are generated locally and stay
+in the CA directory. Importing `cryptography` takes 40 ms, so the module is loaded only when needed.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from lb.cli.saving import OWNER_ONLY, ExistsError, save
 from lb.errors import OperatorError, UsageError
 from lb.renames import CA_FILES, renamed
 
-NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # As the config takes a member's name.
+NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")  # The config's syntax for member names.
 AUTHORITY = "cluster-ca"
 CA_DAYS = 3650
 MEMBER_DAYS = 825
-CLOCKS_DIFFER = timedelta(hours=1)  # A member whose clock is behind must believe it too.
+CLOCKS_DIFFER = timedelta(hours=1)  # Backdate certificates to allow for clock skew.
 READABLE = 0o644
 PRIVATE_FOLDER = 0o700
 
@@ -100,7 +100,7 @@ def cert(name: str, ca_dir: str, days: int, renew: bool) -> None:
 
 
 def _make_authority(folder: Path) -> bool:
-    """Make the authority; False if it is there."""
+    """Create the CA. Return False if it already exists."""
     pem, key = folder / "cluster-ca.pem", folder / "cluster-ca.key"
     if pem.exists() and key.exists():
         return False
@@ -201,7 +201,9 @@ def _member(
 
 
 def dated(days: int, last: datetime | None = None) -> x509.CertificateBuilder:
-    """Begin a certificate that holds so long, and not longer than its authority."""
+    """
+    Return a builder for a certificate that expires in `days`, or at `last` if that is earlier.
+    """
     now = datetime.now(UTC)
     end = now + timedelta(days=days)
     return (
@@ -213,7 +215,7 @@ def dated(days: int, last: datetime | None = None) -> x509.CertificateBuilder:
 
 
 def usage(*, signs_certificates: bool) -> x509.KeyUsage:
-    """Say what a key is for: to sign certificates, or to prove who one is."""
+    """Return the key usage extension for a CA or for a leaf certificate."""
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -228,12 +230,12 @@ def usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def new_key() -> EllipticCurvePrivateKey:
-    """Return a new key, of P-256."""
+    """Generate a P-256 private key."""
     return generate_private_key(SECP256R1())
 
 
 def key_pem(key: EllipticCurvePrivateKey) -> bytes:
-    """Write a key as files have it."""
+    """Encode a private key as unencrypted PKCS #8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -242,5 +244,5 @@ def key_pem(key: EllipticCurvePrivateKey) -> bytes:
 
 
 def pem_of(certificate: x509.Certificate) -> bytes:
-    """Write a certificate as files have it."""
+    """Encode a certificate as PEM."""
     return certificate.public_bytes(serialization.Encoding.PEM)

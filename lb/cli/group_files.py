@@ -1,4 +1,4 @@
-"""`lb cluster backup` and `restore`: all that the registry holds, in a file."""
+"""`lb cluster backup` and `restore`: save the registry to a file, and restore it."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from lb.cli.saving import save
 from lb.errors import OperatorError, UsageError
 from lb.renames import public_name
 
-RESTORE_SECONDS_MAX = 60.0  # 10,000 backends in one revision, on every disk.
-UNTOLD = ("changed", "revision", "lease")  # What a restore does not bring back.
+RESTORE_SECONDS_MAX = 60.0  # Allows for writing 10,000 backends to every member's disk.
+UNTOLD = ("changed", "revision", "lease")  # Fields that a restore does not bring back.
 
 
 @click.command()
@@ -96,7 +96,7 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
 
 
 def differences(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
-    """Yield, a line each, what changes when `kept` is brought back to where `now` is."""
+    """Yield one line per change that restoring the backup `kept` makes to the registry `now`."""
     old, new = now["upstreams"], kept["upstreams"]
     for name in sorted({*old, *new}):
         if name not in new:
@@ -111,7 +111,7 @@ def differences(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
 
 
 def _of_others(now: dict[str, Any], kept: dict[str, Any]) -> Iterator[str]:
-    """Yield what changes beside upstreams; see `lb.registry.restore`."""
+    """Yield the changes to splits, blocks and rollouts; see `lb.registry.restore`."""
     old, new = now.get("splits", {}), kept.get("splits", {})
     for route in sorted({*old, *new}):
         before, after = _shares(old.get(route)), _shares(new.get(route))
@@ -152,7 +152,7 @@ def _of_backends(
 
 
 def _backends(upstream: dict[str, Any] | None) -> dict[str, dict[str, Any]]:
-    """Return an upstream's backends by name or address, however they are listed."""
+    """Return an upstream's backends by name or address, whether stored as a list or a mapping."""
     backends = (upstream or {}).get("backends") or []
     entries = backends.values() if isinstance(backends, dict) else backends
     return {each.get("name") or each["address"]: each for each in entries}

@@ -1,4 +1,4 @@
-"""What is going on in a group, in words: what an operator reads at three in the morning."""
+"""Plain-language descriptions of a cluster's state, with advice for the operator."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any
 
 from lb.cli.output import span
 
-LAG_TOLD_MIN = 100  # Entries that a member is behind before we speak of it.
-SILENCE_TOLD_MS = 2000  # So long a member is not heard before we speak of it.
+LAG_TOLD_MIN = 100  # A member is reported if it lags by more than this many entries,
+SILENCE_TOLD_MS = 2000  # or has not responded for longer than this.
 
 
 def in_words(plain: dict[str, Any]) -> Iterator[str]:
-    """Yield lines about a group as `/v1/cluster` shows it: what is so, and what to do."""
+    """Yield lines that explain a `/v1/cluster` response and suggest what to do."""
     match plain["state"]:
         case "ok" | "alone":
             yield from _well(plain)
@@ -47,7 +47,7 @@ def in_words(plain: dict[str, Any]) -> Iterator[str]:
 
 
 def in_short(group: dict[str, Any]) -> str:
-    """Say how the group is in one line, as `lb status` does."""
+    """Return the one-line cluster summary for `lb status`."""
     revision = f"revision {group['revision']}"
     if group["state"] == "alone":
         return f"standalone, {revision}"
@@ -57,7 +57,7 @@ def in_short(group: dict[str, Any]) -> str:
 
 
 def alarms(group: dict[str, Any]) -> Iterator[str]:
-    """Yield what nobody may overlook: the registry that is served may be an old one."""
+    """Yield the cluster warnings for `lb status`, above all that the registry may be stale."""
     state = group["state"]
     if state in ("ok", "alone") and group.get("quorum", True):
         yield from filter(None, [group.get("detail")])
@@ -92,7 +92,7 @@ def _age(group: dict[str, Any]) -> str:
 
 
 def members_of(plain: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the members; where a store has the log, nobody votes and all are equal."""
+    """Return the members. With an external store there are no voters, so all are "member"."""
     members = plain.get("members") or []
     return [{**each, "role": "member"} for each in members] if plain.get("store") else members
 
@@ -182,7 +182,7 @@ def _no_quorum(plain: dict[str, Any]) -> Iterator[str]:
     if silent:
         yield f"not responding: {', '.join(silent)}"
     if ": " in plain.get("detail", ""):
-        return  # They refuse us, and it says what is to be done.
+        return  # The peers reject this instance, and the detail already gives the fix.
     yield "start the other members, or check the network between them"
     yield (
         "if a majority of voters is permanently lost, run `lb cluster recover --lost NAME,NAME`"

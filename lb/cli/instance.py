@@ -1,4 +1,4 @@
-"""Commands about the running instance: `status`, `reload`, `stop`."""
+"""Commands for the running instance: `status`, `reload` and `stop`."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from lb.cli.output import answer, colour, milliseconds, put, say, span, wants_js
 from lb.cli.units import DURATION, in_units
 from lb.errors import OperatorError, UsageError
 
-LOOK_SECONDS = 0.1  # Between two looks while waiting.
-LOOK_SECONDS_MAX = 2.0  # For the answer to one.
-STOP_MARGIN = 10.0  # Past grace and drain, what a stop may still take.
+LOOK_SECONDS = 0.1  # Polling interval.
+LOOK_SECONDS_MAX = 2.0  # Timeout of one polling request.
+STOP_MARGIN = 10.0  # Extra seconds allowed for a stop, beyond the grace and drain periods.
 READY_SECONDS = 60.0
-RELOAD_SECONDS_MAX = 60.0  # Parsing, binding, names, and workers: each has its own bound.
-CHECKED_SECONDS = 1.5  # After a reload, for the first checks of backends that it brought.
+RELOAD_SECONDS_MAX = 60.0  # Covers the separate timeouts for parsing, binding, DNS and workers.
+CHECKED_SECONDS = 1.5  # After a reload, wait this long for new backends' first health checks.
 BACK = "; to restore the previous config, run `lb reload --undo`"
-ELSEWHERE_MAX = 6  # Lines about other members.
-BACKENDS_NAMED_MAX = 10  # Of those that are not well; the rest is counted.
-CERTIFICATES_NAMED_MAX = 10  # The same: there may be hundreds of names that lead elsewhere by now.
+ELSEWHERE_MAX = 6  # Maximum number of lines about other members.
+BACKENDS_NAMED_MAX = 10  # Maximum number of problem backends listed; the rest are counted.
+CERTIFICATES_NAMED_MAX = 10  # Likewise. Hundreds of domains may have moved elsewhere.
 
 
 @click.command()
@@ -141,7 +141,7 @@ def stop(drain: float | None, no_wait: bool) -> None:
     answer(plain)
     if no_wait:
         return
-    # Soon after an upgrade, what runs in the program before has `drain` first.
+    # Just after an upgrade, the previous version drains first, so allow for two drains.
     seconds = plain["grace_s"] + 2 * plain["drain_s"] + STOP_MARGIN
     if not wait_for(lambda: _is_gone(instance, plain["pid"]), seconds):
         raise OperatorError(f"the instance is still running after {seconds:.0f} s", "check its log")
@@ -149,7 +149,7 @@ def stop(drain: float | None, no_wait: bool) -> None:
 
 
 def wait_until_ready(instance: Admin, seconds: float) -> None:
-    """Return once the instance is ready; while it does not answer, it may be starting."""
+    """Wait until the instance is ready. Retry connection errors, because it may be starting."""
     last = ["the instance does not respond"]
     unreachable: list[UnreachableError] = []
 
@@ -169,7 +169,7 @@ def wait_until_ready(instance: Admin, seconds: float) -> None:
 
 
 def wait_for(reached: Callable[[], bool], seconds: float) -> bool:
-    """Look again and again; False if it was not so in time."""
+    """Poll until `reached` returns True. Return False on timeout."""
     deadline = time.monotonic() + seconds
     while not reached():
         if time.monotonic() >= deadline:
@@ -179,7 +179,7 @@ def wait_for(reached: Callable[[], bool], seconds: float) -> bool:
 
 
 def print_changes(plain: dict[str, Any]) -> None:
-    """Print what differs between two configs, or between one and what is there."""
+    """Print the differences between two configs, or between a config and the live state."""
     for line in plain.get("changed", []):
         put(line)
     for line in plain.get("needs_restart", []):
@@ -189,7 +189,7 @@ def print_changes(plain: dict[str, Any]) -> None:
 
 
 def print_reload(plain: dict[str, Any], dry_run: bool) -> None:
-    """Print what a reload or sync did, or would do."""
+    """Print the result of a reload or sync, or of its dry run."""
     print_changes(plain)
     for line in plain.get("warnings", []):
         say(f"warning: {line}")
@@ -214,14 +214,14 @@ def print_reload(plain: dict[str, Any], dry_run: bool) -> None:
 
 
 def _say_what_is_down(instance: Admin, back: str) -> None:
-    """Warn of upstreams that nobody serves: whoever reloads looks here, and not at the traffic."""
+    """Warn about upstreams without a usable backend, which the operator might not notice."""
     upstreams: list[dict[str, Any]] = []
 
     def checked() -> bool:
         upstreams[:] = instance.get("/v1/upstreams").plain["upstreams"]
         return all(b["health"] != "checking" for each in upstreams for b in each["backends"])
 
-    with suppress(OperatorError):  # Done is done: the new config may have changed who is let in.
+    with suppress(OperatorError):  # The reload succeeded, but may have revoked our access.
         wait_for(checked, CHECKED_SECONDS)
     for each in upstreams:
         if (
@@ -233,22 +233,22 @@ def _say_what_is_down(instance: Admin, back: str) -> None:
 
 
 def _is_gone(instance: Admin, pid: int) -> bool:
-    """Whether the daemon has ended: nobody answers at its address, and it is no process here."""
+    """Return whether the admin address is unreachable and the process has exited."""
     try:
-        # Not readiness: while somebody asks for that, a stop waits for `node.shutdown_delay`.
+        # Avoid /readyz, because readiness probes make a stop wait for `node.shutdown_delay`.
         instance.ask("GET", "/livez", seconds=LOOK_SECONDS_MAX)
     except UnreachableError:
         return not runs_here(pid)
     except ProblemError:
-        pass  # It answers.
+        pass  # An error response means that it is still running.
     return False
 
 
 def runs_here(pid: int) -> bool:
     """
-    Whether a process of this machine is an instance.
+    Return whether `pid` is an `lb run` process on this machine.
 
-    Where the one that is meant is elsewhere, or in a container, its number is another's here.
+    The PID of a remote or containerized instance may belong to an unrelated local process.
     """
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
@@ -278,7 +278,7 @@ def _print_status(plain: dict[str, Any], upstreams: list[dict[str, Any]]) -> Non
     alarmed = [each["text"] for each in plain["alarms"]]
     alarmed += map(_of_split, plain["splits"])
     troubled = [each for each in plain["certificates"] if each["trouble"]]
-    troubled.sort(key=lambda each: each["expires"] or inf)  # Those that are shown to anybody first.
+    troubled.sort(key=lambda each: each["expires"] or inf)  # Issued certificates first.
     refused = [f"certificate {each['trouble']}" for each in troubled]
     for line in (*alarmed, *refused[:CERTIFICATES_NAMED_MAX]):
         put(f"  {line}")
@@ -311,7 +311,7 @@ def _print_config(plain: dict[str, Any]) -> None:
 
 
 def _print_own_file(config: dict[str, Any]) -> None:
-    """Say what becomes of an instance's own file while a rollout is in force."""
+    """Explain how the local config file is used while a rollout is active."""
     says = "match the rollout"
     if config["own_file_differs"]:
         says = "differ from the rollout (see `lb config diff`)"
@@ -324,14 +324,14 @@ def _print_own_file(config: dict[str, Any]) -> None:
 
 
 def _print_changed(changes: list[dict[str, Any]]) -> None:
-    """Print the last changes of each kind."""
+    """Print the latest change of each kind."""
     for at, each in enumerate(changes):
         more = "; see `lb events` for more" if each is changes[-1] else ""
         put(f"{'' if at else 'changed':<10} {span(now() - each['at'])} ago: {told_of(each)}{more}")
 
 
 def _print_group(plain: dict[str, Any]) -> None:
-    """Print how the group is, and what is wrong with its other instances."""
+    """Print the cluster status and the problems of other members."""
     put(f"cluster    {in_short(plain['cluster'])}")
     elsewhere = plain.get("elsewhere", [])
     for line in (*alarms(plain["cluster"]), *elsewhere[:ELSEWHERE_MAX]):

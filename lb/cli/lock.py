@@ -1,7 +1,8 @@
-"""`lb lock`: run a command while holding a lock of the group, and look after locks.
+"""
+`lb lock`: run a command under a distributed lock, and list or break locks.
 
-Time is counted from before each request was sent, on a clock that goes on while the machine
-sleeps: so what we take for the end of a lock is never later than the group's.
+The TTL is counted from before each request is sent, on a clock that includes system suspend. The
+local estimate of a lock's expiry is therefore never later than the cluster's.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ from lb.cli.tree import CommandGroup
 from lb.cli.units import DURATION, in_units
 from lb.errors import AccordError, OperatorError
 
-RENEW_SHARE = 1 / 3  # Of a TTL, between two renewals.
-TERM_SHARE = 2 / 3  # So long without one, and COMMAND is told to end.
-KILL_SHARE = 0.9  # So long, and it is made to: before anybody else can have the lock.
-AGAIN_SHARE = 1 / 20  # Between two tries, while none succeeds.
+RENEW_SHARE = 1 / 3  # The renewal interval. All four shares are fractions of the TTL.
+TERM_SHARE = 2 / 3  # Send SIGTERM to COMMAND after this long without a renewal.
+KILL_SHARE = 0.9  # Send SIGKILL, before another owner can acquire the lock.
+AGAIN_SHARE = 1 / 20  # Retry interval after a failed renewal.
 LOOK_SECONDS = 0.2
-TRIES_MAX = 5  # Of a request whose outcome nobody knows.
-LEFT_MIN = 1.0  # Seconds of a wait for which one stands in line anew.
-SIGNALLED = 128  # What a shell adds to the number of the signal that ended a command.
+TRIES_MAX = 5  # Maximum attempts while a request's outcome is unknown.
+LEFT_MIN = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
+SIGNALLED = 128  # Shell convention: the exit status is 128 plus the signal number.
 PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -125,13 +126,13 @@ def run(ctx: click.Context, /, name: str, command: tuple[str, ...], **words: Any
 
 
 class Held:
-    """A lock that we hold, and renew in a thread of its own."""
+    """A held lock, which a background thread renews."""
 
     def __init__(self, instance: Admin, name: str, ttl: float) -> None:
         self.ttl = ttl
         self.token = 0
-        self.lost = ""  # Why it is, once that is certain.
-        self.sure_at = 0.0  # It was ours then: for a TTL from there nobody else gets it.
+        self.lost = ""  # The reason, once the lock is known to be lost.
+        self.sure_at = 0.0  # By `now()`. The lock is guaranteed for one TTL from this time.
         self._instance = instance
         self._name = name
         self._path = path_of("v1", "locks", name)
@@ -139,14 +140,17 @@ class Held:
         self._thread = threading.Thread(target=self._renew_often, daemon=True)
 
     def take(self, owner: str, wait: float) -> None:
-        """Take it, or raise what speaks against it; from then on it is renewed."""
+        """
+        Acquire the lock, waiting up to `wait` seconds, and start renewing it. Raise on failure.
+        """
         until, left = now() + wait, wait
         while True:
             try:
                 self._take_once(owner, left)
                 break
             except ProblemError as error:
-                # It was ours while this machine stood still: there may be time to wait again.
+                # The lock may have expired while this machine was paused. If time remains, queue
+                # again.
                 left = until - now()
                 if error.code != "lock-lost" or left < LEFT_MIN:
                     raise
@@ -169,10 +173,10 @@ class Held:
                 self.token = answer.plain["token"]
                 break
         if now() > self.sure_at + self.ttl * RENEW_SHARE:
-            self._renew()  # We stood in line: when it began to be ours we can't tell.
+            self._renew()  # After a long wait, the start of the TTL is unknown.
 
     def give_up(self) -> None:
-        """Let the next one have it."""
+        """Stop renewing and release the lock."""
         self._over.set()
         left = min(self.sure_at + self.ttl - now(), SECONDS_MAX)
         if self.lost or left <= 0:
@@ -208,8 +212,9 @@ class Held:
 
 
 def _run(held: Held, command: tuple[str, ...]) -> int:
-    """Run the command to its end, or to the lock's; return its exit status."""
-    # In a group of its own what it starts is ended with it; on a terminal it could not read then.
+    """Run the command until it exits or the lock is lost, and return its exit status."""
+    # A separate process group lets us signal the command's children too, but would stop the command
+    # from reading a terminal.
     group = None if sys.stdin.isatty() else 0
     environment = {**os.environ, "LB_LOCK_TOKEN": str(held.token)}
     try:
@@ -220,7 +225,7 @@ def _run(held: Held, command: tuple[str, ...]) -> int:
 
     def send(number: int) -> None:
         if group is None:
-            if number != signal.SIGINT:  # Ctrl-C has reached it already: a second is an order.
+            if number != signal.SIGINT:  # Ctrl-C already reached it; a second may force an exit.
                 process.send_signal(number)
         else:
             with suppress(ProcessLookupError):
@@ -228,7 +233,7 @@ def _run(held: Held, command: tuple[str, ...]) -> int:
 
     with _passing_on(send):
         told = killed = False
-        # What it has started may heed TERM less than it does itself.
+        # The command's children may survive SIGTERM, so wait for the whole process group.
         while process.poll() is None or (
             told and not killed and group is not None and _has_members(process.pid)
         ):
@@ -262,7 +267,7 @@ def _has_members(group: int) -> bool:
 
 @contextmanager
 def _passing_on(send: Any) -> Iterator[None]:
-    """Have the command hear what we are told to do."""
+    """Forward termination signals to the command."""
     before = {number: signal.signal(number, lambda got, _: send(got)) for number in PASSED_ON}
     try:
         yield
@@ -320,5 +325,5 @@ def break_(name: str, yes: bool) -> None:
 
 
 def now() -> float:
-    """Return seconds that go on while the machine sleeps."""
+    """Return monotonic time in seconds, including time that the machine was suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)

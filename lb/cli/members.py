@@ -1,4 +1,4 @@
-"""Commands about who serves: `upstream` and `backend`. All of it live, none of it a reload."""
+"""`lb upstream` and `lb backend`: inspect and change backends at runtime, without a reload."""
 
 from __future__ import annotations
 
@@ -36,13 +36,14 @@ HEADERS = (
 
 
 AWAY: Final = "possibly some requests (no response)"
-AWAY_SECONDS: Final = 5.0  # Who is silent for longer is down, and must not hold up a deploy.
-COUNTED_SECONDS: Final = 0.5  # Workers tell what runs a few times a second: a request may be new.
-PERHAPS: Final = "possibly some requests"  # Of a member that has yet to hear of a drain.
+# After this, an unresponsive member counts as down and cannot block a deploy.
+AWAY_SECONDS: Final = 5.0
+COUNTED_SECONDS: Final = 0.5  # Workers report in-flight counts only a few times per second.
+PERHAPS: Final = "possibly some requests"  # For a member that has not applied the drain yet.
 
 
 class BackendGroup(CommandGroup):
-    """`lb backend`."""
+    """The `lb backend` group, with hints for command names that users often try."""
 
     MEANT: ClassVar[dict[str, str]] = {
         "show": "backend list",
@@ -488,7 +489,7 @@ def _set_state(upstream: str, address: str, state: str, **more: Any) -> Answer:
 
 
 def tell(written: Answer, done: str) -> None:
-    """Say what a write has done, and where it is not yet gone by."""
+    """Print the result of a write, and report instances that have not applied it yet."""
     plain = written.plain
     answer(plain, f"{done} (revision {plain['revision']})", lambda: _say_who_is_behind(plain))
 
@@ -503,7 +504,7 @@ def _say_who_is_behind(plain: dict[str, Any]) -> None:
     if behind or unreachable:
         return
     own = plain.get("backend") or {}
-    if "expires" in own and own["reason"]:  # As a register token is told.
+    if "expires" in own and own["reason"]:  # The response format for register tokens.
         say(f"the backend receives no traffic: {own['reason']}")
     elif not plain["routed"]:
         say("committed, but not yet applied by all workers; run `lb status` to see why")
@@ -512,7 +513,7 @@ def _say_who_is_behind(plain: dict[str, Any]) -> None:
 def _wait_drained(
     instance: Admin, upstream: str, address: str, seconds: float, revision: int
 ) -> None:
-    """Wait until no member that answers sends it anything, and nothing runs there."""
+    """Wait until every reachable member has applied the drain and has no request in flight."""
     shown: dict[str, str] = {}
     calm_since = inf
 
@@ -542,7 +543,7 @@ def _wait_drained(
 
 
 def _left(instance: Admin, upstream: str, address: str, revision: int) -> dict[str, str]:
-    """Return what runs on a backend, by instance; who has not heard of a drain may send more."""
+    """Describe a backend's remaining requests by instance. One behind `revision` may send more."""
     plain = instance.get(_path(upstream, address), view="cluster").plain
     left, alone = {}, {**plain, "revision": revision}
     for name, each in (plain.get("members") or {"this instance": alone}).items():
@@ -564,7 +565,7 @@ def _path(upstream: str, address: str) -> str:
 
 
 def _said(words: dict[str, Any]) -> dict[str, Any]:
-    """Return what the options say of a backend; what was not given stays unsaid."""
+    """Return the backend fields that the options set, omitting options that were not given."""
     fields = ("weight", "backup", "state")
     said = {name: words[name] for name in fields if words.get(name) is not None}
     said |= {"ttl": in_units(words["ttl"])} if words.get("ttl") is not None else {}
@@ -572,7 +573,7 @@ def _said(words: dict[str, Any]) -> dict[str, Any]:
 
 
 def how_it_is(each: dict[str, Any]) -> str:
-    """Say in words whether a backend is well, and what goes before that."""
+    """Return a backend's health for display. Being forced or ejected takes precedence."""
     if each.get("forced"):
         return f"forced {each['forced']}"
     return "ejected" if each.get("ejected") else str(each["health"])
@@ -597,7 +598,7 @@ def _row(each: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _print_members(plain: dict[str, Any]) -> None:
-    """Print how each member finds each backend, and who says nothing or is behind."""
+    """Print each member's view of each backend, and list unresponsive or lagging members."""
     members: dict[str, dict[str, Any]] = plain["members"]
     headers = ("BACKEND", "WEIGHT", "STATE", *members)
     rows = []
@@ -617,7 +618,7 @@ def _print_members(plain: dict[str, Any]) -> None:
 
 
 def seen_by(said: dict[str, Any] | None) -> str:
-    """Say how a member finds a backend."""
+    """Format one member's view of a backend."""
     if not said or not said.get("health"):
         return "-"
     how = said["health"] if said["usable"] else f"unusable: {said['reason']}"

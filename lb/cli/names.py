@@ -1,4 +1,4 @@
-"""Live names for the shell's completion: those of the instance that the command line means."""
+"""Shell completion of names, fetched from the instance that the command line selects."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from lb.cli.options import KEPT
 from lb.errors import AccordError
 from lb.printable import printable
 
-SECONDS_MAX: Final = 1.0  # Somebody has pressed Tab, and waits.
+SECONDS_MAX: Final = 1.0  # Short, because the user is waiting after pressing Tab.
 
 Complete = Callable[[click.Context, click.Parameter, str], list[str]]
 
 
 def _completing(names: Callable[[Admin, click.Context], Iterable[str]]) -> Complete:
     def complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-        with suppress(AccordError, KeyError, TypeError):  # Then there is nothing to offer.
+        with suppress(AccordError, KeyError, TypeError):  # On error, offer no completions.
             instance = find_admin(ctx.meta.get(KEPT + "admin"), ctx.meta.get(KEPT + "config"))
             found = [name for name in names(instance, ctx) if name.startswith(incomplete)]
-            return [name for name in found if name == printable(name)]  # The shell prints them.
+            # Skip names with control characters, because the shell prints them unescaped.
+            return [name for name in found if name == printable(name)]
         return []
 
     return complete

@@ -1,8 +1,8 @@
 """
-Options that are no command's own business, and are kept here for whoever asks or answers.
+Options that many commands share. Their values are stored in the click context.
 
-Which instance is meant (`find_admin`), how to print what was found (`answer`), and what a write
-says beside its body: why, whether by force, for how long (`write`).
+`find_admin` reads the options that select the instance, `answer` reads the output format, and
+`write` reads query parameters such as `--note`, `--force` and `--for`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lb.cli.units import in_units
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-KEPT: Final = "lb.cli.kept."  # In click's notes of one call: what such an option said.
+KEPT: Final = "lb.cli.kept."  # Prefix of the keys in click's `Context.meta`.
 QUERY: Final = "lb.cli.query"
 CONFIG_HELP: Final = (
     "Path of the config file. Defaults to $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."
@@ -24,13 +24,13 @@ CONFIG_HELP: Final = (
 
 
 def said(name: str) -> Any:
-    """Return what an option of `kept` said; None if it is not there."""
+    """Return the value of an option declared with `kept`, or None if there is none."""
     ctx = click.get_current_context(silent=True)
     return None if ctx is None else ctx.meta.get(KEPT + name)
 
 
 def kept(*names: str, **how: Any) -> Callable[[F], F]:
-    """Declare an option that `said` knows, and the command need not."""
+    """Declare an option that is read with `said` instead of being passed to the command."""
 
     def keep(ctx: click.Context, param: click.Parameter, value: Any) -> None:
         ctx.meta[f"{KEPT}{param.name}"] = value
@@ -39,7 +39,9 @@ def kept(*names: str, **how: Any) -> Callable[[F], F]:
 
 
 def query(*names: str, expose: bool = False, **how: Any) -> Callable[[F], F]:
-    """Declare an option that goes with a write as the parameter of its name."""
+    """
+    Declare an option that `write` sends under its name. `expose` also passes it to the command.
+    """
 
     def keep(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
         written = in_units(value) if isinstance(value, float) else value
@@ -50,7 +52,7 @@ def query(*names: str, expose: bool = False, **how: Any) -> Callable[[F], F]:
 
 
 def all_of(*options: Callable[[Any], Any]) -> Callable[[F], F]:
-    """Make one decorator of several; help lists them as they stand."""
+    """Combine option decorators into one. The help lists them in the given order."""
 
     def give(command: F) -> F:
         for option in reversed(options):

@@ -1,4 +1,4 @@
-"""How `lb` prints: data on stdout, everything else on stderr, colour only where it is welcome."""
+"""CLI output: data goes to stdout and messages to stderr, with colour only on a terminal."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from lb.cli.options import said
 from lb.errors import AccordError, OperatorError, UsageError, told
 from lb.printable import as_json, printable
 
-RICH_COLUMN_EXTRA = 3  # What rich's box adds to each column.
+RICH_COLUMN_EXTRA = 3  # Width that rich's box adds to each column.
 
-_MARK = os.urandom(8).hex()  # What no other text has: around a colour's name and what has it.
+# Delimits coloured spans. It is random, so that other text cannot forge it.
+_MARK = os.urandom(8).hex()
 _PAINTED = re.compile(f"{_MARK}([a-z]+):(.*?){_MARK}")
 
 COLOURS = {
@@ -42,9 +43,12 @@ COLOURS = {
 
 def answer(plain: Any, *told: str | Callable[[], None], status: int = 0) -> None:
     """
-    Print what a command has found or done: all of it with `-o json`, else in words.
+    Print a command's result, as JSON with `-o json` and otherwise as text.
 
-    Those are lines for the person, or whatever prints more; `status` ends the command.
+    Args:
+        plain: The data for JSON output.
+        told: The text output: messages for stderr, or functions that print.
+        status: If nonzero, exit with this status afterwards.
     """
     if wants_json():
         print_json(plain)
@@ -58,12 +62,12 @@ def answer(plain: Any, *told: str | Callable[[], None], status: int = 0) -> None
 
 
 def wants_json() -> bool:
-    """Whether `-o json` was said."""
+    """Return whether `-o json` was given."""
     return bool(said("output") == "json")
 
 
 def confirm(what: str, yes: bool) -> None:
-    """Say what will be done, and go on only if the person says so."""
+    """Print `what` and ask for confirmation, unless `yes` is set. Raise if it is not given."""
     if yes:
         return
     say(what)
@@ -76,17 +80,17 @@ def confirm(what: str, yes: bool) -> None:
 
 
 def utc_time(at: float) -> str:
-    """Return a moment as all of Accord's logs and pages have it, and name its zone."""
+    """Format a Unix time in UTC, as in the logs and the dashboard."""
     return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def put(line: str, *, err: bool = False) -> None:
-    """Print one line. Whatever others wrote in it stays text; only `colour` has a colour."""
+    """Print one line with control characters escaped. Only `colour` spans are coloured."""
     _echo(printable(line), err)
 
 
 def put_text(text: str, *, err: bool = False) -> None:
-    """Print lines that are ours, and may have tabs, each as `put` does."""
+    """Print multi-line text like `put`, but preserve newlines and tabs."""
     for line in text.removesuffix("\n").split("\n"):
         _echo("\t".join(map(printable, line.split("\t"))), err)
 
@@ -102,17 +106,17 @@ def print_json(plain: Any) -> None:
 
 
 def say(line: str) -> None:
-    """Tell the person something that is no data."""
+    """Print a message for the user to stderr."""
     put(line, err=True)
 
 
 def say_error(error: AccordError) -> None:
-    """Tell what went wrong, and the cure if there is one."""
+    """Print an error and its hint to stderr."""
     put_text(told(error), err=True)
 
 
 def colour(word: str, text: str | None = None) -> str:
-    """Colour a state's word on a terminal, unless NO_COLOR says otherwise."""
+    """Mark `text` (by default, `word`) with the colour of the state `word`, for `put` to render."""
     shown = word if text is None else text
     if word not in COLOURS or not may_colour():
         return shown
@@ -120,16 +124,16 @@ def colour(word: str, text: str | None = None) -> str:
 
 
 def may_colour() -> bool:
-    """Whether stdout is a terminal whose owner did not decline colour."""
+    """Return whether stdout is a terminal and NO_COLOR is not set."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
 def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print rows aligned; on a terminal drawn by rich, where that is installed."""
+    """Print an aligned table. On a terminal, use rich if it is installed."""
     rows = [[printable(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(headers, *rows, strict=True)]
     drawn = sum(widths) + RICH_COLUMN_EXTRA * len(widths)
-    # Where there is no room rich would cut addresses; a wrapped line still holds them whole.
+    # rich would truncate addresses in a table that is too wide; plain lines just wrap.
     fits = drawn <= shutil.get_terminal_size().columns
     if sys.stdout.isatty() and fits and _draw_with_rich(headers, rows):
         return
@@ -141,7 +145,7 @@ def print_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 def _draw_with_rich(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     try:
-        from rich import box  # noqa: PLC0415 - optional, and 67 ms
+        from rich import box  # noqa: PLC0415  # optional, and takes 67 ms to import
         from rich.console import Console  # noqa: PLC0415
         from rich.table import Table  # noqa: PLC0415
         from rich.text import Text  # noqa: PLC0415
@@ -157,7 +161,7 @@ def _draw_with_rich(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> bo
 
 
 def span(seconds: float) -> str:
-    """Write a time span for a person: `4d 3h`, `12m 5s`, `8s`; none where clocks differ."""
+    """Format a duration like `4d 3h` or `8s`. A negative one, from clock skew, becomes `0s`."""
     rest = max(0, int(seconds))
     parts: list[str] = []
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
@@ -168,7 +172,7 @@ def span(seconds: float) -> str:
 
 
 def milliseconds(value: float | None) -> str:
-    """Write a latency; a dash where nothing was measured."""
+    """Format a latency in milliseconds, or "-" if there is no measurement."""
     if value is None:
         return "-"
     return f"{value:.0f} ms" if value >= 10 else f"{value:.1f} ms"

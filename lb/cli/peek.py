@@ -1,7 +1,8 @@
-"""What a config file says of its instance's admin address, read without the daemon's eyes.
+"""
+Find the admin address in a config file without fully loading the config.
 
-pydantic would take longer than a whole command may, and a file with errors must not keep anyone
-from asking the instance how it is.
+Importing pydantic is too slow for a CLI command, and an invalid config file must not prevent
+querying the running instance.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from lb.config.environment import replace
 from lb.errors import UsageError
 from lb.named_file import read_named
 
-HERE = "lb.toml"  # In the folder that one stands in.
+HERE = "lb.toml"  # In the current directory.
 DEFAULT_ADMIN = "127.0.0.1:9900"
 FILE_BYTES_MAX = 1024 * 1024
 INCLUDES_DEEP_MAX = 8
@@ -30,14 +31,14 @@ _ADMIN_ADDRESS = re.compile(r"""\s*address\s*=\s*["']([^"']+)["']""")
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """An admin address; with a certificate it speaks TLS, and shows that one."""
+    """An admin address. If `cert` is set, the API uses TLS and presents that certificate."""
 
     address: str
     cert: str = ""
 
 
 def named_by_config(given: str | None) -> Named | None:
-    """Find `admin.address` in the config file that is meant."""
+    """Find `admin.address` in `given`, $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml."""
     meant = given or os.environ.get("LB_CONFIG")
     for path in (meant, HERE, "/etc/lb/lb.toml"):
         if not path:
@@ -55,16 +56,17 @@ def named_by_config(given: str | None) -> Named | None:
             if not isinstance(error, FileNotFoundError):
                 say(f"cannot read admin.address from {path}: {error}")
             if path == os.environ.get("LB_CONFIG"):
-                return None  # The file that is meant is known; others are not.
+                return None  # Do not fall back from an explicitly chosen file.
     return None
 
 
 def _why_not(path: str, named: Named | None) -> str:
     """
-    Say why a file is left alone that nobody named, and that only lies in the folder we stand in.
+    Return why an implicitly found ./lb.toml must be ignored, or "" if it is safe to use.
 
-    Who wrote it would be sent our token, and all that we write. So it has to be ours, and to mean
-    an instance of this machine: one of an archive that we have unpacked is ours too.
+    The file decides where the token and all writes are sent, so it must have a trusted owner. It
+    must also specify a local address, because a file unpacked from an archive belongs to the user
+    too.
     """
     if reason := foreign(os.stat(path)):
         return reason
@@ -74,14 +76,14 @@ def _why_not(path: str, named: Named | None) -> str:
 
 
 def foreign(status: os.stat_result) -> str:
-    """Say why a file may hold what somebody else wants; nothing if it is ours."""
+    """Return why another user could control a file's contents, or "" if none can."""
     if status.st_uid not in (0, os.geteuid()):
         return "belongs to another user"
     return "is world-writable" if status.st_mode & stat.S_IWOTH else ""
 
 
 def _is_here(address: str) -> bool:
-    """Whether a listener of this machine could have an address."""
+    """Return whether an address is local, by trying to bind to its host."""
     if address.startswith("unix:"):
         return True
     host = address.rpartition(":")[0].strip("[]")
@@ -97,12 +99,12 @@ def _is_here(address: str) -> bool:
 
 def named_in(path: str, depth: int = 0, *, ours: bool = False) -> Named | None:
     """
-    Return what a config file, or one that it includes, says of `[admin]`.
+    Return the admin address from a config file or its includes, or None.
 
-    `ours`: of those that it includes only ours count, as a pattern may find others' too.
+    With `ours`, skip included files that another user controls, because a glob may match them.
     """
     text = read_named(path, FILE_BYTES_MAX).decode("utf-8-sig")
-    import tomllib  # noqa: PLC0415 - 20 ms that nobody needs who names the instance
+    import tomllib  # noqa: PLC0415  # takes 20 ms, and is not needed with --admin
 
     try:
         tree = tomllib.loads(text)
@@ -123,13 +125,13 @@ def named_in(path: str, depth: int = 0, *, ours: bool = False) -> Named | None:
 
 
 def _cert_in(path: str, tls: object) -> str:
-    """Return the certificate that the instance shows, beside the file that names it."""
+    """Return the admin certificate's path, resolved relative to the config file, or ""."""
     cert = tls.get("cert") if isinstance(tls, dict) else None
     return os.path.join(os.path.dirname(path), _expand(cert)) if isinstance(cert, str) else ""
 
 
 def _includes(path: str, include: object) -> list[str]:
-    """Return the files that a file includes."""
+    """Expand a config file's `include` patterns to file names."""
     patterns = include if isinstance(include, list) else [include]
     folder = os.path.dirname(path)
     return [
@@ -141,7 +143,7 @@ def _includes(path: str, include: object) -> list[str]:
 
 
 def _salvage(text: str) -> Named | None:
-    """Find the address in a file that is not TOML at present: line by line."""
+    """Scan an invalid TOML file line by line for the admin address."""
     inside = False
     for line in text.splitlines():
         if line.lstrip().startswith("["):

@@ -1,8 +1,8 @@
 """
-One connection to an admin API: a request and its answer, as often as somebody asks.
+A minimal blocking HTTP/1.1 client for the admin API, with keep-alive.
 
-http.client can do more, and a command would spend a fourth of its time on importing it. Answers
-that go on and on are still its.
+Importing http.client would take a quarter of a command's run time, so it is used only for event
+streams.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ if TYPE_CHECKING:
     import ssl
 
 LINE_BYTES_MAX = 64 * 1024
-LINES_MAX = 200  # Of a head.
+LINES_MAX = 200  # Maximum number of response header lines.
 
 
 class NotHttpError(Exception):
-    """What came is no answer, or not all of one."""
+    """The response is malformed or incomplete."""
 
 
 def connect(address: str, seconds: float, context: ssl.SSLContext | None) -> socket.socket:
-    """Connect to `host:port`, over TLS with a context, or to `unix:/path`."""
+    """Connect to `host:port` or `unix:/path`. A TCP connection uses TLS if `context` is given."""
     if address.startswith("unix:"):
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         sock.settimeout(seconds)
@@ -47,19 +47,19 @@ def connect(address: str, seconds: float, context: ssl.SSLContext | None) -> soc
 
 
 class HttpConnection:
-    """What was said over a socket so far."""
+    """An HTTP connection over a connected socket."""
 
     def __init__(self, sock: socket.socket, address: str) -> None:
         self._sock = sock
         self._answers = sock.makefile("rb")
-        self.over = False  # Who answered has closed it: many a proxy does each time.
+        self.over = False  # The server is closing it, as many proxies do after each response.
         host = "localhost" if address.startswith("unix:") else address
         self._host = host if host.isascii() else host.encode("idna").decode()
 
     def ask(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes, most: int
     ) -> tuple[int, bytes]:
-        """Return the status, and so many octets of the answer's body at most."""
+        """Send a request. Return the status and at most `most` bytes of the response body."""
         named = {"Host": self._host, **headers}
         if body or method != "GET":
             named["Content-Length"] = str(len(body))
@@ -103,7 +103,7 @@ class HttpConnection:
             left -= size
             self._line()
         while self._line():
-            pass  # Trailers, which say nothing to us.
+            pass  # Ignore trailers.
         return b"".join(pieces)
 
     def _line(self) -> str:
@@ -121,7 +121,7 @@ class HttpConnection:
         return data
 
     def close(self) -> None:
-        """End it."""
+        """Close the connection."""
         self._answers.close()
         self._sock.close()
 

@@ -1,4 +1,4 @@
-"""`lb plugin`: which there are, whether one works, and a new one to start from."""
+"""`lb plugin`: list plugins, test one, or create one from a template."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def list_(path: str | None) -> None:
     if path is not None or os.environ.get("LB_CONFIG") or Path("lb.toml").exists():
         try:
             config = load(find_config(path, os.environ), os.environ).config
-        except ConfigErrors as error:  # Most likely of a plugin, whose name is looked for here.
+        except ConfigErrors as error:  # Probably a wrong plugin name, which this list helps fix.
             if path is not None:
                 raise
             say(
@@ -206,7 +206,7 @@ def new(name: str, folder: str) -> None:
 
 
 def _about(code: dict[str, str], sort: str, name: str) -> str:
-    """The first line of what a file says of itself; what cannot be loaded says why."""
+    """Return the first line of a plugin's docstring, or the error if it cannot be loaded."""
     try:
         module = module_of(code)
     except PluginError as error:
@@ -228,8 +228,14 @@ def _settings(text: str) -> dict[str, Any]:
 def _tried(
     cls: type[Plugin[Any]], settings: dict[str, Any], file: str
 ) -> dict[str, tuple[int, float]]:
-    """Send requests through a plugin; return calls and seconds by hook. PluginError."""
-    from lb.testing import FakeContext, call_async, make  # noqa: PLC0415 - what only this command needs
+    """
+    Run sample requests through a plugin. Return (calls, total seconds) by synchronous hook.
+
+    Raises:
+        PluginError: The settings are invalid, or a hook failed.
+    """
+    # only this command needs it
+    from lb.testing import FakeContext, call_async, make  # noqa: PLC0415
 
     values = check_settings(cls, settings)
     if isinstance(values, list):
@@ -257,7 +263,7 @@ def _tried(
         made.stop()
 
     try:
-        asyncio.run(tried())  # In one loop: a plugin may keep connections from call to call.
+        asyncio.run(tried())  # Use one loop, because a plugin may reuse connections.
     except (
         ValueError, TypeError, LookupError, AttributeError, ArithmeticError, OSError, RuntimeError,
     ) as error:  # fmt: skip

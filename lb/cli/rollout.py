@@ -1,4 +1,4 @@
-"""`lb rollout`: one config for all instances, agreed on by all of them."""
+"""`lb rollout`: apply one config to all instances, if all of them accept it."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from lb.cli.units import DURATION, in_units
 from lb.config.rollout import joined
 from lb.errors import OperatorError
 
-ROLLOUT_SECONDS_MAX = 60.0  # For the slowest instance to vote, and all to take it up.
+ROLLOUT_SECONDS_MAX = 60.0  # For every instance to vote and then apply the config.
 
 Plain = dict[str, Any]
 
 
 class RolloutGroup(CommandGroup):
-    """`lb rollout`."""
+    """The `lb rollout` group, with hints for command names that users often try."""
 
     MEANT: ClassVar[dict[str, str]] = dict.fromkeys(("start", "deploy", "new"), "rollout apply")
 
@@ -192,7 +192,7 @@ def detach() -> None:
 
 
 def _end(how: str) -> Plain:
-    """Do something to the rollout that is in force, or voted on."""
+    """Confirm, roll back or detach the active rollout. A rollback prefers one that is in voting."""
     known = find_admin().get("/v1/rollouts").plain
     id_ = (known["voting"] if how == "rollback" else None) or known["active"]
     if id_ is None:
@@ -221,7 +221,7 @@ def _print_status(plain: Plain) -> None:
 
 
 def _text(file: str) -> str:
-    """Return the file, and what it includes, as one text."""
+    """Return a config file and its includes as one text."""
     try:
         return joined(file)
     except UnicodeDecodeError:
@@ -250,7 +250,7 @@ def _say_how_long(shown: Plain) -> None:
 
 
 def _exit_by(members: Plain, wanted: int, *, aloud: bool = True) -> None:
-    """End with status 1 if an instance does not go by what is in force."""
+    """Exit with status 1 if any instance is not running rollout `wanted`, and otherwise with 0."""
     behind = {name: each for name, each in members.items() if each.get("rollout") != wanted}
     for name, each in behind.items() if aloud else ():
         say(f"{name} has not applied the rollout: {_problem(each) or 'still pending'}")

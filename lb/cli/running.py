@@ -1,4 +1,4 @@
-"""`lb run` and `lb demo`: the commands that become an instance."""
+"""`lb run` and `lb demo`: the commands that start instances."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ PORT = click.IntRange(1, 65535)
     metavar="URL",
     help="Directory URL of an ACME CA to use instead of Let's Encrypt. Requires --tls.",
 )
-@click.option("--fd", type=int, hidden=True)  # An upgrade's: the way to who started us.
+@click.option("--fd", type=int, hidden=True)  # In an upgrade, the channel to the old process.
 @click.argument("more", metavar="[ADDRESS]...", nargs=-1)
 @click.pass_context
 def run(
@@ -143,7 +143,7 @@ def demo(ctx: click.Context, port: int, admin_port: int, backend_port: int, grou
       lb demo
       lb demo --cluster
     """
-    from lb.cli import demo as lb_demo  # noqa: PLC0415 - an instance would carry it all its life
+    from lb.cli import demo as lb_demo  # noqa: PLC0415  # keeps it out of an instance's memory
 
     if port == admin_port:
         raise UsageError("--port and --admin-port must differ")
@@ -158,7 +158,7 @@ def refuse_mixtures(
     more: tuple[str, ...],
     **words: Any,
 ) -> None:
-    """Refuse words that make no sense together, each with what would."""
+    """Raise UsageError, with a hint, for an invalid combination of options."""
     tls = words["tls"]
     if config and (listen or to or admin or tls):
         raise UsageError(
@@ -188,7 +188,7 @@ def refuse_mixtures(
 
 
 def _secured(listen: tuple[str, ...], **words: Any) -> Secured:
-    from lb.cli.running_tls import secured  # noqa: PLC0415 - most instances do without
+    from lb.cli.running_tls import secured  # noqa: PLC0415  # only needed with --tls
 
     return secured(words["tls"], listen, words["http"], words["acme"], os.environ)
 
@@ -200,7 +200,7 @@ def run_without_file(
     tls: Secured | None = None,
     files: str = "",
 ) -> int:
-    """Run from a config and a data_dir that last as long as the instance."""
+    """Run an instance with a generated config and a temporary data directory."""
     text = config_text(listen, to, admin, tls, files)
     try:
         with _own_folder() as folder:
@@ -209,19 +209,19 @@ def run_without_file(
                 tls.prepare(Path(folder, "state"))
             return supervisor.run(str(path), stays=True)
     except KeyboardInterrupt:
-        return 0  # Before the supervisor had taken over.
+        return 0  # Ctrl-C arrived before the supervisor handled signals.
 
 
 @contextmanager
 def _own_folder() -> Iterator[str]:
-    """Have a folder for as long as we run. StartError where there is no place for one."""
+    """Provide a temporary directory and delete it afterwards. Raise StartError on failure."""
     try:
         folder = tempfile.mkdtemp(prefix="lb-run-")
     except OSError as error:
         raise _no_place(error) from None
     lock = os.open(folder, os.O_RDONLY)
     try:
-        fcntl.flock(lock, fcntl.LOCK_SH)  # Or systemd-tmpfiles would empty it after some days.
+        fcntl.flock(lock, fcntl.LOCK_SH)  # Stops systemd-tmpfiles from cleaning it up.
         yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
@@ -251,7 +251,7 @@ def config_text(
     tls: Secured | None = None,
     files: str = "",
 ) -> str:
-    """Return the file that these words stand for; `{folder}` is still to be filled in."""
+    """Return the config text for these options. The caller must substitute `{folder}`."""
     try:
         accept = [str(listen_address(text)) for text in (tls.listen if tls else listen)]
         backends = [str(backend_address(text)) for text in dict.fromkeys(to)]
@@ -259,7 +259,7 @@ def config_text(
         raise UsageError(str(error), error.hint) from None
     lines = ["[node]", 'data_dir = "{folder}/state"', ""]
     if admin:
-        from lb.cli.client import admin_address  # noqa: PLC0415 - and an HTTP client with it
+        from lb.cli.client import admin_address  # noqa: PLC0415  # also imports the HTTP client
 
         lines += ["[admin]", f"address = {json.dumps(admin_address(admin))}", ""]
     lines += tls.sections() if tls else []

@@ -1,4 +1,4 @@
-"""What `lb run --tls` stands for: names, where their certificates come from, and port 80."""
+"""The config behind `lb run --tls`: ACME or self-signed certificates, and the HTTP redirect."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from lb.errors import StartError, UsageError, reason_of
 from lb.supervisor.children import environment
 
 HTTPS = ":443"
-HTTP = ":80"  # Where authorities ask, and browsers begin.
+HTTP = ":80"  # For ACME HTTP-01 challenges and redirects to HTTPS.
 PRIVATE_FOLDER = 0o700
-# Names that DNS leads nowhere in public (RFC 2606, 6761, 6762, 7686, 8375, 9476, and ICANN's
-# .internal): no authority of the web gives a certificate for them.
+# Suffixes that are not in the public DNS (RFC 2606, 6761, 6762, 7686, 8375, 9476, and ICANN's
+# .internal). Public CAs do not issue certificates for them.
 RESERVED = (
     *("localhost", "test", "example", "invalid", "local", "internal", "onion", "alt", "home.arpa"),
     *("corp", "home", "intranet", "lan", "private"),
@@ -29,7 +29,7 @@ RESERVED = (
 
 @dataclass(frozen=True, slots=True)
 class Secured:
-    """`ordered` have certificates of an authority, `own` have some that we make ourselves."""
+    """The TLS settings. `ordered` names use ACME; `own` names get self-signed certificates."""
 
     ordered: tuple[str, ...]
     own: tuple[str, ...]
@@ -39,7 +39,7 @@ class Secured:
     state: Path
 
     def certificates(self) -> str:
-        """Return what a listener's `tls` says."""
+        """Return the listener's `tls` setting as a TOML line."""
         made = (
             f"{{ cert = {json.dumps(str(cert))}, key = {json.dumps(str(key))} }}"
             for cert, key in map(self._files, self.own)
@@ -48,7 +48,7 @@ class Secured:
         return f"tls = [{', '.join([*([ordered] if self.ordered else []), *made])}]"
 
     def sections(self) -> list[str]:
-        """Return what a file has beside that listener."""
+        """Return the TOML lines for the ACME section and the plain HTTP listener."""
         lines = []
         if self.authority:
             lines += ["[acme]", f"directory = {json.dumps(self.authority)}", ""]
@@ -58,7 +58,7 @@ class Secured:
         return lines
 
     def prepare(self, data_dir: Path) -> None:
-        """Make our own, and have those that are ordered, with the account, outlive the data_dir."""
+        """Create self-signed certificates, and store ACME state outside the temporary data_dir."""
         kept = self.state / "acme"
         try:
             for folder in (data_dir, kept, self.state / "self-signed"):
@@ -91,7 +91,7 @@ class Secured:
         return place.with_name(f"{place.name}.pem"), place.with_name(f"{place.name}.key")
 
     def _redirect(self) -> str:
-        """Say where to: what the web reaches at port 80 it reaches at 443, whatever ours are."""
+        """Return the redirect settings. ACME names are assumed to be public on port 443."""
         port = self.listen[0].rpartition(":")[2]
         if self.ordered or port == "443" or not port.isdigit():
             return "https = true"
@@ -105,11 +105,11 @@ def secured(
     authority: str | None,
     environ: Mapping[str, str],
 ) -> Secured:
-    """Judge the words of a command line. UsageError says what is wrong with them."""
+    """Validate the TLS options and return the settings. Raise UsageError if they are invalid."""
     read = list(dict.fromkeys(map(_read, names)))
     own = tuple(each for each in read if is_private(each, asked=authority is not None))
     ordered = tuple(each for each in read if each not in own)
-    if own and ordered:  # Or who asks for one that has not come yet would be shown the other.
+    if own and ordered:  # A name still awaiting ACME would get the self-signed certificate.
         raise UsageError(
             f"cannot combine {own[0]}, which needs a self-signed certificate, with {ordered[0]},"
             " which gets one from a CA",
@@ -135,9 +135,9 @@ def secured(
 
 def is_private(name: str, *, asked: bool = False) -> bool:
     """
-    Whether no authority of the web can give a certificate for a name, or an address.
+    Return whether a name or IP address needs a self-signed certificate.
 
-    `asked`: one is named that may be a company's own, and knows the company's names.
+    `asked` means that `--acme` was given. That CA may be private and issue for internal names.
     """
     name = name.removeprefix("*.")
     if not is_host_name(name) or name == "localhost" or name.endswith(".localhost"):
@@ -146,7 +146,7 @@ def is_private(name: str, *, asked: bool = False) -> bool:
 
 
 def _read(text: str) -> str:
-    """Take a name, a wildcard or an address."""
+    """Validate and normalize a host name, wildcard or IP address."""
     name = text.lower().removesuffix(".")
     try:
         return str(ipaddress.ip_address(name.removeprefix("[").removesuffix("]")))

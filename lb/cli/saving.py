@@ -1,4 +1,4 @@
-"""Files that are written whole or not at all, for their owner's eyes."""
+"""Atomic file writes, by default readable only by the owner."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ OWNER_ONLY = 0o600
 
 
 class ExistsError(OperatorError):
-    """A file that nobody asked to replace is there already."""
+    """The file already exists, and replacing it was not requested."""
 
 
 def save(path: str | Path, content: bytes, mode: int = OWNER_ONLY) -> None:
-    """Write a file, replacing it in one step: nobody ever finds half of it."""
+    """Write a file atomically, through a temporary file. Raise OperatorError on failure."""
     target = Path(path)
     try:
         number, beside = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)

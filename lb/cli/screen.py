@@ -1,4 +1,4 @@
-"""What stands where on the screen of `lb top`, and what a key means; no terminal is known here."""
+"""The layout and key handling of `lb top`, without any terminal I/O."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from lb.cli.output import milliseconds, span, utc_time
 KEYS: Final = "enter details  d drain  e enable  x disable  + - weight  / find  c clients  q quit"
 CLIENT_KEYS: Final = "enter details  b block for an hour  u unblock  c backends  q quit"
 NAME_MIN: Final = 16
-WHY_MAX: Final = 24  # Columns that say little give way to names, and to so much of what is wrong.
+WHY_MAX: Final = 24  # Optional columns are dropped to fit names and this much of the problem text.
 EVER: Final = "requests", "errors", "retries", "ejections"
 ESCAPE: Final = "\x1b"
 
 Plain = dict[str, Any]
-Row = tuple[str, str]  # An upstream and a backend's key; "" and a client.
-Act = tuple[str, str, Plain | None, str]  # Method, path, body, and what to say of it.
+Row = tuple[str, str]  # (upstream, backend key), or ("", client).
+Act = tuple[str, str, Plain | None, str]  # (method, path, body, success message)
 
 
 class Line(NamedTuple):
-    """One line: `tone` is good, warn, bad, odd, faint, head or nothing."""
+    """A screen line. `tone` is its style: good, warn, bad, odd, faint, head or ""."""
 
     text: str
     tone: str = ""
@@ -33,7 +33,7 @@ class Line(NamedTuple):
 
 
 class Column(NamedTuple):
-    """Of those with a rank the highest goes first where there is no room."""
+    """A table column. If space is short, the highest `rank` is dropped first; rank 0 never is."""
 
     title: str
     form: str
@@ -60,7 +60,7 @@ CLIENT_COLUMNS: Final = (
 
 @dataclass(slots=True)
 class Screen:
-    """What is shown and chosen. Keys change it; the caller does what `press` returns."""
+    """The UI state. `press` updates it and returns any API request for the caller to send."""
 
     overview: Plain = field(default_factory=dict)
     chosen: Row | None = None
@@ -68,12 +68,12 @@ class Screen:
     finding: bool = False
     note: str = ""
     done: bool = False
-    clients: list[Plain] | None = None  # Who asks most, while that is looked at.
-    opened: bool = False  # The chosen row alone, with all that is known of it.
-    details: Plain = field(default_factory=dict)  # What `asks_for` says of it.
+    clients: list[Plain] | None = None  # Set only in the client view.
+    opened: bool = False  # Whether the selected row's detail view is shown.
+    details: Plain = field(default_factory=dict)  # The response for the path from `asks_for`.
 
     def lines(self, width: int) -> Iterator[Line]:
-        """Yield all lines below the head."""
+        """Yield the lines below the header."""
         row = self._row() if self.opened else None
         if self.clients is not None:
             yield from _client(row, width) if row else _clients(self.clients, width)
@@ -83,7 +83,7 @@ class Screen:
             yield from self._backends(width)
 
     def head(self, width: int) -> Iterator[Line]:
-        """Yield what stands above: the instance, what goes through it, and what is wrong."""
+        """Yield the header lines: instance status, traffic and alarms."""
         for line in self._head():
             yield from _folded(line, width)
 
@@ -118,7 +118,7 @@ class Screen:
             yield Line(text, "warn")
 
     def foot(self) -> Line:
-        """Return the last line: what was done, what is searched, or the keys."""
+        """Return the bottom line: the search prompt, the last message or the key help."""
         if self.finding:
             return Line(f"find: {self.find}_")
         keys = KEYS if self.clients is None else CLIENT_KEYS
@@ -127,14 +127,14 @@ class Screen:
         return Line(self.note, "head") if self.note else Line(keys, "faint")
 
     def asks_for(self) -> str:
-        """Return the path of what is to be known of the chosen row beside the overview, once."""
+        """Return the API path for the open backend's details, or "" if no fetch is needed."""
         if not self.opened or self.details or self.chosen is None or self.clients is not None:
             return ""
         upstream, key = self.chosen
         return path_of("v1", "upstreams", upstream, "backends", key)
 
     def press(self, key: str) -> Act | None:
-        """Take a key: a character, or `up`, `down`, `enter`, `back`."""
+        """Handle a key: a character, or `up`, `down`, `enter` or `back`."""
         self.note, self.details = "", {}
         if self.finding:
             self._type(key)
@@ -159,7 +159,7 @@ class Screen:
             case "d" | "e" | "x" | "+" | "-" if self.clients is None:
                 return self._act(key)
             case _:
-                pass  # Any other key does nothing.
+                pass  # Ignore other keys.
         return None
 
     def _backends(self, width: int) -> Iterator[Line]:
@@ -186,7 +186,7 @@ class Screen:
                 yield Line(f"  and {left} more: press / to search", "faint")
 
     def _row(self) -> Plain | None:
-        """Return what is known of the chosen one, if it is still there."""
+        """Return the selected row's data, or None if it no longer exists."""
         if self.clients is not None:
             return next(
                 (each for each in self.clients if ("", each["client"]) == self.chosen), None
@@ -225,7 +225,7 @@ class Screen:
             self.find += key
 
     def _move(self, step: int) -> None:
-        """Choose the next one; opened ones follow each other."""
+        """Move the selection by `step` rows, keeping the detail view open if it was."""
         opened, self.opened = self.opened, False
         known = [line.row for line in self.lines(80) if line.row]
         self._open(opened)
@@ -253,7 +253,7 @@ class Screen:
 
 
 class _Layout:
-    """Columns as there is room for them beside names and what is wrong."""
+    """Selects the columns that fit next to the names and the problem text."""
 
     def __init__(self, columns: Sequence[Column], rows: list[tuple[str, str]], width: int) -> None:
         longest = 2 + max([len(name) for name, _ in rows], default=0)
@@ -287,7 +287,7 @@ def _clients(clients: list[Plain], width: int) -> Iterator[Line]:
 
 
 def _fitted(name: str, width: int) -> str:
-    """Cut a name in its middle: those of machines differ at both ends."""
+    """Shorten a name in the middle, because host names can differ at either end."""
     if len(name) <= width:
         return name
     tail = (width - 1) // 2
@@ -295,7 +295,7 @@ def _fitted(name: str, width: int) -> str:
 
 
 def _trouble(backend: Plain) -> str:
-    """Say what is wrong with one, or else how it is unlike the others."""
+    """Return a backend's problem, or else how it differs from the other backends."""
     return backend["reason"] or "; ".join(backend.get("unlike", {}).values())
 
 
@@ -305,7 +305,7 @@ def _tone(backend: Plain) -> str:
     return "warn" if backend["state"] != "active" else "bad"
 
 
-# All of one
+# Detail views
 
 
 def _client(client: Plain, width: int) -> Iterator[Line]:
@@ -356,6 +356,6 @@ def _facts(facts: dict[str, str], width: int) -> Iterator[Line]:
 
 
 def _folded(line: Line, width: int, indent: str = "  ") -> Iterator[Line]:
-    """Break what is too long: nobody can move a terminal's lines to the side."""
+    """Wrap a long line, because the screen does not scroll horizontally."""
     for text in wrap(line.text, max(width - 1, NAME_MIN), subsequent_indent=indent):
         yield line._replace(text=text)

@@ -1,7 +1,8 @@
 """
-Makes a certificate that nobody vouches for, for a name that no authority gives any for.
+Create a self-signed certificate for a name that public CAs do not issue for.
 
-A process of its own, as `lb run` becomes an instance: the library would stay with it for good.
+This runs as a subprocess, because `lb run` becomes the instance and would otherwise keep
+`cryptography` in memory permanently.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from lb.cli.group_cert import READABLE, dated, key_pem, new_key, pem_of, usage
 from lb.cli.saving import OWNER_ONLY, save
 from lb.errors import OperatorError, told
 
-DAYS = 397  # Browsers take none that lasts longer.
-DAYS_LEFT_MIN = 30  # An instance may run for a while.
+DAYS = 397  # Browsers reject longer lifetimes.
+DAYS_LEFT_MIN = 30  # Renew early, because an instance may run for a long time.
 LOOPBACK = ("127.0.0.1", "::1")
 
 
 def make(name: str, cert: Path, key: Path) -> None:
-    """Make it, unless it is there: who has told a browser to take it need not do so again."""
+    """
+    Create the certificate and key, unless a valid pair exists, which browsers may trust already.
+    """
     if _is_good(cert, key):
         return
     own = new_key()

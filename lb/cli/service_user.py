@@ -1,4 +1,4 @@
-"""As whom a config is going to be read: root may read all, and the service may not."""
+"""Find the user that the service runs as, so that `lb check` as root can test file access."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ _FILE = re.compile(r"(?:-c|--config)[ =]*(\S+)")
 
 @dataclass(frozen=True, slots=True)
 class ServiceUser:
-    """Whom the service runs as; `lent` are files that systemd reads for it (LoadCredential)."""
+    """The service's user. `lent` lists the files that systemd reads for it (LoadCredential)."""
 
     uid: int
-    groups: tuple[int, ...]  # The first is its own.
+    groups: tuple[int, ...]  # The primary group is first.
     lent: tuple[str, ...] = ()
 
     @contextmanager
     def in_our_place(self) -> Iterator[None]:
-        """Read files as that user. Only root can, and is itself again afterwards."""
+        """Temporarily switch the effective user and groups to this user. Requires root."""
         before, group = os.getgroups(), os.getegid()
         try:
             os.setgroups(self.groups)
@@ -45,7 +45,11 @@ class ServiceUser:
 
 
 def service_user(config: str, data_dir: str) -> ServiceUser | None:
-    """Return whom a file is for: its unit says so, or else the owner of its data_dir. Or nobody."""
+    """
+    Return the user from the config's systemd unit, or else the owner of `data_dir`.
+
+    Return None if the user is root or unknown.
+    """
     for name in sorted({path.name for folder in UNITS for path in folder.glob("*.service")}):
         lines = list(_lines(name))
         started = [found for line in lines if (found := _STARTS_US.match(line))]
@@ -60,7 +64,7 @@ def service_user(config: str, data_dir: str) -> ServiceUser | None:
 
 
 def _lines(name: str) -> Iterator[str]:
-    """Yield what a unit says, and then what is added to it."""
+    """Yield the lines of a systemd unit, followed by those of its drop-in files."""
     files = [path for folder in UNITS if (path := folder / name).is_file()][:1]
     added = {
         path.name: path for each in reversed(UNITS) for path in (each / f"{name}.d").glob("*.conf")

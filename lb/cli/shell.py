@@ -13,7 +13,7 @@ from lb.cli.options import output_option
 from lb.cli.output import answer
 from lb.ipc.build import is_compiled
 
-# click's own reads words that bash has cut at each colon, and so no address.
+# click's own script uses bash's word splitting, which breaks addresses at each colon.
 BASH = """\
 %(complete_func)s() {
     local line="${COMP_LINE:0:COMP_POINT}" type value cut=
@@ -37,7 +37,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 
 
 class Bash(BashComplete):
-    """click's completion for bash, by our script."""
+    """click's bash completion, with a script that handles colons."""
 
     source_template = BASH
 
@@ -54,7 +54,7 @@ def version() -> None:
       lb version
     """
     python, compiled = platform.python_version(), is_compiled()
-    tls = " ".join(OPENSSL_VERSION.split()[:2])  # Without its date.
+    tls = " ".join(OPENSSL_VERSION.split()[:2])  # Omit the release date.
     kind = "compiled" if compiled else "pure Python"
     line = f"lb {__version__} ({kind}), Python {python}, {tls}"
     plain = {"version": __version__, "python": python, "openssl": tls, "compiled": compiled}

@@ -1,4 +1,4 @@
-"""`lb split`: how a route shares its requests out, live and in the whole group."""
+"""`lb split`: change a route's traffic split at runtime, on all instances."""
 
 from __future__ import annotations
 

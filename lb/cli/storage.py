@@ -1,4 +1,4 @@
-"""`lb wal`: what a member's log on disk holds, and whether it is all there. Changes nothing."""
+"""`lb wal`: verify or print a member's write-ahead log, without modifying it."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def _log_directory(given: str) -> str:
 
 
 def _bad_snapshots(files: FileSystem, found: FoundLog) -> list[DamagedLog]:
-    """Look at all snapshots, also those that a start would not need."""
+    """Return the errors in all snapshots, including those that startup would not read."""
     bad = []
     for name in files.list_directory(found.path):
         file = f"{found.path}/{name}"

@@ -1,4 +1,4 @@
-"""`lb store`: a group's registry, moved into an existing store and back."""
+"""`lb store`: migrate the registry to an external store, or back to the embedded log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Server-sent events over http.client: one connection's worth of them, and where they end."""
+"""A parser for server-sent events from one http.client response."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ LINE_BYTES_MAX = 16 * 1024 * 1024  # One revision may change 10,000 backends.
 
 
 class StreamEndedError(Exception):
-    """The stream ended, or broke; the text says how. What comes next is on another connection."""
+    """The stream ended or failed, for the reason in the message. The caller may reconnect."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamedEvent:
-    """One frame. `number` is its id, where it has one."""
+    """One server-sent event. `number` is its `id` field, if it has one."""
 
     kind: str
     number: int | None
@@ -27,7 +27,7 @@ class StreamedEvent:
 
 
 def events_of(response: HTTPResponse) -> Iterator[StreamedEvent]:
-    """Yield frames until the stream ends; it always ends with StreamEndedError."""
+    """Yield events until the stream ends, and then raise StreamEndedError."""
     kind, number, data = "message", None, ""
     while True:
         line = _line(response)
@@ -46,11 +46,11 @@ def events_of(response: HTTPResponse) -> Iterator[StreamedEvent]:
             case "data":
                 data = f"{data}\n{value}" if data else value
             case _:
-                continue  # A comment keeps the connection alive; other fields are not for us.
+                continue  # Ignore keep-alive comments and unknown fields.
 
 
 def _line(response: HTTPResponse) -> str:
-    from http.client import HTTPException  # noqa: PLC0415 - loaded by who opened the stream
+    from http.client import HTTPException  # noqa: PLC0415  # already loaded by the caller
 
     try:
         raw = response.readline(LINE_BYTES_MAX)

@@ -1,7 +1,8 @@
-"""`lb top`: what the dashboard shows, in a terminal, with keys to steer backends and clients.
+"""
+`lb top`: a terminal version of the dashboard, with keys to manage backends and clients.
 
-`Screen` says what stands where and what a key means, and knows no terminal; `_show` draws it by
-curses, which Python has with it.
+`Screen` handles the layout and the keys without any I/O. This module fetches the data and draws it
+with curses.
 """
 
 from __future__ import annotations
@@ -47,9 +48,9 @@ def top() -> None:
     instance = find_admin()
     if not os.isatty(0) or not os.isatty(1):
         raise UsageError("`lb top` requires a terminal", "in scripts, use `lb status -o json`")
-    instance.ask("GET", "/v1/overview", query={"limit": "0"})  # What is wrong is said plainly.
+    instance.ask("GET", "/v1/overview", query={"limit": "0"})  # Report errors before curses starts.
     os.environ.setdefault("ESCDELAY", "25")
-    for name in ("COLUMNS", "LINES"):  # The terminal knows better, and changes.
+    for name in ("COLUMNS", "LINES"):  # These would override the real size, even after a resize.
         os.environ.pop(name, None)
     try:
         curses.wrapper(_show, instance, Screen())
@@ -60,7 +61,7 @@ def top() -> None:
 def _show(window: curses.window, instance: Admin, screen: Screen) -> None:
     tones = _tones()
     window.timeout(TICK_MS)
-    with suppress(curses.error):  # Some terminals cannot.
+    with suppress(curses.error):  # Some terminals cannot hide the cursor.
         curses.curs_set(0)
     next_look = 0.0
     while not screen.done:
@@ -71,7 +72,7 @@ def _show(window: curses.window, instance: Admin, screen: Screen) -> None:
         try:
             key = window.get_wch()
         except curses.error:
-            continue  # Nothing was pressed.
+            continue  # No key was pressed.
         except KeyboardInterrupt:
             return
         if act := screen.press(_named(key)):

@@ -1,7 +1,7 @@
 """
-A toy backend of `lb demo`: its letter for every path, /healthz and /bytes/N beside.
+A sample backend for `lb demo`. It serves /healthz, /bytes/N, and its letter on other paths.
 
-It ends when its standard input does, so nothing is left behind however its keeper ends.
+It exits when its stdin closes, so it never outlives the demo, however that ends.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import httptools
 from lb.errors import StartError
 
 BIND_SECONDS_MAX = 5.0
-SENT_BYTES_MAX = 64 * 1024 * 1024  # For /bytes/N: what a toy sends at most.
+SENT_BYTES_MAX = 64 * 1024 * 1024  # Maximum response size for /bytes/N.
 
 
 class Toy(asyncio.Protocol):
-    """One client's connection."""
+    """One client connection."""
 
     def __init__(self, letter: str) -> None:
         self._letter = letter.encode()
@@ -39,7 +39,7 @@ class Toy(asyncio.Protocol):
             self._transport.close()
 
     def on_url(self, url: bytes) -> None:
-        """Take the target; called by the parser, as is `on_message_complete`."""
+        """Parser callback: store the request target."""
         self._target = url
 
     def on_message_complete(self) -> None:
@@ -58,7 +58,7 @@ class Toy(asyncio.Protocol):
 
 
 def body_for(target: bytes, letter: bytes) -> bytes:
-    """Return what a toy answers."""
+    """Return the response body for a request target."""
     path = target.partition(b"?")[0]
     if path == b"/healthz":
         return b"ok\n"
@@ -69,7 +69,7 @@ def body_for(target: bytes, letter: bytes) -> bytes:
 
 
 async def serve(letter: str, port: int) -> None:
-    """Serve until our input ends."""
+    """Serve until stdin is closed."""
     server = await _bind(letter, port)
     try:
         await _until_input_ends()
@@ -88,11 +88,11 @@ async def _bind(letter: str, port: int) -> asyncio.Server:
                 raise StartError(
                     f"backend {letter} cannot listen on port {port}: {error}"
                 ) from None
-        await asyncio.sleep(0.1)  # A moment ago somebody's connection from this port ended.
+        await asyncio.sleep(0.1)  # An outgoing connection may have just used this port.
 
 
 async def _until_input_ends() -> None:
-    """Return when whoever started us is gone, or wants us gone."""
+    """Wait until the parent closes stdin or exits."""
     reader = asyncio.StreamReader(limit=1024)
     protocol = asyncio.StreamReaderProtocol(reader)
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, sys.stdin)
@@ -102,5 +102,5 @@ async def _until_input_ends() -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole group.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C goes to the whole process group.
     asyncio.run(serve(sys.argv[1], int(sys.argv[2])))

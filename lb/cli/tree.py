@@ -1,4 +1,4 @@
-"""All commands by name, each loaded when it is called and not before."""
+"""The command tree of `lb`. Each command's module is imported only when it is used."""
 
 from __future__ import annotations
 
@@ -18,37 +18,39 @@ from lb.errors import AccordError, OperatorError, reason_of
 from lb.renames import FLAGS, new_command, renamed
 
 INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
-BEFORE = "lb.cli.before"  # In click's notes of one call: such options, where they come first.
+BEFORE = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
 NOWHERE_TO_WRITE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 
 def _words_of(ctx: click.Context | None) -> list[str]:
-    """Return the command that a context belongs to, without the program's name."""
+    """Return the command path of a context, without the program name."""
     if ctx is None or ctx.parent is None:
         return []
     return [*_words_of(ctx.parent), ctx.info_name or ""]
 
 
 class CommandGroup(click.Group):
-    """A group of commands, which says of a wrong word what was probably meant."""
+    """A command group that suggests a replacement for an unknown or renamed command."""
 
-    MEANT: ClassVar[dict[str, str]] = {}  # What people write by habit, and what they want by it.
-    NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset()  # What nobody should do by a slip.
+    MEANT: ClassVar[dict[str, str]] = {}  # Commonly tried names -> the real command.
+    NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset()  # Too dangerous to suggest for a typo.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All names, in the order in which a newcomer needs them."""
+        """
+        Return the command names in definition order, which suits new users, instead of sorted.
+        """
         return list(self.commands)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Load the command that the words name, or say which one was probably meant."""
+        """Resolve the subcommand in `args`, or fail with a suggestion."""
         name, names = args[0], self.list_commands(ctx)
         if not name.startswith("-") and self.get_command(ctx, name) is None:
             words = [*_words_of(ctx), *takewhile(lambda word: word[:1] != "-", args)][:2]
             if new := new_command(words):
                 ctx.fail(renamed(f"lb {' '.join(words)}", f"lb {new}"))
-            from difflib import get_close_matches  # noqa: PLC0415 - 10 ms that no good word needs
+            from difflib import get_close_matches  # noqa: PLC0415  # takes 10 ms; only for errors
 
             known = [each for each in names if each not in self.NEVER_GUESSED]
             close = get_close_matches(name, known, n=1, cutoff=0.65)
@@ -64,7 +66,7 @@ class CommandGroup(click.Group):
         return found, command, rest
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List commands, each with how its help begins."""
+        """List the commands, each with the first clause of its help."""
         said = {name: each.get_short_help_str(1000) for name, each in self.commands.items()}
         rows = [(name, re.split(r";|\.$", text)[0] + ".") for name, text in said.items()]
         with formatter.section("Commands"):
@@ -72,17 +74,17 @@ class CommandGroup(click.Group):
 
 
 class LazyGroup(CommandGroup):
-    """A group whose commands are known by name, place and one line; the rest is loaded late."""
+    """A group that imports commands on demand. `PLACES` maps names to ("module:name", help)."""
 
     PLACES: ClassVar[dict[str, tuple[str, str]]] = {}
-    HIDDEN: ClassVar[dict[str, str]] = {}  # Commands for programs; help does not list them.
+    HIDDEN: ClassVar[dict[str, str]] = {}  # Internal commands, omitted from the help.
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All names, in the order in which a newcomer needs them."""
+        """Return the command names in the order of `PLACES`."""
         return list(self.PLACES)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Load one command."""
+        """Import and return a command, or None if the name is unknown."""
         target = self.PLACES[cmd_name][0] if cmd_name in self.PLACES else self.HIDDEN.get(cmd_name)
         if target is None:
             return None
@@ -98,7 +100,7 @@ class LazyGroup(CommandGroup):
 
 
 class Lb(LazyGroup):
-    """The command itself: foreseeable errors become one line and an exit status."""
+    """The top-level `lb` group. It turns expected errors into a message and an exit status."""
 
     PLACES: ClassVar[dict[str, tuple[str, str]]] = {
         "demo": (
@@ -166,7 +168,7 @@ class Lb(LazyGroup):
     NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset({"stop", "upgrade"})
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Take what says which instance is meant before the command as well as behind it."""
+        """Accept the options that select an instance before the subcommand as well as after it."""
         before: list[str] = []
         while args and args[0].partition("=")[0] in INSTANCE_OPTIONS:
             size = 1 if "=" in args[0] else 2
@@ -175,7 +177,7 @@ class Lb(LazyGroup):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command; an error that was foreseen says so in its own words."""
+        """Run the command, and print expected errors without a traceback."""
         try:
             return super().invoke(ctx)
         except click.NoSuchOption as error:
@@ -195,7 +197,7 @@ class Lb(LazyGroup):
                 ctx.exit(1)
             if error.errno not in NOWHERE_TO_WRITE:
                 raise
-            # What is left to write would fail once more at the end.
+            # Discard buffered output, or flushing it at exit would fail again.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             say_error(OperatorError(f"cannot write the output: {error.strerror}"))
             ctx.exit(1)
@@ -220,6 +222,6 @@ def lb() -> None:
       lb backend drain --help
     """
     for stream in (sys.stdout, sys.stderr):
-        # An address or a note may hold what the terminal's encoding lacks.
+        # An address or a note may contain characters that the terminal cannot encode.
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="backslashreplace")

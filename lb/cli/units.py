@@ -1,4 +1,4 @@
-"""Durations and headers as words on a command line. Not pydantic's: this must start quickly."""
+"""click parameter types for durations, headers and labels. They avoid pydantic's import time."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def in_units(seconds: float) -> str:
-    """Write a duration as the admin API takes it."""
+    """Format a duration for the admin API, in whole milliseconds."""
     return f"{seconds * 1000:.0f}ms"
 
 
 class Duration(click.ParamType[float]):
-    """Seconds, written with a unit, as in the config file."""
+    """A duration with a unit, as in the config file, converted to seconds."""
 
     name = "duration"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """Read `250ms`, `20s`, `1m30s`."""
+        """Parse a duration such as `250ms`, `20s` or `1m30s`."""
         if isinstance(value, float):
             return value
         text = str(value)
@@ -40,14 +40,14 @@ class Duration(click.ParamType[float]):
 
 
 class DurationOrAll(click.ParamType[float | str]):
-    """Seconds, or the word `all`."""
+    """A duration in seconds, or the word `all`."""
 
     name = "duration or all"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float | str:
-        """Read `all`, or what a duration is."""
+        """Parse `all` or a duration."""
         return "all" if value == "all" else DURATION.convert(value, param, ctx)
 
 
@@ -59,7 +59,7 @@ class Header(click.ParamType[tuple[str, str]]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, str]:
-        """Read `Name: value`."""
+        """Parse `Name: value`."""
         if isinstance(value, tuple):
             return value
         name, colon, rest = str(value).partition(":")
@@ -69,14 +69,14 @@ class Header(click.ParamType[tuple[str, str]]):
 
 
 class Label(click.ParamType[tuple[str, str | None]]):
-    """A label, written `key=value`; `key=` takes it away."""
+    """A label, written `key=value`. `key=` gives None, which removes the label."""
 
     name = "label"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, str | None]:
-        """Read `key=value`."""
+        """Parse `key=value`."""
         if isinstance(value, tuple):
             return value
         name, equals, rest = str(value).partition("=")

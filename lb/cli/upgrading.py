@@ -1,4 +1,4 @@
-"""`lb upgrade`: have what is installed now take the running program's place."""
+"""`lb upgrade`: replace the running instance with the installed version."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from lb.cli.output import answer, say
 from lb.config.find import find_config
 from lb.errors import AccordError, OperatorError, UsageError
 
-ANSWER_SECONDS = 110.0  # The new program's import and its workers' start, each with its bound.
-READY_SECONDS = 30.0  # From then on to the new controller's answer, or the old one's return.
+# Covers the timeouts for importing the new version and starting its workers.
+ANSWER_SECONDS = 110.0
+READY_SECONDS = 30.0  # Further time for the new or the old controller to respond.
 
 
 @click.command()
@@ -47,9 +48,10 @@ def upgrade() -> None:
 
 def _outcome(instance: Admin, pid: int, before: object) -> dict[str, object]:
     """
-    Wait until one of the two programs answers, and see which.
+    Wait for the upgrade to finish, and return the new status. Raise OperatorError if it fails.
 
-    `pid` is the new one's, if known; `before` is the failure that was known already.
+    `pid` is the new supervisor's, or 0 if unknown. `before` is the upgrade status from before this
+    attempt, so that an earlier failure is not reported again.
     """
     found: list[dict[str, object]] = []
 
@@ -64,7 +66,7 @@ def _outcome(instance: Admin, pid: int, before: object) -> dict[str, object]:
         if failed and failed != before:
             raise OperatorError(failed["error"], "the old version is still running; check its log")
         if pid and plain["pid"] != pid:
-            return False  # The old controller's last answer.
+            return False  # The old controller is still responding.
         found.append(plain)
         return True
 
@@ -77,7 +79,11 @@ def _outcome(instance: Admin, pid: int, before: object) -> dict[str, object]:
 
 
 def _signal_supervisor(config: str | None) -> None:
-    """Ask by signal, where no controller answers: one of another build is refused."""
+    """
+    Request the upgrade with SIGUSR2, for when the admin API is unreachable.
+
+    That can happen because the supervisor refuses a controller from a different build.
+    """
     pid = _supervisor(config)
     if pid is None:
         raise UnreachableError(
@@ -89,8 +95,8 @@ def _signal_supervisor(config: str | None) -> None:
 
 
 def _supervisor(config: str | None) -> int | None:
-    """Find the supervisor by the label of its data_dir's lock."""
-    from lb.config.load import load  # noqa: PLC0415 - a second of imports that few need
+    """Return the supervisor's PID from the lock file in its data_dir, or None."""
+    from lb.config.load import load  # noqa: PLC0415  # takes a second, and is rarely needed
 
     try:
         folder = load(find_config(config, os.environ), dict(os.environ)).config.node.data_dir

@@ -1,1 +1,1 @@
-"""The admin: the HTTP API and the dashboard."""
+"""The admin API and the dashboard, served by the controller."""

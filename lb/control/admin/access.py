@@ -1,13 +1,13 @@
 """
-Whether a caller may do what it asks: who it is, and what its role covers.
+Authentication and role-based authorization for the admin API.
 
-A unix socket may do everything: who may open it is for its mode to say. TCP needs a token as
-soon as there are any; without any, a loopback address may do everything that cannot
-disclose a secret: see `is_anonymous`.
-Whoever comes through a proxy needs a token at any of them: a proxy on this machine may serve
-the world.
-What each operation needs stands above the method that answers it; what a register token may do
-depends on the backend as well: see `registration`.
+A Unix socket caller has full access, because the socket's file mode controls who can connect. A TCP
+caller needs a token if any are configured. Without tokens, a loopback caller may do anything that
+cannot disclose a secret (see `is_anonymous`). A proxied request always needs a token, because a
+local proxy may serve the public internet.
+
+Each handler declares its required role in its `Operation`. A register token's access also depends
+on the backend (see `registration`).
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from lb.registry import Registry
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 CALLER: Final = web.RequestKey("caller", Caller)
-TOKEN_BYTES_MAX: Final = 8 * 1024  # And what JSON makes of it.
+TOKEN_BYTES_MAX: Final = 8 * 1024  # Includes JSON encoding overhead.
 
 
 class Access:
-    """The middleware, and the handlers of `/v1/session`."""
+    """The authentication middleware and the handlers for `/v1/session`."""
 
     def __init__(
         self,
@@ -59,7 +59,9 @@ class Access:
         self._wrong = WrongTokens(now)
 
     def middleware(self) -> Any:
-        """Return what every request passes after the guard."""
+        """
+        Return the middleware that authenticates and authorizes requests. It runs after `guard`.
+        """
 
         @web.middleware
         async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -79,19 +81,21 @@ class Access:
         return check
 
     def still_reads(self, request: web.Request) -> bool:
-        """Whether who began to read may go on: tokens leave the config, and sessions end."""
+        """
+        Recheck access for an open stream, whose token may be removed or whose session may end.
+        """
         if self._is_open(request):
             return True
         tokens, shown = self._config().admin.tokens, _bearer(request)
         token = find_token(tokens, shown) if shown else self._token_of_session(request, tokens)
         return token is not None and allows(token.role, _need(request))
 
-    # The dashboard's cookie
+    # Dashboard sessions
 
     @Operation("POST", "/v1/session", Need.NOTHING, "Session", body="Token", body_required=False)
     async def open_session(self, request: web.Request) -> web.Response:
         """Exchange a token for a dashboard session cookie and session key."""
-        # Of anybody, as no token is asked for: a thousand large ones would fill the memory.
+        # This endpoint is unauthenticated, so limit the body: many large ones would exhaust memory.
         body = only(await read_object(request, TOKEN_BYTES_MAX, "a token"), "token")
         if self._is_open(request):
             caller = self._caller(request)
@@ -123,12 +127,12 @@ class Access:
         drop_cookie(request, response)
         return response
 
-    # Who it is
+    # Authentication
 
     def _is_open(self, request: web.Request) -> bool:
-        """Whether nobody has to say who they are."""
+        """Return whether this request is allowed without credentials."""
         if came_by_proxy(request):
-            return False  # Who asks is somebody else, and may be anybody.
+            return False  # The real client is unknown and may be remote.
         admin = self._config().admin
         # A reload may have removed the tokens while a new address waits for a restart.
         return by_unix_socket(request) or (not admin.tokens and _is_local(admin.address))
@@ -156,7 +160,11 @@ class Access:
         return _caller_of(token, request)
 
     def _token_of_session(self, request: web.Request, tokens: Sequence[Token]) -> Token | None:
-        """Find who signed in. Alone the cookie says only that, and can end the session."""
+        """
+        Return the token behind the request's session, or None.
+
+        The cookie alone is enough for `/v1/session`. Other paths also require the session key.
+        """
         cookie = cookie_in(request)
         if request.path != "/v1/session" and not self._sessions.fits(cookie, key_in(request)):
             return None
@@ -165,7 +173,8 @@ class Access:
     def _token(self, request: web.Request, shown: str) -> Token:
         address = request.remote or ""
         token = find_token(self._config().admin.tokens, shown)
-        # An agent must renew its lease now, also when we have just been restarted.
+        # Register tokens bypass the lockout: an agent must be able to renew its lease even just
+        # after a restart, when no token is remembered as valid yet.
         known = token is not None and (
             token.role == "register" or self._wrong.was_good(address, token)
         )
@@ -192,7 +201,7 @@ def _is_local(address: str) -> bool:
 
 
 def who_of(request: web.Request) -> str:
-    """Name the caller as `by.token` does; nothing for somebody on this machine."""
+    """Return the caller's name as recorded in `by.token`, or "" for an unnamed local caller."""
     caller = request.get(CALLER)
     return caller.who if caller is not None else ""
 
@@ -214,7 +223,7 @@ def token_required(reason: str) -> ApiProblem:
 
 def _need(request: web.Request) -> Need:
     if request.match_info.route.resource is None:
-        return Need.ANY  # There is no such path, or it does not take this method.
+        return Need.ANY  # The path or method does not exist (404 or 405).
     return need_of(request.match_info.handler)
 
 

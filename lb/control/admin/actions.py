@@ -1,4 +1,4 @@
-"""What the admin API sets going (reload, sync, stop, upgrade), and why a request goes where."""
+"""Admin API actions on this instance: reload, sync, explain, force, stop and upgrade."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ from lb.control.backends.overrides import WORDS
 
 log = logging.getLogger("lb.audit")
 
-WAITING_MAX: Final = 8  # Requests for a trial of plugins, each of which may take a while.
+WAITING_MAX: Final = 8  # Maximum number of explain requests running or queued to run plugins.
 
 
 class Actions:
-    """Handlers of POST that are no writes to the registry."""
+    """Handlers for POST operations other than ordinary registry writes."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
-        self._serving: tuple[int, Serving] | None = None  # By the edition's number.
-        self._trials = asyncio.Lock()  # One process at a time.
-        self._waiting = 0  # For a trial, or for its end.
+        self._serving: tuple[int, Serving] | None = None  # Cached by snapshot number.
+        self._trials = asyncio.Lock()  # Allows one plugin subprocess at a time.
+        self._waiting = 0  # Requests that hold or wait for `_trials`.
 
     @Operation("POST", "/v1/config/reload", Need.ADMIN, "Reload", takes="dry_run undo force note")
     async def reload(self, request: web.Request) -> web.Response:
@@ -71,7 +71,7 @@ class Actions:
         question = question_in(await read_object(request))
         serving = await self._newest()
         stopping = self._instance.standing().stopping
-        # It makes a router of all routes.
+        # `explain` builds a router from every route, so run it in a thread.
         plain = await aside(lambda: explain(question, serving, stopping=stopping))
         plain = await with_files(plain, serving.plans, question.headers)
         if uses := uses_in(plain, serving.plans):
@@ -135,13 +135,13 @@ class Actions:
         return respond({"upgrading": True, "pid": pid}, 202)
 
     def _note(self, what: str, request: web.Request) -> None:
-        """Write down who asked: it is no write of the group's, and somebody will want to know."""
+        """Write an audit log line, because the replicated log does not record this action."""
         who = who_of(request) or "a local user"
         log.info("audit: %s of %s requested by %s", what, self._instance.name, who)
 
     async def _newest(self) -> Serving:
         edition, known = self._instance.edition, self._serving
         if known is None or known[0] != edition.number:
-            # With thousands of upstreams that takes a while.
+            # Decoding is slow with thousands of upstreams.
             known = self._serving = edition.number, await aside(lambda: serving_of(edition))
         return known[1]

@@ -1,7 +1,7 @@
 """
-What is wrong with this instance beside its backends, each with what to do.
+Alarms: instance problems other than backend health, each with a suggested fix.
 
-`lb status`, `lb top`, the dashboard and `lb_alarm`, by which Prometheus alerts, say these alike.
+`lb status`, `lb top`, the dashboard and the `lb_alarm` metric all report these same alarms.
 """
 
 from __future__ import annotations
@@ -25,16 +25,18 @@ ALARMS: Final = (
     *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
     *("log-lost", "log-stale", "plugin-off", "unknown-proxy"),
 )
-LOOK_SECONDS: Final = 5.0  # Between two looks for the other members.
-ROOM_MIN: Final = 8 << 20  # Octets free in `node.data_dir`: with fewer little more is kept.
-SLOW_S: Final = 0.5  # For each of the last writes of the group's log; disks take a few ms.
-ERRORS_MIN: Final = 10  # 4xx since the newest point of the last hour but one,
-ERRORS_SHARE: Final = 0.1  # of all answers,
-ERRORS_TIMES: Final = 3  # and so many times the share that is usual.
+LOOK_SECONDS: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
+ROOM_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
+# The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
+SLOW_S: Final = 0.5
+# The client-errors alarm needs this many 4xx responses since the second newest history point,
+ERRORS_MIN: Final = 10
+ERRORS_SHARE: Final = 0.1  # which must be at least this fraction of all responses,
+ERRORS_TIMES: Final = 3  # and at least this multiple of the usual fraction.
 
 
 class Alarm(NamedTuple):
-    """`alarm` is one of `ALARMS`, `view` that of the dashboard which says more."""
+    """An active alarm. `alarm` is one of `ALARMS`; `view` is the dashboard view with details."""
 
     alarm: str
     text: str
@@ -42,21 +44,23 @@ class Alarm(NamedTuple):
 
 
 class Alarms:
-    """Looks at counters, disk and the other members."""
+    """Derives alarms from the counters, the disk and the cluster status."""
 
     def __init__(self, instance: Instance, recent: Recent, history: History) -> None:
         self._instance, self._recent, self._history = instance, recent, history
-        self.told: Mapping[str, str] = {}  # What other members are told, by alarm.
+        self.told: Mapping[str, str] = {}  # Alarm name -> text, as reported to other members.
 
     async def run(self) -> None:
-        """Look now and then until cancelled, so that whoever asks another member hears of it."""
+        """
+        Refresh `told` periodically until cancelled, so that other members can show our alarms.
+        """
         while True:
             group = self._instance.group.standing()
             self.told = await beside(partial(self._for_others, group), self._instance)
             await asyncio.sleep(LOOK_SECONDS)
 
     def _for_others(self, group: GroupStanding, reading: Reading) -> dict[str, str]:
-        """Return what the others cannot see for themselves."""
+        """Return the problems that other members cannot detect themselves."""
         instance = self._instance
         found = {each.alarm: each.text for each in self.of(group, reading)}
         found.pop("configs-differ", None)
@@ -67,7 +71,7 @@ class Alarms:
         return found
 
     def of(self, group: GroupStanding, reading: Reading) -> list[Alarm]:
-        """Return what is wrong now."""
+        """Return the alarms that are currently active."""
         return [*self._of_traffic(reading), *self._of_instance(reading), *_of_group(group)]
 
     def to_plain(self, group: GroupStanding, reading: Reading) -> list[dict[str, Any]]:
@@ -103,7 +107,7 @@ class Alarms:
             )
 
     def _client_errors(self, reading: Reading) -> str:
-        """Say that far more is answered with 4xx than is usual, as after a route was lost."""
+        """Return an alarm text if the 4xx rate is far above normal, as after a route is removed."""
         before, points = self._history.before, tuple(self._history.points)
         if before is None:
             return ""
@@ -158,7 +162,7 @@ def _of_group(group: GroupStanding) -> Iterator[Alarm]:
 
 
 def _why_closed(path: str) -> str:
-    """Say of a log that cannot be opened why, and what to do."""
+    """Return why a log file cannot be opened and how to fix it, or "" if it can be."""
     why = "" if path in ("off", *INHERITED) else why_closed(path)
     return why and f"{path} cannot be opened: {why}, then send SIGUSR1 to lb"
 
@@ -166,6 +170,6 @@ def _why_closed(path: str) -> str:
 def _is_full(folder: str) -> bool:
     try:
         disk = os.statvfs(folder)
-    except OSError:  # Who needs it says so.
+    except OSError:  # The code that uses the directory reports this error.
         return False
     return disk.f_bavail * disk.f_frsize < ROOM_MIN or bool(disk.f_files and not disk.f_favail)

@@ -1,4 +1,4 @@
-"""`/v1/cache/purges`: kept answers are void, on all instances or on this one alone."""
+"""Cache purging (`/v1/cache/purges` and the PURGE method), cluster-wide or on this instance."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ WHAT: Final = ("tag", "host", "path", "route")
 
 
 class CacheHandlers:
-    """Handlers."""
+    """Handlers for cache purges."""
 
     def __init__(self, instance: Instance, writes: Writes) -> None:
         self._instance = instance
@@ -66,7 +66,7 @@ class CacheHandlers:
         path = request.rel_url.raw_path
         host = request.headers.get("Host", "")
         ours = not host or is_ours(host, self._instance.config.admin.hosts)
-        plain = request.clone(rel_url="/")  # The query is the page's.
+        plain = request.clone(rel_url="/")  # The query belongs to the cached URL.
         command = PurgeCache(
             host="" if ours else value_of(HostPattern(), host_name(host), "host"),
             path=path_in(path[:-2] if path.endswith(".*") else f"={path}"),
@@ -75,7 +75,7 @@ class CacheHandlers:
         return await self._writes.write(plain, command)
 
     async def _purge_here(self, command: PurgeCache) -> web.Response:
-        """Ask nobody but our own workers. One that starts later holds nothing yet."""
+        """Purge only this instance's workers. A worker that starts later has an empty cache."""
         instance, revision = self._instance, self._instance.store.registry.revision
         if refusal := check_purge(command):
             refuse(Reply(Outcome.REFUSED, revision, refusal))
@@ -91,7 +91,7 @@ class CacheHandlers:
         return respond({"revision": revision, "routed": len(told) >= workers})
 
     def _route(self, name: object) -> str:
-        """Return a route that there is: of a misspelt one the old answers would stay."""
+        """Validate a route name, because purging a misspelt route would silently do nothing."""
         routes = self._instance.config.route
         if isinstance(name, str) and name in routes:
             return name
@@ -105,7 +105,7 @@ class CacheHandlers:
 
 
 def tags_in(said: Any) -> tuple[str, ...]:
-    """Return one tag, or several: also by commas, as a backend writes them."""
+    """Parse a tag or a list of tags. Each may be comma-separated, as in a backend's header."""
     tags = [said] if isinstance(said, str) else said or []
     if not isinstance(tags, list) or not all(isinstance(each, str) for each in tags):
         raise ApiProblem("bad-request", "a tag must be a string or a list of strings")
@@ -113,7 +113,7 @@ def tags_in(said: Any) -> tuple[str, ...]:
 
 
 def path_in(said: object) -> str:
-    """Return a path as routes compare it, so that its spelling does not matter."""
+    """Parse a purge path and normalize it in the same way as route paths."""
     text = value_of(PathPattern(), said, "path")
     if text[:1] == "~":
         hint = (

@@ -1,4 +1,4 @@
-"""`/v1/clients`: who asks most now, on all instances, and who is blocked on all of them."""
+"""`/v1/clients`: the busiest clients across all instances, and cluster-wide client blocking."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from lb.registry import BlockClient, whole_plain
 
 ASK_SECONDS_MAX: Final = 2.0
 SHOWN_MAX: Final = 100
-BLOCK_SECONDS: Final = 3_600.0  # Unless it is said for how long.
-V6_CLIENT_BITS: Final = 64  # What one host gets, and may send from any address of.
+BLOCK_SECONDS: Final = 3_600.0  # Default duration of a block.
+V6_CLIENT_BITS: Final = 64  # One IPv6 host gets a /64 and can send from any address in it.
 
 Plain = dict[str, Any]
 
 
 class Clients:
-    """Handlers, and what other members ask."""
+    """The handler for `GET /v1/clients`, and the peer call behind it."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -65,12 +65,12 @@ class Clients:
         return respond({"clients": list(shown.values()), "unreachable": silent})
 
     async def told(self, _: object, __: Plain) -> Plain:
-        """Return who asks this instance most."""
+        """Peer call: return this instance's busiest clients."""
         return {"clients": await self._instance.ask_workers("clients")}
 
 
 class Blocks:
-    """Handlers that block a client, and let one in again."""
+    """Handlers that block and unblock clients."""
 
     def __init__(self, writes: Writes) -> None:
         self._writes = writes
@@ -103,7 +103,7 @@ class Blocks:
 
 
 def client_in(text: str) -> str:
-    """Return the one spelling of an address or a network; an IPv6 address means its host's /64."""
+    """Return the canonical form of an address or network. An IPv6 address becomes its /64."""
     try:
         network = unmapped_network(ip_network(text, strict=False))
     except ValueError:
@@ -123,16 +123,16 @@ def client_in(text: str) -> str:
 
 
 def _around(client: str, sizes: Sequence[int]) -> Iterator[str]:
-    """Name the networks of these sizes that a client is in, as blocks have them."""
-    with suppress(ValueError):  # One on a socket file is in none.
+    """Yield the canonical networks with these prefix lengths that contain `client`."""
+    with suppress(ValueError):  # A Unix socket client has no IP address.
         network = ip_network(client)
-        for bits in sizes:  # Not all there are: for a page of clients that took half a second.
+        for bits in sizes:  # Trying every prefix length took 0.5 s for a page of clients.
             if bits <= network.prefixlen:
                 yield _spelled(network.supernet(new_prefix=bits))
 
 
 def _spelled(network: IPv4Network | IPv6Network) -> str:
-    """Write a network as blocks have it: of IPv4 one address stands alone."""
+    """Format a network as a block key. A single IPv4 address has no `/32` suffix."""
     return str(network).removesuffix("/32") if network.version == 4 else str(network)
 
 

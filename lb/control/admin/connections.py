@@ -1,8 +1,9 @@
 """
-The admin's door: one connection of a client, as aiohttp serves it, with our bounds on it.
+The admin API's listener and connections: aiohttp with additional limits.
 
-aiohttp bounds how large a head may be, not how long it may take, nor how many may be on their
-way; and it answers what is no HTTP with a text of its own, which quotes what came.
+aiohttp limits the size of request headers, but not how long they take to arrive or how many
+connections are sending them. It also responds to invalid HTTP with its own text, which echoes the
+input. This module adds those limits and replaces that response.
 """
 
 from __future__ import annotations
@@ -23,17 +24,18 @@ from lb.control.admin.requests import HEADERS, as_response
 from lb.http1.ip import network_of
 
 BACKLOG = 128
-CONNECTIONS_MAX = 1024  # On one admin address. Past it somebody makes room; see `admission`.
-KNOWN_MAX: Final = 1024  # Networks from where somebody was let in,
-KNOWN_SECONDS: Final = 86_400.0  # and for how long they go before strangers.
-HEAD_SECONDS_MAX = 10.0  # From a connection's start to the end of its first head.
-KEEPALIVE_SECONDS = 75.0  # From an answer to the end of the next head.
-LINGER_SECONDS_MAX = 2.0  # For the rest of a body that was refused.
+CONNECTIONS_MAX = 1024  # Per admin address. Beyond it, one is evicted; see `admission`.
+KNOWN_MAX: Final = 1024  # Maximum number of remembered networks that have authenticated.
+KNOWN_SECONDS: Final = 86_400.0  # How long such a network has priority over unknown ones.
+HEAD_SECONDS_MAX = 10.0  # From connecting to the end of the first request's headers.
+KEEPALIVE_SECONDS = 75.0  # From a response to the end of the next request's headers.
+LINGER_SECONDS_MAX = 2.0  # For draining the rest of a rejected request body.
 HEAD_BYTES_MAX = 16 * 1024
 HEAD_END = b"\r\n\r\n"
-ACCEPTED_AT_ONCE_MAX: Final = 16  # In one turn of the loop, which has leases and probes as well.
-SHUTDOWN_SECONDS_MAX = 1.0  # For TLS to end in order.
-BREATHER = 1.0  # Seconds without accepting, where we have no descriptor left.
+# Per event loop iteration, because the loop also runs leases and health checks.
+ACCEPTED_AT_ONCE_MAX: Final = 16
+SHUTDOWN_SECONDS_MAX = 1.0  # For a clean TLS shutdown.
+BREATHER = 1.0  # Seconds to pause accepting after running out of file descriptors.
 
 HANDSHAKE: Final = {
     "ssl_handshake_timeout": HEAD_SECONDS_MAX,
@@ -43,28 +45,30 @@ HANDSHAKE: Final = {
 log = logging.getLogger("lb.admin.http")
 
 
-Tls = Callable[[], ssl.SSLContext | None]  # What to speak TLS by from now on; None for none.
+# Returns the current TLS context, or None for plain HTTP.
+Tls = Callable[[], ssl.SSLContext | None]
 
 
 def plain() -> None:
-    """Speak no TLS."""
+    """The `Tls` callback for a listener without TLS."""
     return
 
 
 class AdminListener:
-    """Lets clients of one listening socket in to `server`."""
+    """Accepts connections on one listening socket and passes them to `server`."""
 
     def __init__(self, server: web.Server, tls: Tls = plain) -> None:
         self.server = server
         self._tls = tls
         self._sock: socket.socket | None = None
-        self._arriving: set[asyncio.Task[None]] = set()  # Bounded with those who have come in.
+        # These count towards `CONNECTIONS_MAX` too.
+        self._arriving: set[asyncio.Task[None]] = set()
         self._door: Admission[AdminConnection] = Admission(CONNECTIONS_MAX)
         self._known: Acquaintances[str] = Acquaintances(KNOWN_MAX, KNOWN_SECONDS)
         self._breather: asyncio.TimerHandle | None = None
 
     async def open(self, sock: socket.socket) -> None:
-        """Accept on a listening socket; TCP or unix."""
+        """Start accepting on a TCP or Unix socket."""
         self._loop = asyncio.get_running_loop()
         self._sock = sock
         sock.setblocking(False)
@@ -79,12 +83,12 @@ class AdminListener:
             self._breather.cancel()
         self._loop.remove_reader(sock)
         sock.close()
-        if self._tls() is not None:  # Else they have come in by the loop's next turn.
+        if self._tls() is not None:  # Without TLS, setup finishes in the next loop iteration.
             for task in self._arriving:
                 task.cancel()
 
     def _accept(self) -> None:
-        # By hand, so that each handshake goes by the certificates that there are by then.
+        # Accept manually, so that each handshake uses the current certificates.
         assert self._sock is not None
         for _ in range(ACCEPTED_AT_ONCE_MAX):
             try:
@@ -113,16 +117,16 @@ class AdminListener:
             task.add_done_callback(self._arriving.discard)
 
     def leave(self, connection: AdminConnection) -> None:
-        """It has ended."""
+        """Release the slot of a closed connection."""
         self._door.leave(connection)
 
     def work(self, connection: AdminConnection) -> None:
-        """It has proved that it may ask."""
+        """Mark a connection as serving an authenticated request, and remember its network."""
         self._door.work(connection)
         self._known.greet(connection.network, self._loop.time())
 
     def rest(self, connection: AdminConnection) -> None:
-        """It has its answer."""
+        """Mark a connection as idle after its response."""
         self._door.rest(connection)
 
     def _go_on(self) -> None:
@@ -136,16 +140,16 @@ class AdminListener:
             await self._loop.connect_accepted_socket(
                 lambda: connection, sock, ssl=context, **bounds
             )
-        except OSError as error:  # No TLS, a bad certificate, or too slow: theirs to find out.
+        except OSError as error:  # Not TLS, a bad certificate or a timeout: a client error.
             log.debug("admin: connection closed before a request was received: %s", error)
             self.leave(connection)
             return
         if self._sock is None:
-            connection.close()  # We have closed meanwhile: one answer, if a request is there.
+            connection.close()  # The listener closed meanwhile; serve at most one request.
 
 
 class AdminConnection(web.RequestHandler):
-    """One connection."""
+    """One client connection, with a deadline for its first request's headers."""
 
     __slots__ = ("_deadline", "_door", "_lost", "_sock", "_tail", "network")
 
@@ -153,7 +157,7 @@ class AdminConnection(web.RequestHandler):
         super().__init__(
             door.server,
             loop=asyncio.get_running_loop(),
-            access_log=None,  # type: ignore[arg-type]  # None is its word for none.
+            access_log=None,  # type: ignore[arg-type]  # None disables the log.
             logger=log,
             keepalive_timeout=KEEPALIVE_SECONDS,
             lingering_time=LINGER_SECONDS_MAX,
@@ -168,16 +172,16 @@ class AdminConnection(web.RequestHandler):
         self.network = network
 
     def make_room(self) -> None:
-        """End at once, for somebody else; also in the midst of a TLS handshake."""
+        """Abort the connection to free its slot, even during a TLS handshake."""
         if self.transport is not None:
             self.transport.abort()
         else:
-            with suppress(OSError):  # It has just gone.
+            with suppress(OSError):  # Already closed.
                 self._sock.shutdown(socket.SHUT_RDWR)
 
     @contextmanager
     def at_work(self) -> Iterator[None]:
-        """Have a place for certain: it asks for something, and may."""
+        """Protect the connection from eviction while it serves an authenticated request."""
         self._door.work(self)
         try:
             yield
@@ -186,7 +190,7 @@ class AdminConnection(web.RequestHandler):
 
     @property
     def lost(self) -> asyncio.Future[None]:
-        """Done when the client is gone, for an answer that takes long."""
+        """A future that completes when the client disconnects, for long-running handlers."""
         if self._lost is None:
             self._lost = asyncio.get_running_loop().create_future()
             if self.transport is None:
@@ -217,7 +221,7 @@ class AdminConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer what is no HTTP as every other error is answered. It is nobody's bug."""
+        """Respond to invalid HTTP with the usual problem details, without logging it as a bug."""
         if status >= 500:
             return super().handle_error(request, status, exc, message)
         if request.writer.output_size > 0:
@@ -230,7 +234,7 @@ class AdminConnection(web.RequestHandler):
     def _look_for_the_end(self, data: bytes) -> None:
         seen = self._tail + data
         if not self._tail.strip():
-            seen = seen.lstrip()  # Empty lines before a head are none of it, nor its end.
+            seen = seen.lstrip()  # Leading empty lines must not count as the end of the headers.
         if HEAD_END in seen:
             self._head_complete()
         self._tail = seen[-len(HEAD_END) + 1 :]

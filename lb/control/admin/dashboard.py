@@ -1,4 +1,4 @@
-"""The dashboard's files: read, compressed and given an ETag once, when the controller starts."""
+"""The dashboard's static files, which are read, compressed and hashed once at startup."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Page:
 
 
 def load_pages() -> dict[str, Page]:
-    """Read every file of `web/`, by name."""
+    """Load the dashboard's files from `web/`, keyed by file name."""
     pages = {}
     for name, content_type in TYPES.items():
         plain = resources.files(__name__.rpartition(".")[0]).joinpath("web", name).read_bytes()
@@ -45,7 +45,7 @@ def load_pages() -> dict[str, Page]:
 
 
 class Dashboard:
-    """Answers `GET /` and the files that page names."""
+    """Handlers for the dashboard page and its assets."""
 
     def __init__(self) -> None:
         self._pages = load_pages()

@@ -1,12 +1,16 @@
-"""`GET /v1/events`: what the registry went through, one event a revision, as server-sent events.
+"""
+`GET /v1/events`: a server-sent event stream of registry changes, one event per revision.
 
-What is promised, by the names that etcd gave it: *ordered* and *unique* (a revision comes once,
-after all smaller ones), *reliable* and *atomic* (none between two that came is missing, and all
-that one changed is in one event), *resumable* (`Last-Event-ID`, or `from`), *bookmarkable* (a
-bookmark says that everything up to it was sent). What cannot be kept ends the stream, and says
-where to go on: nobody is passed over in silence, and nobody waits for a leader that is gone.
+The guarantees, in the terms of etcd's watch API:
 
-History is kept in memory, from this controller's start on; what came before is compacted.
+- Ordered and unique: each revision is sent once, after all lower ones.
+- Reliable: no revision between two delivered ones is skipped.
+- Atomic: all changes of one revision are in one event.
+- Resumable: a client can continue with `Last-Event-ID` or `from`.
+- Bookmarkable: a bookmark confirms that all revisions up to it were sent.
+
+If a guarantee cannot be met or the leader is lost, the stream ends with an event that says where to
+resume. History is kept in memory; revisions before this controller started count as compacted.
 """
 
 from __future__ import annotations
@@ -46,22 +50,22 @@ HISTORY_REVISIONS_MAX: Final = 10_000
 HISTORY_SECONDS_MAX: Final = 600.0
 HISTORY_BYTES_MAX: Final = 4 << 20
 WATCHERS_MAX: Final = 512
-# So much may happen while one write to a watcher waits; then it is cut.
+# A stream is closed as slow if more than this accumulates while one write to it is blocked.
 BEHIND_EVENTS_MAX: Final = 1_000
 BEHIND_BYTES_MAX: Final = 4 << 20
 WRITE_SECONDS_MAX: Final = 30.0
-WRITE_BYTES: Final = 64 << 10  # Sent at once, or one event where that is longer.
-CLOSE_SECONDS_MAX: Final = 1.0  # For the last event of a stream to leave.
+WRITE_BYTES: Final = 64 << 10  # Maximum size of one write, unless a single event is larger.
+CLOSE_SECONDS_MAX: Final = 1.0  # For sending a stream's final event.
 BOOKMARK_SECONDS: Final = 10.0
 LOOK_SECONDS: Final = 0.5
 LEADER_LOST_SECONDS: Final = 3.0  # Three election timeouts.
-RETRY_MS: Final = 1_000  # What a browser waits before it comes again.
+RETRY_MS: Final = 1_000  # The browser's reconnection delay.
 REVISION_DIGITS_MAX: Final = 18
 
 
 @dataclass(frozen=True, slots=True)
 class RevisionFrame:
-    """One revision as it is sent. `at` is when we heard of it, by the steady clock."""
+    """One revision, encoded as an event. `at` is the monotonic time when it was received."""
 
     revision: int
     frame: bytes
@@ -70,22 +74,22 @@ class RevisionFrame:
 
 class EventLog:
     """
-    The newest revisions of one registry, in order and without a gap.
+    The most recent revisions of one registry, in order and without gaps.
 
-    All up to `compacted` are gone, `newest` is the last that we know of. `id` is the group's:
-    another one's revisions have nothing to do with those before.
+    Revisions up to and including `compacted` are discarded; `newest` is the latest known one. `id`
+    identifies the cluster, because revisions of different clusters are unrelated.
     """
 
     def __init__(self, registry: Registry, now: Callable[[], float]) -> None:
         self.id = registry.id
         self.compacted = self.newest = registry.revision
-        self.bytes_taken = 0  # Ever.
+        self.bytes_taken = 0  # Running total, including discarded events.
         self._now = now
         self._events: deque[RevisionFrame] = deque()
         self._bytes = 0
 
     def take(self, applied: Applied) -> bool:
-        """Keep what an entry did; False if it is known already, as when a log is read again."""
+        """Append an applied entry. Return False for a duplicate, as when the log is replayed."""
         registry = applied.registry
         revision = registry.revision
         if registry.id == self.id and revision <= self.newest:
@@ -101,14 +105,16 @@ class EventLog:
         return True
 
     def follow(self, registry: Registry) -> bool:
-        """Take note of a registry that came whole; True if revisions are missing by that."""
+        """Catch up with a registry that was replaced as a whole. Return True if that left a gap."""
         if registry.id == self.id and registry.revision <= self.newest:
             return False
         self._restart(registry.id, registry.revision)
         return True
 
     def after(self, revision: int) -> Sequence[RevisionFrame]:
-        """Return the first events after a revision that is neither compacted nor to come."""
+        """
+        Return the next batch of events after `revision`, which must be in [compacted, newest].
+        """
         assert self.compacted <= revision <= self.newest
         found: list[RevisionFrame] = []
         size = 0
@@ -121,7 +127,7 @@ class EventLog:
         return found
 
     def trim(self) -> None:
-        """Forget what is too old, or too much."""
+        """Discard the oldest events until the age, count and size limits are met."""
         too_old = self._now() - HISTORY_SECONDS_MAX
         while self._events and (
             len(self._events) > HISTORY_REVISIONS_MAX
@@ -140,7 +146,7 @@ class EventLog:
 
 
 class EventStream:
-    """One stream: all up to `sent` has gone out."""
+    """The state of one client's stream. All revisions up to `sent` have been sent."""
 
     def __init__(
         self, log: EventLog, sent: int, still_let_in: Callable[[], bool] = lambda: True
@@ -148,21 +154,21 @@ class EventStream:
         self.sent = sent
         self.still_let_in = still_let_in
         self.id = log.id
-        self.end = ""  # Why it ends, once it does.
+        self.end = ""  # The reason for closing; empty while open.
         self.wake = asyncio.Event()
         self._log = log
         self._waits_since: tuple[int, int] | None = None
         self._patience: asyncio.Timeout | None = None
 
     def close(self, reason: str) -> None:
-        """End it, at once: nothing more is sent but why."""
+        """End the stream immediately. Only the final event with the reason is still sent."""
         self.end = self.end or reason
         self.wake.set()
         if self._patience is not None and not self._patience.expired():
             self._patience.reschedule(asyncio.get_running_loop().time())
 
     def news(self) -> None:
-        """Something was taken into the log."""
+        """Wake the stream for new events, or close it if it has fallen too far behind."""
         self.wake.set()
         if self._waits_since is not None:
             newest, taken = self._waits_since
@@ -174,13 +180,13 @@ class EventStream:
                 self.close("slow")
 
     def missed(self) -> str:
-        """Say why it cannot go on from where it is; nothing if it can."""
+        """Return why the stream cannot continue from its position, or "" if it can."""
         if self.id != self._log.id:
             return "reset"
         return "" if self.sent >= self._log.compacted else "compacted"
 
     async def send(self, response: web.StreamResponse, data: bytes) -> None:
-        """Write, with patience: who does not read is cut."""
+        """Write `data`, and close the stream as slow if the write times out."""
         self._waits_since = self._log.newest, self._log.bytes_taken
         try:
             async with asyncio.timeout(WRITE_SECONDS_MAX) as self._patience:
@@ -209,31 +215,31 @@ DETAILS = {
 
 
 class Events:
-    """The handler, and what wakes its watchers."""
+    """The handler for `GET /v1/events`, which also maintains the history and the open streams."""
 
     def __init__(
         self, instance: Instance, still_let_in: Callable[[web.Request], bool] = lambda _: True
     ) -> None:
         self._instance = instance
         self._still_let_in = still_let_in
-        self._log = EventLog(instance.store.registry, monotonic)  # What came before is compacted.
+        self._log = EventLog(instance.store.registry, monotonic)  # Earlier revisions are compacted.
         self.watchers: set[EventStream] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._led_at = monotonic()
 
     def start(self) -> None:
-        """Look after the watchers from now on."""
+        """Start the periodic checks of the history and the open streams."""
         self._look()
 
     def stop(self) -> None:
-        """End all streams, each with a word about it."""
+        """Close all streams with the reason "stopping"."""
         if self._timer is not None:
             self._timer.cancel()
         for watcher in self.watchers:
             watcher.close("stopping")
 
     def take(self, news: Sequence[Applied]) -> None:
-        """Hear of entries that took a revision; see `Group.subscribe_applied`."""
+        """Record applied entries that created a revision; see `Group.subscribe_applied`."""
         taken = [self._log.take(applied) for applied in news]
         if any(taken):
             for watcher in self.watchers:
@@ -255,7 +261,7 @@ class Events:
         if wanted is None:
             wanted = log.newest + 1
         elif wanted > log.newest + 1:
-            # Whoever resumes may be ahead of us: then see whether there is more by now.
+            # A resuming client may be ahead of this instance, so catch up with the leader first.
             await confirm(self._instance)
             await self._catch_up()
         self._require_history(wanted)
@@ -277,17 +283,17 @@ class Events:
                 await self._turn(response, watcher)
             await self._finish(request, response, watcher)
         except ConnectionError:
-            watcher.close("gone")  # The reader has left; that is how most streams end.
+            watcher.close("gone")  # The client disconnected, which is how most streams end.
         return response
 
     async def _turn(self, response: web.StreamResponse, watcher: EventStream) -> None:
-        """Send what there is, or wait for it."""
+        """Send pending events. If there are none, wait for some, or send a bookmark on timeout."""
         watcher.wake.clear()
         if reason := watcher.missed():
             watcher.close(reason)
             return
         if events := self._log.after(watcher.sent):
-            # Before the write: cancelled while it waits, it has still sent them.
+            # Advance first: a write that is cancelled while blocked has already queued its data.
             watcher.sent = events[-1].revision
             await watcher.send(response, b"".join(event.frame for event in events))
             return
@@ -319,12 +325,12 @@ class Events:
         plain = {"revision": self._log.newest, "from": watcher.sent + 1}
         return b"retry: %d\n" % RETRY_MS + frame("created", plain)
 
-    # What is asked for, against what there is
+    # Checking the requested revision against the history
 
     async def _catch_up(self) -> None:
-        """See to it that the log is as new as the registry that everyone sees."""
+        """Bring the event log up to the revision that registry readers currently see."""
         seen = self._instance.store.registry
-        await asyncio.sleep(0)  # What was applied before is told in the turn after, at the latest.
+        await asyncio.sleep(0)  # Applied entries are delivered by the next loop iteration.
         self._follow(seen)
 
     def _follow(self, seen: Registry) -> None:
@@ -354,7 +360,7 @@ class Events:
             oldest=log.compacted + 1,
         )
 
-    # The leader
+    # Periodic checks and leader loss
 
     def _look(self) -> None:
         loop = asyncio.get_running_loop()
@@ -382,9 +388,9 @@ class Events:
 
 
 def first_wanted(request: web.Request) -> int | None:
-    """Return the first revision that is asked for; None: whatever comes next."""
+    """Return the first requested revision, or None for future events only."""
     last = request.headers.get("Last-Event-ID")
-    if last is not None:  # A browser that comes again repeats the query of its first time.
+    if last is not None:  # Takes precedence: a reconnecting browser repeats its original query.
         return _revision(last, "Last-Event-ID") + 1
     if "from" not in request.query:
         return None
@@ -399,23 +405,23 @@ def _revision(text: str, name: str) -> int:
     )
 
 
-# How it looks
+# Event encoding
 
 
 def frame(kind: str, plain: dict[str, Any], revision: int | None = None) -> bytes:
-    """Return one server-sent event; without a revision, the reader's place stays as it was."""
+    """Encode a server-sent event. Without `revision`, the client's last event ID is unchanged."""
     id_ = b"" if revision is None else b"id: %d\n" % revision
     return b"event: %s\n%sdata: %s\n\n" % (kind.encode(), id_, orjson.dumps(plain))
 
 
 def frame_of(applied: Applied) -> bytes:
-    """Return the event of one revision; of no special kind, so that browsers call `onmessage`."""
+    """Encode one revision. The event has no type, so that browsers call `onmessage`."""
     data = orjson.dumps(as_plain(applied))
     return b"id: %d\ndata: %s\n\n" % (applied.registry.revision, data)
 
 
 def as_plain(applied: Applied) -> dict[str, Any]:
-    """Say what an entry did. `by` is None where nobody is known to have asked for it."""
+    """Describe an applied entry as JSON data. `by` is None if the author is unknown."""
     registry, command = applied.registry, applied.command
     plain: dict[str, Any] = {"revision": registry.revision}
     if command is None:
@@ -463,7 +469,7 @@ def _lock(name: str, lock: Lock | None) -> dict[str, Any]:
 
 
 def _change(registry: Registry, command: Command, change: BackendChange) -> dict[str, Any]:
-    """Say what became of a backend, and how it is now: who follows events need not ask again."""
+    """Describe a backend change, including the new state so that clients need not fetch it."""
     name = change.upstream or command.upstream
     plain: dict[str, Any] = {"upstream": name, "key": change.key, "what": change.what}
     upstream = registry.upstreams.get(name)
@@ -472,6 +478,6 @@ def _change(registry: Registry, command: Command, change: BackendChange) -> dict
         plain["fields"] = list(change.fields)
     if entry is not None and change.what != "removed":
         now = whole_plain(entry)
-        del now["changed"]  # Who wrote it is said of the event as a whole.
+        del now["changed"]  # The event itself names the author.
         plain["backend"] = now
     return plain

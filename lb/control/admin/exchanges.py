@@ -1,7 +1,8 @@
-"""`GET /v1/requests/{id}`: what became of a recent request, and why it went where it did.
+"""
+`GET /v1/requests/{id}`: the outcome of a recent request, and how it was routed.
 
-Workers remember what they wrote to the access log; the edition that they went by at that moment
-says who could have been chosen. Asked for an id that is not ours, we ask the other members.
+Workers remember their recent access log records. The worker config snapshot that was active at the
+time shows which backends were eligible. An unknown request ID is looked up on the other members.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ Plain = dict[str, Any]
 
 
 class Exchanges:
-    """Handlers, and what other members ask."""
+    """Handlers for `/v1/requests`, and the peer call behind them."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -61,7 +62,7 @@ class Exchanges:
         )
 
     async def told(self, _: object, params: Plain) -> Plain:
-        """Return what this instance knows of a request; nothing if it knows none."""
+        """Peer call: return this instance's record of a request, or an empty dict."""
         match params:
             case {"id": str(id_)} if id_:
                 found = await self._instance.ask_workers("exchanges", id=id_)
@@ -71,12 +72,12 @@ class Exchanges:
             return {}
         exchange = max(found, key=lambda each: str(each["ts"]))
         began = datetime.fromisoformat(exchange["ts"]).timestamp() - exchange["duration_ms"] / 1000
-        # With thousands of upstreams an edition takes a while to read.
+        # Decoding a snapshot is slow with thousands of upstreams.
         return await asyncio.to_thread(_explained, exchange, self._instance.edition_at(began))
 
 
 def _explained(exchange: Plain, edition: Edition) -> Plain:
-    """Add why: the route, and each backend that could have been chosen or not."""
+    """Add the routing reasons and each backend's eligibility to a request record."""
     with young_only():
         serving = serving_of(edition)
     query = f"?{exchange['query']}" if exchange["query"] else ""
@@ -91,7 +92,7 @@ def _explained(exchange: Plain, edition: Edition) -> Plain:
     try:
         told = explain(question, serving)
     except AccordError:
-        told = shown  # It was no request, or its listener has gone since.
+        told = shown  # The request was invalid, or its listener has been removed.
     if (told.get("route") or "") == exchange["route"]:
         shown |= {"reason": told["reason"], "routes": told["routes"]}
     else:

@@ -1,7 +1,8 @@
-"""Why a request would go where it goes: the workers' own tables, asked without sending anything.
+"""
+Explain how a request would be routed, without sending it (`lb explain`).
 
-What is read is the newest edition, so the answer is what workers route by. Not here: which
-backend comes next. That is a worker's position in its own turns, and another one's tomorrow.
+The explanation uses the workers' own routing code and the newest worker config snapshot. It does
+not predict which backend is picked, because that depends on each worker's balancer state.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from lb.model import (
 )
 from lb.plugin import Networks
 
-CANDIDATES_MAX = 1_000  # Listed in one answer.
+CANDIDATES_MAX = 1_000  # Maximum number of backends listed in one response.
 HEADERS_MAX = 100
 
 Headers = Sequence[tuple[str, str]]
@@ -42,7 +43,7 @@ Headers = Sequence[tuple[str, str]]
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A request as far as routing looks at it. `client` is an address, or empty: not known."""
+    """The parts of a request that affect routing. `client` is an IP address, or "" if unknown."""
 
     method: str
     url: str
@@ -53,7 +54,7 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """What the workers have: one edition, decoded."""
+    """A decoded worker config snapshot."""
 
     plans: WorkerConfig
     upstreams: Mapping[str, tuple[Endpoint, ...]]
@@ -64,7 +65,7 @@ class Serving:
 
 
 def serving_of(edition: Edition) -> Serving:
-    """Decode an edition."""
+    """Decode a worker config snapshot, leaving out expired client blocks."""
     change = Assembly().load(edition)
     assert change.plans is not None, "a whole edition has all its parts"
     assert change.verdicts is not None
@@ -75,7 +76,7 @@ def serving_of(edition: Edition) -> Serving:
 
 
 def question_in(body: Mapping[str, Any]) -> Question:
-    """Read the body of `POST /v1/explain`."""
+    """Parse the body of `POST /v1/explain`. Raise ApiProblem if it is invalid."""
     for name in body:
         if name not in Question.__slots__:
             known = ", ".join(Question.__slots__)
@@ -94,7 +95,7 @@ def question_in(body: Mapping[str, Any]) -> Question:
 
 
 def explain(question: Question, serving: Serving, *, stopping: bool = False) -> dict[str, Any]:
-    """Answer with the listener, each route's reason, the upstream, and who may be chosen."""
+    """Return the listener, each route's match result, the upstream and its eligible backends."""
     plans = serving.plans
     host, port, path = _parts(question)
     listener = _listener(question, plans.listeners, port)
@@ -110,7 +111,7 @@ def explain(question: Question, serving: Serving, *, stopping: bool = False) -> 
         "candidates": [],
         "plugins": [],
     }
-    # Workers know that path by how it is written.
+    # Workers compare the readiness path before normalizing it.
     asks_if_ready = path == listener.ready_path and "?" not in question.url
     try:
         path = plain["path"] = normalise(path)
@@ -197,7 +198,7 @@ def _outcome(match: Match, listener: Listener) -> dict[str, Any]:
 
 
 def _taken_off(route: Route | None, asked: Sequence[str]) -> str:
-    """Say what the request will not become: its client may wait for that, and blame the backend."""
+    """Return a note if the Upgrade header is stripped, which can look like a backend fault."""
     allowed = UPGRADE if route is None else route.upgrade
     if not asked or asked[0].lower() in allowed:
         return ""
@@ -208,7 +209,7 @@ def _taken_off(route: Route | None, asked: Sequence[str]) -> str:
 
 
 def of_upstream(name: str, serving: Serving) -> dict[str, Any]:
-    """Return who may be chosen in an upstream, and why the others not."""
+    """Describe an upstream's backends: which are eligible, and why the others are not."""
     plan = next(each for each in serving.plans.upstreams if each.name == name)
     verdicts = serving.verdicts.get(name, {})
     default = Health.CHECKING if plan.checked else Health.UNCHECKED
@@ -249,7 +250,7 @@ def _why(
     if endpoint.weight == 0:
         return "no: weight 0, only sticky traffic" if endpoint.address else "no: no address"
     if not taken:
-        # Whom they sent traffic before, workers know, each for itself: that goes on.
+        # Each worker keeps using a backend that it already used, which only that worker knows.
         but = "only if it was already receiving traffic" if health is Health.CHECKING else "no"
         return "no: ejected" if ejected else f"{but}: {health}"
     if endpoint.backup and primaries:
@@ -276,7 +277,7 @@ def _candidate(endpoint: Endpoint, health: Health, why: str) -> dict[str, Any]:
 
 
 def asked_of_cache(plain: Mapping[str, Any], question: Question, plans: WorkerConfig) -> str:
-    """Return the path and query that a cache would be asked for, "" where there is none."""
+    """Return the path and query for the cache lookup, or "" if the request bypasses the cache."""
     routes = [each for each in plans.routes if each.name == plain["route"] and each.cache]
     if not routes or plain["answer"] != "forward" or question.method not in ("GET", "HEAD"):
         return ""
@@ -285,18 +286,18 @@ def asked_of_cache(plain: Mapping[str, Any], question: Question, plans: WorkerCo
     return encoded(f"{url.path or '/'}{query}".encode(errors="replace")).decode()
 
 
-# What plugins say
+# Plugin results
 
 
 def uses_in(plain: Mapping[str, Any], plans: WorkerConfig) -> list[PluginUse]:
-    """Return the uses of plugins that an explanation names, in its order."""
+    """Return the plugin uses that an explanation lists, in the same order."""
     sections: tuple[Any, ...] = (plans, *plans.listeners, *plans.routes)
     known = {(use.plugin, use.place): use for each in sections for use in each.plugins}
     return [known[each["name"], each["at"]] for each in plain["plugins"]]
 
 
 def as_plugins_see_it(question: Question, plain: Mapping[str, Any]) -> dict[str, str]:
-    """Return the request of an explanation in the words of `plugin_trial`."""
+    """Convert an explained request to the input format of `plugin_trial`."""
     url = urlsplit(question.url if "://" in question.url else f"//{question.url.lstrip('/')}")
     query = f"?{url.query}" if url.query else ""
     fields = [f"{name}: {value}" for name, value in question.headers if name.lower() != "host"]
@@ -312,7 +313,7 @@ def as_plugins_see_it(question: Question, plain: Mapping[str, Any]) -> dict[str,
 
 
 def with_plugins(plain: dict[str, Any], said: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return an explanation with what plugins said; the first that answers has the last word."""
+    """Add plugin results to an explanation. The first plugin that responds decides the outcome."""
     plain = plain | {"plugins": said}
     first = next((each for each in said if each["status"]), None)
     if first is None:
@@ -324,11 +325,11 @@ def with_plugins(plain: dict[str, Any], said: list[dict[str, Any]]) -> dict[str,
     return plain | nobody | {"answer": "respond", "status": first["status"], "reason": because}
 
 
-# Reading the question
+# Parsing the request to explain
 
 
 def _parts(question: Question) -> tuple[str, int | None, str]:
-    """Return the host (lower case, no port), the port and the path that the URL names."""
+    """Return the request's host (lower case, without a port), port and path."""
     url = question.url if "://" in question.url or question.url[:1] == "/" else f"//{question.url}"
     try:
         parts = urlsplit(url)
@@ -342,7 +343,7 @@ def _parts(question: Question) -> tuple[str, int | None, str]:
 
 
 def _listener(question: Question, listeners: Sequence[Listener], port: int | None) -> Listener:
-    """Return the listener that is meant: by name, by the URL's port, or because there is one."""
+    """Select the listener: the named one, the only one, or the one on the URL's port."""
     if question.listener:
         named = [each for each in listeners if each.name == question.listener]
         if not named:
@@ -351,7 +352,7 @@ def _listener(question: Question, listeners: Sequence[Listener], port: int | Non
     if len(listeners) == 1:
         return listeners[0]
     by_port = [each for each in listeners if port in map(_port_of, each.addresses)]
-    if not by_port and port in (80, 443):  # Somebody in front may lead from these to others.
+    if not by_port and port in (80, 443):  # A proxy or NAT may map these to other ports.
         by_port = [each for each in listeners if (each.tls is not None) == (port == 443)]
     if port is None or len(by_port) != 1:
         names = ", ".join(each.name for each in listeners)
@@ -371,7 +372,7 @@ def _port_of(address: str) -> int | None:
 
 
 def _share(route: Route, question: Question) -> str | None:
-    """Return the side of a split, where the question tells what it is split by."""
+    """Return the upstream that a traffic split picks, or None if the split key is unknown."""
     kind, _, name = route.split_by.partition(":")
     given = [(header.lower(), value) for header, value in question.headers]
     key = ""

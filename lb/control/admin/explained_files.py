@@ -1,4 +1,4 @@
-"""What a route's folder has for a request, as `lb explain` tells it."""
+"""The static file part of `lb explain`: whether a route's directory has the requested file."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from lb.http1.file_names import INDEX, PAGE, name_below, prefix_of
 from lb.model import Route, WorkerConfig
 from lb.named_file import excuse, name_within, open_below
 
-LOOK_S: Final = 2.0  # that a disk has
+LOOK_S: Final = 2.0  # Timeout for the file lookup.
 _NOBODY: Final[dict[str, Any]] = {"upstream": None, "split": None, "candidates": []}
 
 
 async def with_files(
     plain: dict[str, Any], plans: WorkerConfig, headers: Sequence[tuple[str, str]] = ()
 ) -> dict[str, Any]:
-    """Return an explanation with what the folder has, where its route serves one."""
-    names = [  # One for each of the route's paths: at most one is the request's.
+    """Add the result of the file lookup to an explanation, if its route serves static files."""
+    names = [  # One entry per path of the route; at most one matches the request.
         (name_below(plain["path"].encode(), prefix_of(route.path)), route)
         for route in plans.routes
         if route.name == plain["route"] and route.files is not None
@@ -49,7 +49,7 @@ async def with_files(
 
 
 def _look(route: Route, name: str | None, private: tuple[str, ...]) -> tuple[str, str, str]:
-    """Return why there is no such file, or else "", its name, and its name without symlinks."""
+    """Return ("", name, name with symlinks resolved), or (reason, "", "") if there is no file."""
     files = route.files
     assert files is not None, "it was asked for that"
     if name is None:

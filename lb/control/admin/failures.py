@@ -1,4 +1,4 @@
-"""Which requests failed of late, how, and at whom: one line for `lb status`, top and dashboard."""
+"""A one-line summary of recent failed requests, for `lb status`, `lb top` and the dashboard."""
 
 from __future__ import annotations
 
@@ -8,21 +8,23 @@ from typing import Final
 
 FAILURES: Final = "lb_failures_total"
 LABELS: Final = ("upstream", "backend", "method", "code", "outcome")
-KINDS_MAX: Final = 3  # Ways to fail that one line tells apart.
-PLACES_MAX: Final = 3  # Backends that it names for each.
+KINDS_MAX: Final = 3  # Maximum number of failure kinds listed.
+PLACES_MAX: Final = 3  # Maximum number of backends listed per kind.
 STALE: Final = "backend_stale"
 
-Place = tuple[str, str]  # An upstream and a backend's key.
+Place = tuple[str, str]  # (upstream, backend key)
 
 
 def in_words(
     failures: Mapping[tuple[str, ...], float], requests: int, tries: Mapping[Place, int]
 ) -> str:
     """
-    Return that line, or nothing if none failed.
+    Return the summary line, or "" if no request failed.
 
-    `failures` counts them by `LABELS`, `requests` is how many there were in all, and `tries` how
-    often each backend was asked.
+    Args:
+        failures: Failure counts, keyed by the values of `LABELS`.
+        requests: The total number of requests in the same period.
+        tries: The number of attempts sent to each backend.
     """
     kinds: defaultdict[str, Counter[Place]] = defaultdict(Counter)
     stale: Counter[str] = Counter()
@@ -55,7 +57,7 @@ def in_words(
 
 
 def _names(places: Mapping[Place, int]) -> dict[Place, str]:
-    """Return what to call each backend: with its upstream where there are several."""
+    """Return each backend's display name, prefixed with its upstream if there are several."""
     several = len({upstream for upstream, _ in places}) > 1
     return {
         (upstream, key): f"{upstream}/{key}" if several and key else key or upstream
@@ -64,7 +66,7 @@ def _names(places: Mapping[Place, int]) -> dict[Place, str]:
 
 
 def _at(places: Counter[Place], names: Mapping[Place, str], tries: Mapping[Place, int]) -> str:
-    """Say where: at which backends, or for which upstream if none was asked."""
+    """Return " at ..." listing the backends, or the upstream if no backend was tried."""
     told = []
     for place, count in places.most_common(PLACES_MAX):
         if place[1]:

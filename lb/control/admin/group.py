@@ -1,7 +1,7 @@
-"""The group, by HTTP: how it stands, who is in it, who leads it, and what to do after a disaster.
+"""
+Cluster endpoints: status, membership, leadership, backup and disaster recovery.
 
-Everything here that changes something is done by the group itself, which also refuses it; judged
-here is the form of what is asked.
+The handlers validate the form of a request. The cluster code makes the change or refuses it.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ Plain = dict[str, Any]
 
 
 class GroupActions:
-    """Handlers of `/v1/cluster` and what is below it."""
+    """Handlers for `/v1/cluster`, its subpaths and `/v1/store/migrate`."""
 
     def __init__(self, instance: Instance, writes: Writes) -> None:
         self._instance = instance
@@ -221,7 +221,7 @@ def check_anonymous_rollout(text: str) -> None:
 
 
 def group_as_plain(standing: GroupStanding) -> Plain:
-    """Return the group as the design shows it."""
+    """Return the cluster status in the admin API's JSON format."""
     return {
         "id": standing.id,
         "role": standing.role,
@@ -244,7 +244,7 @@ def group_as_plain(standing: GroupStanding) -> Plain:
 
 
 def without_us(standing: GroupStanding, own: str) -> Plain:
-    """Say whether those voters that are up would be a quorum if this instance stopped."""
+    """Report whether the live voters would still form a quorum without the member `own`."""
     voters = [each for each in standing.members if each.role == "voter"]
     needed = len(voters) // 2 + 1
     left = sum(each.live and each.name not in standing.stuck for each in voters if each.name != own)
@@ -266,7 +266,7 @@ def without_us(standing: GroupStanding, own: str) -> Plain:
 
 
 def is_local(request: web.Request) -> bool:
-    """Whether the caller is on this machine: by the unix socket, or a loopback address."""
+    """Return whether the caller connected through a Unix socket or from a loopback address."""
     if by_unix_socket(request):
         return True
     try:

@@ -1,8 +1,8 @@
-"""What the admin API asks of the controller: one small Protocol and the values it hands over.
+"""
+The interface between the admin API and the controller.
 
-The controller implements `Instance`; the admin holds no state of its own beside it. Everything
-here is read fresh for each request, so an answer never shows a mixture of two moments that
-the admin itself kept.
+The controller implements `Instance`. The admin API reads from it afresh for each request and keeps
+no copy, so that a response does not mix current state with stale state.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class WorkerStanding:
-    """One worker slot. `edition` is the newest that is live in it, 0 while there is none."""
+    """The status of a worker slot. `edition` is its active config snapshot, or 0 if none."""
 
     slot: int
     pid: int
@@ -41,16 +41,21 @@ class WorkerStanding:
 @dataclass(frozen=True, slots=True)
 class InstanceFacts:
     """
-    What `/v1/status` tells of the instance beside registry and metrics.
+    The instance status in `/v1/status` that does not come from the registry or the metrics.
 
-    `started` is wall time. `on_disk` is what `FileWatcher` says. `error` is the full text of
-    the last failed reload, or None. `files` are all files of the config in force.
-    `reloads` counts reloads by result (`ok`, `failed`); `reloaded` is the time of the last good
-    one. `certificates`: `{"used_by", "cert", "names", "starts", "expires", ...}` of each.
-    `config_hash` names what members should have alike of the config.
-    `stopping` is true from the first stop signal on. `pid` is the supervisor's. `upgrade`:
-    `{"state", "error", "at"}`: one that failed, or under way. `own_file_differs`: while a rollout
-    is in force, whether the instance's own file says something else in its place.
+    Attributes:
+        pid: The supervisor's process ID.
+        started: The start time, as Unix time.
+        files: All files of the active config.
+        on_disk: The state of those files, as reported by `FileWatcher`.
+        error: The full error text of the last failed reload, or None.
+        reloaded: The Unix time of the last successful reload.
+        reloads: Reload counts by result (`ok`, `failed`).
+        config_hash: A hash of the config sections that should match on all members.
+        stopping: True from the first stop signal onwards.
+        certificates: `{"used_by", "cert", "names", "starts", "expires", ...}` per certificate.
+        upgrade: `{"state", "error", "at"}` for an upgrade that failed or is in progress.
+        own_file_differs: While a rollout is active, whether the local config file differs from it.
     """
 
     name: str
@@ -72,23 +77,27 @@ class InstanceFacts:
 
 
 class Rollouts(Protocol):
-    """Configs for the whole group, as the admin sees them; see `control.rollouts`."""
+    """The cluster-wide config rollout operations that the API needs; see `control.rollouts`."""
 
     async def offer(self, command: OfferRollout) -> Rollout:
-        """Offer a config to all instances that answer; return it once it is decided."""
+        """
+        Propose a config to all reachable instances, and return the rollout once it is decided.
+        """
         ...
 
     async def end(self, id_: int, how: str, by: By, key: str) -> Rollout:
-        """`confirm`, `rollback` or `release` a rollout."""
+        """Finish a rollout. `how` is `confirm`, `rollback` or `release`."""
         ...
 
     async def members(self, seconds: float = 0.0) -> dict[str, Plain]:
-        """Say what each instance goes by, once it does; wait for that so many seconds."""
+        """
+        Return the rollout that each instance runs, waiting up to `seconds` for them to apply it.
+        """
         ...
 
 
 class Instance(Protocol):
-    """The controller, as the admin sees it. Nothing but `reload`, `sync` and `stop` changes it."""
+    """The controller's state and operations, as used by the admin API."""
 
     @property
     def name(self) -> str: ...
@@ -107,123 +116,137 @@ class Instance(Protocol):
 
     @property
     def edition(self) -> Edition:
-        """The newest edition composed, live or on its way to the workers."""
+        """The newest worker config snapshot, which the workers may not have applied yet."""
         ...
 
     def edition_at(self, at: float) -> Edition:
-        """What workers went by at a time of day, or the oldest that is remembered."""
+        """
+        Return the snapshot that was active at Unix time `at`, or else the oldest retained one.
+        """
         ...
 
     async def ask_workers(self, question: str, **fields: Any) -> list[Plain]:
         """
-        What all workers answer to a question.
+        Send a query to all workers and return their combined results.
 
-        `exchanges`, with an `id`: what is remembered of a request, in the access log's fields; with
-        an empty one of those that failed. `clients`: who asks most. `kept`, with a route's name, a
-        host and a target: what is known of the answer. `purge`, with `scopes`: whether
-        they have voided these answers.
+        The queries and their fields are:
+
+        - `exchanges` (`id`): the access log record of a request, or of failed ones if `id` is
+          empty.
+        - `clients`: the busiest clients.
+        - `kept` (`route`, `host`, `target`): the cache state of that response.
+        - `purge` (`scopes`): purge the matching cached responses and acknowledge.
         """
         ...
 
     def standing(self) -> InstanceFacts: ...
 
     def changes(self, since: float, rows: int, kind: str = "") -> list[Plain]:
-        """What changed since a time of day, so many rows at most; see `control.changes`."""
+        """Return at most `rows` changes since Unix time `since`; see `control.changes`."""
         ...
 
     def check(self, upstream: str, endpoint: str) -> Check | None:
-        """What the prober knows of an endpoint, by its id; None where it is not probed."""
+        """Return the health check state for an endpoint ID, or None if it is not checked."""
         ...
 
     def ejected(self) -> Ejected:
-        """Endpoints that are out by what traffic showed, by upstream and id."""
+        """Return the endpoints ejected by outlier detection, by upstream and endpoint ID."""
         ...
 
     def forced(self) -> Forced:
-        """Backends that are forced up or down on this instance alone."""
+        """Return the backends that are forced up or down on this instance only."""
         ...
 
     def force(self, upstream: str, key: str, to: str, why: str) -> None:
-        """Force a backend `up` or `down` here alone; `auto` ends that. `why` is for the log."""
+        """
+        Force a backend `up` or `down` on this instance, or reset it to `auto`. `why` is logged.
+        """
         ...
 
     def cut(self, upstream: str, key: str) -> None:
-        """Have this instance's workers cut what still runs on a backend that was removed."""
+        """Make this instance's workers abort in-flight requests to a removed backend."""
         ...
 
     def name_trouble(self, address: str) -> str | None:
-        """Why a backend's name has no addresses, old ones, or not all in use; None: all is well."""
+        """Return why a host name's addresses are missing, stale or partly unused, or else None."""
         ...
 
     def barred(self, upstream: str, backend: BackendEntry) -> Barred:
-        """Which of a backend's endpoints nobody connects to, since the API may not lead there."""
+        """
+        Report endpoints that are unused because the API may not direct traffic to them.
+        """
         ...
 
     def resolved(self) -> Resolved:
-        """Endpoint addresses of each backend address that is a name."""
+        """Return the resolved endpoint addresses of each backend that has a host name."""
         ...
 
     def reading(self) -> Reading:
-        """All workers' counters, for `beside` to look at: there may be very many."""
+        """Return all workers' counters. There may be very many, so process them with `beside`."""
         ...
 
     def unready(self) -> str:
-        """Why this instance should get no traffic, in words; empty when it is ready."""
+        """Return why this instance is not ready for traffic, or "" if it is ready."""
         ...
 
     def note_asked(self) -> None:
-        """Somebody asked for readiness: a stop has reason to wait for `node.shutdown_delay`."""
+        """Record a readiness probe, so that a shutdown waits for `node.shutdown_delay`."""
         ...
 
     def routed_revision(self) -> int:
-        """The newest revision by which *every* worker of this instance routes."""
+        """Return the newest revision that every worker of this instance has applied."""
         ...
 
     async def wait_routed(self, revision: int, seconds: float) -> bool:
-        """Wait until `routed_revision` is at least `revision`; False when time ran out."""
+        """Wait until `routed_revision` reaches `revision`. Return False on timeout."""
         ...
 
     async def reload(
         self, by: By, *, dry_run: bool, force: bool, undo: bool = False
     ) -> Mapping[str, Any]:
         """
-        Reload, or with `dry_run` only say what would change; `undo`: go back to the one before.
+        Reload the config and return the JSON data for the API response.
 
-        Returns the plain reply of the design; raises `lb.config.load.ConfigErrors` for a bad
-        file and other `AccordError`s for what kept a good one from going live.
+        `dry_run` only reports what would change. `undo` reverts to the previous config.
+
+        Raises:
+            ConfigErrors: The config file is invalid.
+            AccordError: A valid config could not be applied.
         """
         ...
 
     async def sync(self, by: By, *, dry_run: bool) -> Mapping[str, Any]:
-        """Make the registry's view of the file what this instance's file says (`config sync`)."""
+        """Reset the registry's last-applied config to this instance's file (`lb config sync`)."""
         ...
 
     async def stop(self, drain: float | None) -> None:
-        """Pass a graceful stop to the supervisor; `drain` in place of `node.drain_timeout`."""
+        """Request a graceful shutdown. `drain`, in seconds, overrides `node.drain_timeout`."""
         ...
 
     async def upgrade(self) -> int:
-        """Run what is installed now; the new supervisor's pid once its workers serve.
+        """
+        Upgrade to the installed version. Return the new supervisor's PID once its workers serve.
 
-        OperatorError, with the reason, where it does not: then nothing has changed.
+        Raises:
+            OperatorError: The upgrade failed, and nothing has changed.
         """
         ...
 
 
 async def beside(work: Callable[[Reading], T], instance: Instance) -> T:
     """
-    Do work with counters of now in a thread.
+    Run `work` on the current counters in a thread.
 
-    With thousands of backends it takes a second, in which the loop has the group and its leases to
-    attend to. What such work asks of the instance is replaced whole when it changes, never altered;
-    how the group stands is not, and is asked for before.
+    With thousands of backends the work can take a second, and the event loop must keep serving the
+    cluster and its leases. `work` may read instance state that is replaced rather than mutated.
+    That does not hold for the cluster status, so read it before the call.
     """
     counters = instance.reading()
     return await aside(lambda: work(counters.anew()))
 
 
 async def aside(work: Callable[[], T]) -> T:
-    """Do work that may be long in a thread, as `beside` does."""
+    """Run slow work in a thread, like `beside` but without counters."""
 
     def done() -> T:
         with young_only():

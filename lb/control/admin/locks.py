@@ -1,8 +1,9 @@
-"""Locks by HTTP: take one, wait for it, renew it, give it up.
+"""
+Distributed lock endpoints: acquire, wait, renew and release.
 
-A lock's TTL begins after it was asked for. So an answer that comes soon enough needs no second
-look: the lock cannot have ended. After a longer wait, for the log or in line, the leader is asked
-once more, and gives the lock its whole TTL again, before anybody is told that it is theirs.
+A lock's TTL starts after the request was made, so a lock that is granted quickly cannot have
+expired yet. After a longer wait, for the log or in the queue, the handler renews the lock with the
+leader for its full TTL before it reports success.
 """
 
 from __future__ import annotations
@@ -49,28 +50,28 @@ from lb.registry import (
 from lb.registry.locks import is_own
 
 TTL_DEFAULT = 30.0
-FRESH_SHARE = 1 / 3  # Of a TTL: so long after it was asked for, a lock is held for certain.
-WAITS_MAX = 512  # Requests that wait for locks here at once.
-CLAIM_AGAIN = 0.1  # Seconds between two tries, while there is no leader.
-AGAIN_MIN = 1.0  # Seconds that must be left of a wait to stand in line anew.
+FRESH_SHARE = 1 / 3  # A lock granted within this fraction of its TTL needs no renewal.
+WAITS_MAX = 512  # Maximum number of requests waiting for locks on this instance.
+CLAIM_AGAIN = 0.1  # Seconds between renewal attempts while there is no leader.
+AGAIN_MIN = 1.0  # Minimum remaining wait, in seconds, for rejoining the queue.
 
 Plain = dict[str, Any]
 
 
 class Locks:
-    """Handlers of `/v1/locks`, and those of their callers who wait."""
+    """Handlers for `/v1/locks`, and the requests that are waiting for a lock."""
 
     def __init__(self, instance: Instance, clock: Callable[[], float] | None = None) -> None:
         self._instance = instance
         self._clock = clock or since_boot
-        # By lock, each with its request. One that is asked again waits twice, if we have not
-        # heard yet that its first connection is gone.
+        # Lock name -> {future: request ID}. A retried request appears twice if the loss of its
+        # first connection has not been noticed yet.
         self._waits: dict[str, dict[asyncio.Future[None], str]] = {}
         self._stopping = False
         instance.store.subscribe(self._look)
 
     def stop(self) -> None:
-        """End all waits; whoever waited may ask another instance."""
+        """End all waits, so that the clients can retry on another instance."""
         self._stopping = True
         for waits in self._waits.values():
             for wait in waits:
@@ -128,7 +129,8 @@ class Locks:
         until = self._clock() + command.wait
         lock = await self._take(request, command)
         while lock is None and self._clock() < until - AGAIN_MIN and not self._is_over(request):
-            # It was handed to us while this machine stood still, and then to the next, or nobody.
+            # The lock was granted while this machine was paused and has been lost since, so queue
+            # again.
             left = max(until - self._clock(), 0.0)
             again = replace(command, wait=left, at=wall_time(), idempotency_key=uuid4().hex)
             lock = await self._take(request, again)
@@ -137,7 +139,7 @@ class Locks:
         return respond(lock_as_plain(name, lock), 201)
 
     async def _take(self, request: web.Request, command: TakeLock) -> Lock | None:
-        """Take a lock, or stand in line for it; None: that has ended without it."""
+        """Acquire a lock, queueing if necessary. Return None if the wait ends without it."""
         began = self._clock()
         reply = await self._decide(command)
         lock = reply.locks[command.lock]
@@ -180,7 +182,7 @@ class Locks:
     async def _renew(self, name: str, token: int) -> web.Response:
         await self._instance.group.renew_lock(name, token)
         lock = self._instance.store.registry.locks.get(name)
-        if lock is None or lock.token != token:  # This instance is behind the leader.
+        if lock is None or lock.token != token:  # This instance lags behind the leader.
             return respond({"name": name, "token": token})
         return respond(lock_as_plain(name, lock))
 
@@ -195,10 +197,10 @@ class Locks:
             await confirm(self._instance)
         return self._instance.store.registry
 
-    # --- Waiting in line ----------------------------------------------------------------------
+    # Waiting in the queue
 
     async def _wait(self, request: web.Request, command: TakeLock) -> Lock | None:
-        """Wait until a lock is ours, and claim it; give our place up however else this ends."""
+        """Wait for the lock and claim it. On any other outcome, leave the queue."""
         lock: Lock | None = None
         try:
             if await self._comes(request, command):
@@ -209,14 +211,16 @@ class Locks:
         return lock
 
     def _is_over(self, request: web.Request) -> bool:
-        """Whether nobody waits any more, or may."""
+        """Return whether the client has disconnected or this instance is shutting down."""
         visit = request.protocol
         assert isinstance(visit, AdminConnection), "all come in by our own door"
         return visit.lost.done() or self._stopping
 
     async def _comes(self, request: web.Request, command: TakeLock) -> bool:
-        """Stand in line; return whether that has ended there, and not by our caller or clock."""
-        if not command.wait:  # In line by what it asked before, and will wait for no more.
+        """
+        Wait for the request to leave the queue. Return False on timeout, disconnect or shutdown.
+        """
+        if not command.wait:  # An earlier attempt queued this request, but this one does not wait.
             return False
         if sum(map(len, self._waits.values())) >= WAITS_MAX:
             raise ApiProblem(
@@ -241,11 +245,11 @@ class Locks:
         return comes.done() and not visit.lost.done() and not self._stopping
 
     def _waits_still(self, command: TakeLock) -> bool:
-        """Whether somebody here waits under the same request."""
+        """Return whether another handler on this instance waits with the same request ID."""
         return command.request in self._waits.get(command.lock, {}).values()
 
     def _look(self, registry: Registry) -> None:
-        """See who of those who wait here has come to the end of it."""
+        """Wake the waiters whose requests are no longer queued in the registry."""
         for name, waits in self._waits.items():
             lock = registry.locks.get(name)
             in_line = {each.request for each in lock.waiting} if lock else set()
@@ -254,7 +258,7 @@ class Locks:
                     comes.set_result(None)
 
     async def _claimed(self, command: TakeLock) -> Lock | None:
-        """Have the leader say that the lock is ours, with its whole time; None: it is not."""
+        """Renew the lock with the leader for its full TTL. Return None if that does not succeed."""
         until = self._clock() + command.ttl
         while self._clock() < until:
             lock = self._instance.store.registry.locks.get(command.lock)
@@ -271,7 +275,7 @@ class Locks:
         return None
 
     async def _leave(self, command: TakeLock) -> None:
-        """Give up what this request has; what the group can't decide now, its clock will."""
+        """Give up this request's lock or queue position. If that fails, it expires later."""
         ends = ((command.lock, command.request),)
         by = By(command.by.token, self._instance.name, "lock")
         with suppress(*PROPOSAL_ERRORS):
@@ -304,12 +308,12 @@ def _not_own(name: str) -> str:
 
 
 def since_boot() -> float:
-    """Return seconds that go on while the machine sleeps."""
+    """Return monotonic time in seconds, including time that the machine was suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def lock_as_plain(name: str, lock: Lock) -> Plain:
-    """Return a lock as the API shows it."""
+    """Return a lock in the admin API's JSON format."""
     return {
         "name": name,
         **holder_as_plain(lock),
@@ -318,7 +322,7 @@ def lock_as_plain(name: str, lock: Lock) -> Plain:
 
 
 def holder_as_plain(lock: Lock) -> Plain:
-    """Return who has a lock."""
+    """Return a lock's holder in the admin API's JSON format."""
     return {**_asker(lock.holder), "token": lock.token, "since": lock.at}
 
 
@@ -327,7 +331,7 @@ def _asker(asker: Asker) -> Plain:
 
 
 def token_in(value: object) -> int:
-    """Read a fencing token, from a body or a query."""
+    """Parse a fencing token from a JSON value or a query parameter."""
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 20:
         return int(value)
     value = as_whole(value)

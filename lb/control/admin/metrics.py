@@ -1,7 +1,7 @@
 """
-What orchestrators and Prometheus ask: /livez, /readyz, /metrics.
+Endpoints for orchestrators and Prometheus: /livez, /readyz and /metrics.
 
-To the counters of workers come the controller's own metrics, composed for each scrape.
+Each scrape combines the workers' counters with freshly computed controller metrics.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from lb.telemetry.exposition import (
 )
 from lb.telemetry.metrics import Reading
 
-ON_DISK = ("same", "changed", "invalid", "unknown")  # Of these `FileWatcher` says one, and why.
+ON_DISK = ("same", "changed", "invalid", "unknown")  # `FileWatcher` states, without the detail.
 
 
 def gauges(instance: Instance, group: GroupStanding) -> Iterator[Shown]:
-    """Yield what the controller knows best, but for `backend_gauges`."""
+    """Yield the controller's metric families, except those of `backend_gauges`."""
     standing = instance.standing()
     yield from standard_metrics(__version__)
     yield from _of_config(standing)
@@ -48,7 +48,7 @@ def gauges(instance: Instance, group: GroupStanding) -> Iterator[Shown]:
 
 
 def backend_gauges(instance: Instance) -> Iterator[Shown]:
-    """Yield what it knows of backends, of which there may be thousands."""
+    """Yield the per-backend metric families, which may cover thousands of backends."""
     yield from _of_backends(instance)
 
 
@@ -78,7 +78,7 @@ def _of_workers(standing: InstanceFacts) -> Iterator[Shown]:
 
 
 def _of_certificates(standing: InstanceFacts) -> Iterator[Shown]:
-    ends: dict[tuple[str, str], tuple[float, float]] = {}  # And for how long it is valid in all.
+    ends: dict[tuple[str, str], tuple[float, float]] = {}  # Values are (expiry time, lifetime).
     refused: dict[tuple[str, str], bool] = {}
     for each in standing.certificates:
         names = ",".join(each["names"] or [each["cert"].rpartition("/")[2]])
@@ -128,12 +128,12 @@ def _of_group(standing: GroupStanding) -> Iterator[Shown]:
 
 
 def _of_backends(instance: Instance) -> Iterator[Shown]:
-    """Yield what is known of each backend; one look for all, and texts instead of tables."""
+    """Yield backend metrics. For speed, this makes one pass and builds labels as strings."""
     names = "up", "ejected", "weight", "state", "health"
     found: dict[str, list[tuple[str, float]]] = {name: [] for name in names}
     checks: list[tuple[str, float]] = []
     took: list[tuple[str, float]] = []
-    for upstream in instance.config.upstream:  # The registry may know many more.
+    for upstream in instance.config.upstream:  # The registry may hold many unconfigured upstreams.
         for key, backend in entry_of(instance, upstream).backends.items():
             labels = label_text((("backend", key), ("upstream", upstream)))
             first, rest = labels.rsplit(",upstream=", 1)
@@ -171,12 +171,13 @@ def _of_backends(instance: Instance) -> Iterator[Shown]:
 
 
 class Probes:
-    """Served on the admin address, and alone on `admin.probe_address`."""
+    """The probe and metrics handlers. They are the only ones served on `admin.probe_address`."""
 
     def __init__(self, instance: Instance, alarms: Alarms) -> None:
         self._instance = instance
         self._alarms = alarms
-        self._under_way: dict[bool, asyncio.Task[tuple[bytes, str]]] = {}  # By `wants_openmetrics`.
+        # Scrapes in progress, keyed by whether they use the OpenMetrics format.
+        self._under_way: dict[bool, asyncio.Task[tuple[bytes, str]]] = {}
 
     @Operation("GET", "/livez", Need.ANY)
     async def live(self, request: web.Request) -> web.Response:
@@ -203,7 +204,7 @@ class Probes:
         making = self._under_way.get(wanted)
         if (
             making is None
-        ):  # Else who comes meanwhile shares it: anybody may ask `admin.probe_address`.
+        ):  # Concurrent scrapes share one task, because `admin.probe_address` is unauthenticated.
             making = asyncio.get_running_loop().create_task(self._made(OPENMETRICS * wanted))
             self._under_way[wanted] = making
             making.add_done_callback(lambda _: self._under_way.pop(wanted))

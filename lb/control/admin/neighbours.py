@@ -1,8 +1,8 @@
 """
-Which backends are unlike the others of their upstream, and in what.
+Find backends whose traffic, failure rate or latency differs from the rest of their upstream.
 
-Somebody who looks down a table is to see them at once, in `lb top` and in the dashboard alike. They
-may be well all the same: who is in trouble is said by `Recent.troubled`.
+`lb top` and the dashboard highlight these values. A backend that differs may still be healthy;
+`Recent.troubled` reports the ones that have a problem.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from math import sqrt
 from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
-ASKED_MIN: Final = 10  # Fewer requests say nothing.
-TIMES: Final = 3  # Of what is usual. Times are known by buckets, so twice may be nearly the same.
-SLOWER_S: Final = 0.01  # Nobody minds less.
+ASKED_MIN: Final = 10  # Minimum number of requests for a meaningful comparison.
+TIMES: Final = 3  # Multiple of the median. Latency is bucketed, so a factor of 2 could be noise.
+SLOWER_S: Final = 0.01  # Smaller latency differences are ignored.
 FAILED_MIN: Final = 5
 FAILED_SHARE: Final = 0.01
-SHARE_TIMES: Final = 2  # More than its share so many times, or less,
-CHANCE: Final = 4  # and further from it than chance goes: so many deviations.
+SHARE_TIMES: Final = 2  # Traffic must be off its expected share by this factor,
+CHANCE: Final = 4  # and by this many standard deviations.
 
-PER_S, FAILING, HALF = "requests_per_s", "failures_per_s", "p50_ms"  # As `/v1/overview` names them.
+PER_S, FAILING, HALF = "requests_per_s", "failures_per_s", "p50_ms"  # `/v1/overview` field names.
 
 
 class Lately(NamedTuple):
     """
-    What a backend did in the last half minute: `half` of its answers took so many seconds at most.
+    A backend's requests, failures and median latency (`half`, in seconds) over about 30 seconds.
 
-    `weight`: by which it gets its share; 0 where how much it gets is no news, as after a change.
+    `weight` sets its expected share of traffic. It is 0 if no share is expected, as after a change.
     """
 
     asked: int
@@ -38,9 +38,9 @@ class Lately(NamedTuple):
 
 def unlike(backends: Mapping[str, Lately]) -> dict[str, dict[str, str]]:
     """
-    Say of the backends of one upstream in which columns they are unlike the others, and how.
+    Compare the backends of one upstream. Return {backend key: {column: description}}.
 
-    Usual is what the median one does. Where two halves differ, the better is taken for usual.
+    The baseline is the median backend. With an even count, the better of the middle two is used.
     """
     found: dict[str, dict[str, str]] = {}
     busy = {key: each for key, each in backends.items() if each.asked >= ASKED_MIN}

@@ -1,8 +1,4 @@
-"""
-`/openapi.json`: the admin API described for machines.
-
-Operations describe themselves (`operations`); shapes are in `openapi_shapes`.
-"""
+"""Builds `/openapi.json` from the declarations in `operations` and schemas in `openapi_shapes`."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ def describe(operations: Iterable[Operation]) -> Json:
     """Return the OpenAPI 3.1 document."""
     paths: Json = {}
     for row in operations:
-        if row.path != FILES and row.method != PURGE:  # OpenAPI 3.1 has no place for it.
+        if row.path != FILES and row.method != PURGE:  # OpenAPI 3.1 cannot describe PURGE.
             paths.setdefault(row.path, {})[row.method.lower()] = _operation(row)
     return {
         "openapi": "3.1.0",

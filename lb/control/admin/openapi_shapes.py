@@ -1,4 +1,4 @@
-"""The shapes of what the admin API takes and answers: JSON schemas, by name."""
+"""Named JSON schemas for the admin API's request and response bodies."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ Json = dict[str, Any]
 
 
 def ref(name: str) -> Json:
-    """Return what stands for a shape where it is used."""
+    """Return a `$ref` to the named schema."""
     return {"$ref": f"#/components/schemas/{name}"}
 
 
 TEXT: Json = {"type": "string"}
 NAME: Json = {"type": "string", "pattern": f"^{kinds.NAME.pattern}$"}
 DURATION: Json = kinds.Duration().schema()
-WHOLE: Json = {"type": "integer", "format": "int64"}  # Clients in Go and Java take 32 bits else.
+WHOLE: Json = {"type": "integer", "format": "int64"}  # Go and Java clients default to 32 bits.
 COUNT: Json = {**WHOLE, "minimum": 0}
 WHOLE_OR_NONE: Json = {**WHOLE, "type": ["integer", "null"]}
 FLAG: Json = {"type": "boolean"}
@@ -34,7 +34,7 @@ TEXTS: Json = {"type": "array", "items": TEXT}
 
 
 def _object(**properties: Json) -> Json:
-    """Describe an object that may get more fields: some generators have to be told."""
+    """Return an extensible object schema. Some generators need explicit `additionalProperties`."""
     return {"type": "object", "properties": properties, "additionalProperties": True}
 
 

@@ -1,9 +1,9 @@
 """
-What the admin API can be asked: each operation is said once, above the method that answers it.
+The `Operation` decorator, which declares each admin API operation on its handler.
 
-Its path, who may use it, what it takes and what it answers: the server's routes, the roles,
-`/openapi.json` and the tables in the docs all come from there. The method's docstring is what
-the documents say of it, up to its first empty line.
+A declaration gives the path, required role, parameters and response. The server's routes, the
+authorization checks, `/openapi.json` and the tables in the docs are all derived from it. The first
+paragraph of the handler's docstring is the operation's published summary.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[web.StreamResponse]])
 
 UPSTREAM: Final = "/v1/upstreams/{upstream}"
 BACKEND: Final = UPSTREAM + "/backends/{backend}"
-FILES: Final = "/{file}"  # Of the dashboard; nobody else asks for them.
-PURGE: Final = "PURGE"  # Not of HTTP, and yet what sites have long said to the caches before them.
-READ: Final = "consistent view"  # What all reads of the registry take, and all writes to it.
+FILES: Final = "/{file}"  # The dashboard's static files.
+PURGE: Final = "PURGE"  # A non-standard method that applications commonly send to HTTP caches.
+READ: Final = "consistent view"  # Parameters common to registry reads and, below, writes.
 WRITE: Final = "force note wait if_match key"
 EVENTS: Final = "text/event-stream"
 
 
 class Need(StrEnum):
-    """What one operation asks of whoever calls."""
+    """The permission that an operation requires."""
 
-    NOTHING = "nothing"  # No token at all: the page that asks for one.
+    NOTHING = "nothing"  # No authentication, for the login page.
     ANY = "any"
     READ = "read"
-    REGISTER = "register"  # Leased backends; a register token only in its own upstreams.
+    REGISTER = "register"  # Manage leased backends; a register token only in its own upstreams.
     WRITE = "write"
     ADMIN = "admin"
 
 
-# What each role covers. `register` is no step of the ladder: it may not even read.
+# The permissions of each role. `register` is outside the hierarchy and has no read access.
 COVERS: Final[dict[str, frozenset[Need]]] = {
     "read": frozenset({Need.NOTHING, Need.ANY, Need.READ}),
     "register": frozenset({Need.NOTHING, Need.ANY, Need.REGISTER}),
@@ -48,15 +48,15 @@ COVERS: Final[dict[str, frozenset[Need]]] = {
 
 
 def allows(role: str, need: Need) -> bool:
-    """Whether a role may do what needs this; of a register token more is asked where it matters."""
+    """Return whether a role has a permission. `registration` restricts register tokens further."""
     return need in COVERS[role]
 
 
 class Purged(web.RouteDef):
-    """The way of a method that takes all paths: to others, what is not there stays so."""
+    """The catch-all PURGE route. Other methods still get 404, not 405, for unknown paths."""
 
     def register(self, router: web.UrlDispatcher) -> list[web.AbstractRoute]:
-        """Have the server find it."""
+        """Add this route to `router`."""
         resource = _Purged(self.path)
         router.register_resource(resource)
         return [resource.add_route(self.method, self.handler)]
@@ -72,9 +72,10 @@ class _Purged(web.DynamicResource):
 @dataclass(slots=True)
 class Operation:
     """
-    One method of one path; as a decorator, it stands above what answers it.
+    One HTTP method on one path, used as a decorator on its handler.
 
-    `answers` and `body` name shapes of `openapi_shapes`, `takes` parameters of `openapi`.
+    `answers` and `body` name schemas in `openapi_shapes`. `takes` is a space-separated list of keys
+    of `openapi.PARAMETERS`.
     """
 
     method: str
@@ -90,14 +91,14 @@ class Operation:
     summary: str = field(default="", init=False)
 
     def __call__(self, handler: Handler) -> Handler:
-        """Note that this method answers it."""
+        """Register `handler` for this operation, and take the summary from its docstring."""
         self.summary = " ".join((inspect.getdoc(handler) or "").partition("\n\n")[0].split())
         assert (self.method, self.path) not in OPERATIONS, f"two answer {self.method} {self.path}"
         OPERATIONS[self.method, self.path] = vars(handler)["operation"] = self
         return handler
 
     def route(self, handler: Any) -> web.RouteDef:
-        """Return where the server finds it. An address may hold a slash, and a network does."""
+        """Return the aiohttp route. Backend addresses and client networks may contain slashes."""
         path = self.path.replace("{backend}", "{backend:.+}").replace("{client}", "{client:.+}")
         if self.method == PURGE:
             return Purged(PURGE, path.replace("{page}", "{page:.*}"), handler, {})
@@ -106,12 +107,12 @@ class Operation:
         return web.route(self.method, path, handler)
 
 
-# All that there are, once all who answer are imported: `server.operations`.
+# Complete only after all handler modules are imported; see `server.operations`.
 OPERATIONS: Final[dict[tuple[str, str], Operation]] = {}
 
 
 def routes(*parts: object) -> Iterator[web.RouteDef]:
-    """Yield the routes of all operations that these objects answer; fixed paths come first."""
+    """Return the routes for all handlers of these objects, with fixed paths before patterns."""
     found = [
         (row, getattr(part, name))
         for part in parts
@@ -122,6 +123,6 @@ def routes(*parts: object) -> Iterator[web.RouteDef]:
 
 
 def need_of(handler: object) -> Need:
-    """Return what a handler asks of its callers; one that nobody has described, everything."""
+    """Return the permission that a handler requires. An undeclared handler requires ADMIN."""
     row = getattr(handler, "operation", None)
     return row.need if isinstance(row, Operation) else Need.ADMIN

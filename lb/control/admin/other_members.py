@@ -1,7 +1,8 @@
-"""What members tell each other of themselves, so that one can answer for the whole group.
+"""
+Peer calls that let one member's admin API respond for the whole cluster.
 
-Each is asked by another member's admin, for `?view=cluster`, `?wait=all`, or to learn whose config
-still names an upstream. What one says of itself is the same that it shows its own operators.
+They implement `?view=cluster` and `?wait=all`, and find the members whose config still lists an
+upstream. A member reports the same data to its peers as to its own operators.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from lb.telemetry.metrics import Reading
 
 VIEW_SECONDS_MAX: Final = 2.0
 WAIT_ALL_SECONDS_MAX: Final = 5.0
-CUT_SECONDS_MAX: Final = 1.0  # That a removal may take to reach workers before what runs is cut.
-# What each member has of its own: these may differ.
+CUT_SECONDS_MAX: Final = 1.0  # Wait for a removal to reach the workers before aborting requests.
+# Per-instance settings, which may differ between members.
 OWN: Final[Mapping[str, Any]] = {
     **dict.fromkeys(("node", "cluster", "admin", "kubernetes", "log", "access_log"), True),
     "listener": {"__all__": {"address"}},
@@ -36,13 +37,13 @@ Method = Callable[[object, Plain], Awaitable[Plain]]
 
 
 class MemberApi:
-    """What this instance tells other members, by the names that `ask_all` calls it by."""
+    """The peer calls that this instance serves. Other members invoke them with `ask_all`."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
 
     def methods(self) -> Mapping[str, Method]:
-        """Return all of them; which member calls matters to none."""
+        """Return the handlers by method name. None of them depends on the calling member."""
         return {
             "routed": self.routed,
             "view": self.view,
@@ -51,7 +52,7 @@ class MemberApi:
         }
 
     async def routed(self, _: object, params: Plain) -> Plain:
-        """Say whether all our workers route by a revision, waiting some seconds for it."""
+        """Report whether all workers have applied `revision`, waiting up to `seconds`."""
         match params:
             case {"revision": int(revision), "seconds": int() | float() as seconds}:
                 patience = min(max(float(seconds), 0.0), WAIT_ALL_SECONDS_MAX)
@@ -60,11 +61,11 @@ class MemberApi:
                 raise ApiProblem("bad-request", "the routed call requires a revision and seconds")
 
     async def view(self, _: object, params: Plain) -> Plain:
-        """Say how an upstream's backends look from here."""
+        """Report this instance's view of an upstream's backends."""
         return await view_from_here(self._instance, params)
 
     async def cut(self, _: object, params: Plain) -> Plain:
-        """Cut what runs here on a backend that was removed, once our workers know that it was."""
+        """Abort in-flight requests to a removed backend, after the workers apply the removal."""
         match params:
             case {"upstream": str(upstream), "key": str(key), "revision": int(revision)}:
                 await self._instance.wait_routed(revision, CUT_SECONDS_MAX)
@@ -76,11 +77,11 @@ class MemberApi:
                 )
 
     async def standing(self, _: object, __: Plain) -> Plain:
-        """Say what runs here."""
+        """Serve `own_standing` to a peer."""
         return self.own_standing()
 
     def own_standing(self) -> Plain:
-        """Return the version, a name for the config, and the upstreams that it names."""
+        """Return this instance's version, uptime, config hash and configured upstreams."""
         standing = self._instance.standing()
         return {
             "version": __version__,
@@ -91,7 +92,7 @@ class MemberApi:
 
 
 async def view_from_here(instance: Instance, params: Plain) -> Plain:
-    """Return health and in-flight of an upstream's backends; with the name empty, of all."""
+    """Return backend health and in-flight counts for an upstream, or for all if its name is ""."""
     name = params.get("upstream")
     if not isinstance(name, str):
         raise ApiProblem("bad-request", "the view call requires an upstream")
@@ -111,9 +112,10 @@ async def view_from_here(instance: Instance, params: Plain) -> Plain:
 
 def config_hash(config: Config, folder: str = "") -> str:
     """
-    Name what members should have alike of a config; what is their own is left out.
+    Hash the parts of a config that should be identical on all members.
 
-    So is the `folder` of its file, which others may have elsewhere: names in it are relative.
+    Per-instance settings are excluded. Paths under `folder`, the config file's directory, are made
+    relative, because that directory may differ between members.
     """
     text = config.model_dump_json(exclude=dict(OWN), exclude_defaults=True)
     if folder:
@@ -135,11 +137,11 @@ def _judged(seen: Seen) -> Plain:
     return {"health": seen.health, "usable": seen.usable, "reason": seen.why}
 
 
-# Asking the others
+# Calling other members
 
 
 async def whole_view(instance: Instance, upstream: str) -> dict[str, Plain]:
-    """Return what each member says, ours among them; of one that is silent, why."""
+    """Return every member's view, including ours. An unresponsive member has an error entry."""
     params = {"upstream": upstream}
     said = await ask_members(instance, "view", params, VIEW_SECONDS_MAX)
     return {instance.name: await view_from_here(instance, params), **said}
@@ -147,9 +149,10 @@ async def whole_view(instance: Instance, upstream: str) -> dict[str, Plain]:
 
 async def wait_all(instance: Instance, revision: int) -> Plain:
     """
-    Wait until every live member routes by a revision.
+    Wait until every live member's workers have applied `revision`.
 
-    `behind` names those that are up and do not in time, `unreachable` those that cannot be asked.
+    In the result, `behind` lists members that did not apply it in time, and `unreachable` lists
+    those that did not respond.
     """
     seconds = WAIT_ALL_SECONDS_MAX
     params = {"revision": revision, "seconds": seconds}
@@ -164,7 +167,7 @@ async def wait_all(instance: Instance, revision: int) -> Plain:
 
 
 async def cut_all(instance: Instance, upstream: str, key: str) -> None:
-    """Have all live members cut what runs on a backend that has just been removed."""
+    """Make all live members abort in-flight requests to a backend that was just removed."""
     params: Plain = {"upstream": upstream, "key": key, "revision": instance.store.registry.revision}
     instance.cut(upstream, key)
     await ask_members(instance, "cut", params, CUT_SECONDS_MAX + VIEW_SECONDS_MAX)
@@ -172,9 +175,9 @@ async def cut_all(instance: Instance, upstream: str, key: str) -> None:
 
 async def named_by(instance: Instance, upstream: str, *, force: bool) -> tuple[str, ...]:
     """
-    Return the members whose config names an upstream.
+    Return the members whose config lists `upstream`.
 
-    One that cannot be asked may be among them, so it is, unless `force` says otherwise.
+    An unresponsive member might list it, so it is included unless `force` is set.
     """
     names = {instance.name} if upstream in instance.config.upstream else set()
     for name, answer in (await ask_members(instance, "standing", {}, VIEW_SECONDS_MAX)).items():
@@ -187,7 +190,7 @@ async def named_by(instance: Instance, upstream: str, *, force: bool) -> tuple[s
 async def ask_members(
     instance: Instance, method: str, params: Plain, seconds: float
 ) -> dict[str, Plain]:
-    """Ask all other members that there are; every one of them has something in the answer."""
+    """Call all other members. Return each one's result by name, or `{"error": ...}` for it."""
     own = instance.name
     results = await instance.group.ask_all(method, params, seconds)
     said = {name: from_peer(method, result) for name, result in results.items()}

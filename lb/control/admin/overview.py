@@ -1,9 +1,8 @@
 """
-`GET /v1/overview`: all that somebody who watches wants each second, in one answer.
+`GET /v1/overview`: all the data that the dashboard and `lb top` poll for, in one response.
 
-However many watch, it is made once a second, or less often where it takes long: the dashboard's
-tabs and `lb top` share it. Of upstreams with thousands of backends it holds the counts, and as many
-rows as were asked for.
+Clients share a cached response, which is rebuilt once per second, or less often if building it is
+slow. For large upstreams it contains the totals and only the requested number of backend rows.
 """
 
 from __future__ import annotations
@@ -40,21 +39,23 @@ from lb.control.group.status import GroupStanding
 from lb.registry import BackendEntry, UpstreamEntry
 from lb.telemetry.metrics import Reading
 
-FRESH_SECONDS: Final = 0.9  # Who watches asks once a second.
-WORK_SHARE: Final = 0.05  # Of all time, at most, goes into answers of one kind,
-LONG_S: Final = 0.25  # and half of it into those that take so long, while something changes.
+FRESH_SECONDS: Final = 0.9  # Clients poll once per second.
+WORK_SHARE: Final = 0.05  # Maximum fraction of time spent rebuilding one kind of response.
+# While the state keeps changing, a response that takes longer than this to build may use half of
+# the time.
+LONG_S: Final = 0.25
 ANSWERS_MAX: Final = 16
-ROWS: Final = 400  # Backends in one answer, if nobody says how many.
+ROWS: Final = 400  # Default number of backends per response.
 ROWS_MAX: Final = 100_000
 VIEW_SECONDS_MAX: Final = 2.0
 
 Plain = dict[str, Any]
 
-Make = Callable[[GroupStanding, Reading], Any]  # An answer, in a thread.
+Make = Callable[[GroupStanding, Reading], Any]  # Builds a response; runs in a thread.
 
 
 class Wanted(NamedTuple):
-    """Which backends are asked for: of one upstream or all, that hold a text, and how many."""
+    """A backend filter: the upstream ("" for all), a search string and a row limit."""
 
     upstream: str = ""
     find: str = ""
@@ -63,9 +64,10 @@ class Wanted(NamedTuple):
 
 class CachedAnswer:
     """
-    An answer, made or to be made. What it is `of` makes it old when it changes.
+    A shared response that is queued, being built or complete. `at` is monotonic time.
 
-    One that nobody has begun with yet will have all that there is by then.
+    `of` is the version of the state that it was built from; a change makes it stale. A queued
+    response is never stale, because it reads the state only when its build starts.
     """
 
     def __init__(self) -> None:
@@ -78,18 +80,18 @@ class CachedAnswer:
         self.at, self.of = now, of
 
     def serves(self, now: float, of: object) -> bool:
-        """Whether it is still good."""
+        """Return whether this response can be reused at time `now` for state version `of`."""
         if not self.made.done():
             return not self.at or self.of == of
         age = now - self.at
         if self.of == of:
             return age < max(FRESH_SECONDS, self.took / WORK_SHARE)
-        # Where something changes each second, the loop is to have at least half of the time.
+        # Even under constant change, leave the event loop at least half of the time.
         return self.took > LONG_S and age < 2 * self.took
 
 
 class Overview:
-    """Handlers of `/v1/overview` and `/v1/traffic`."""
+    """Handlers for `/v1/overview` and `/v1/traffic`."""
 
     def __init__(
         self, instance: Instance, recent: Recent, history: History, alarms: Alarms
@@ -98,10 +100,11 @@ class Overview:
         self._recent = recent
         self._history = history
         self._alarms = alarms
-        self._answers: dict[Wanted | None, CachedAnswer] = {}  # None: the summary.
-        # One after the other, as the loop has to go on; but other members wait for summaries.
+        self._answers: dict[Wanted | None, CachedAnswer] = {}  # The key None is the summary.
+        # Builds run one at a time to keep the event loop responsive. Summaries have their own lock,
+        # because other members wait for them.
         self._turns = asyncio.Lock(), asyncio.Lock()
-        self._last: list[Moment] = []  # The newest two that pictures were made from.
+        self._last: list[Moment] = []  # The two latest samples, as baselines for rates.
 
     @Operation("GET", "/v1/overview", Need.READ, "Overview", takes="upstream find limit view")
     async def get(self, request: web.Request) -> web.Response:
@@ -127,19 +130,19 @@ class Overview:
         )
 
     async def summary(self, _: object = None, __: object = None) -> Plain:
-        """Say in a few numbers how this instance does: what other members ask each other."""
+        """Peer call: return a few key figures for this instance."""
         summary: Plain = await self._shared(None, self._summed_up)
         return summary
 
     async def _members(self) -> Views:
-        """Ask every member for its summary; of one that is silent, say so."""
+        """Collect every member's summary. An unresponsive member has an error entry."""
         own, others = await asyncio.gather(
             self.summary(), ask_members(self._instance, "summary", {}, VIEW_SECONDS_MAX)
         )
         return {self._instance.name: own, **others}
 
     async def _shared(self, wanted: Wanted | None, make: Make) -> Any:
-        """Return an answer that others may have asked for already, or make it."""
+        """Return the shared response for `wanted`, building it if it is missing or stale."""
         answer = self._answers.get(wanted)
         if answer is None or not answer.serves(monotonic(), self._of()):
             self._answers.pop(wanted, None)
@@ -207,7 +210,9 @@ class Overview:
         return {"p50_ms": recent["p50"], "p99_ms": recent["p99"]}
 
     def _span(self, reading: Reading) -> Span:
-        """Return what lies between a reading and one that is long enough ago."""
+        """
+        Return the interval up to `reading`, from a sample `FRESH_SECONDS` old if there is one.
+        """
         now = Moment(monotonic(), reading)
         known = [each for each in (*self._last, self._history.newest) if each is not None]
         old = [each for each in known if now.at - each.at >= FRESH_SECONDS]
@@ -229,7 +234,7 @@ def _wanted(request: web.Request) -> Wanted:
 
 
 class _Backends:
-    """Upstreams and their backends as rows, from tables that are looked up once."""
+    """Builds upstream and backend rows from metric tables that are computed once."""
 
     def __init__(
         self, instance: Instance, recent: Recent, span: Span, wanted: Wanted, upstreams: int
@@ -255,7 +260,7 @@ class _Backends:
             self._classes.setdefault(name, {})[code,] = rate
 
     def upstream(self, name: str, entry: UpstreamEntry) -> Plain:
-        """Return one upstream: its sums, and of its backends those that were asked for."""
+        """Return an upstream's totals and the rows of its requested backends."""
         configured = self._instance.config.upstream.get(name)
         seen = {
             key: look_at(self._instance, name, each, self._troubled.get((name, key), ""))
@@ -266,7 +271,7 @@ class _Backends:
             for key, each in entry.backends.items()
             if self._find in key.lower() or self._find in each.address.lower()
         ]
-        if len(found) > self._rows:  # Whoever is in trouble is who one looks for.
+        if len(found) > self._rows:  # If rows must be dropped, keep the backends with problems.
             found.sort(key=lambda key: (seen[key].usable, not seen[key].why))
         of_all = [(name, key) for key in entry.backends]
         return {
@@ -321,7 +326,7 @@ class _Backends:
 
 
 def _failures(by: Callable[..., Mapping[tuple[str, ...], float]]) -> dict[tuple[str, ...], float]:
-    """Sum up what went wrong with each backend: no good answer, or one of 500 and above."""
+    """Return each backend's failures: failed attempts plus 5xx responses."""
     failures = dict(by("lb_backend_errors_total", "upstream", "backend"))
     for (*place, code), count in by(
         "lb_backend_requests_total", "upstream", "backend", "code"
@@ -354,7 +359,7 @@ def _listeners(instance: Instance, span: Span) -> Iterator[Plain]:
 
 
 def _routes(instance: Instance, span: Span) -> Iterator[Plain]:
-    """Yield what routes do, and what came without one where any did."""
+    """Yield a row per route, and a row per upstream for traffic that matched no route."""
     codes: dict[tuple[str, str], dict[tuple[str, ...], float]] = {}
     for key, rate in span.rates("lb_requests_total", "route", "upstream", "code").items():
         name, upstream, _ = key
@@ -376,7 +381,7 @@ def _routes(instance: Instance, span: Span) -> Iterator[Plain]:
 
 
 def kept_in(span: Span) -> dict[str, float]:
-    """Return by route how many requests a second were answered by what was kept."""
+    """Return the requests per second served from the cache, by route."""
     found: dict[str, float] = {}
     for (route, result), rate in span.rates("lb_cache_requests_total", "route", "result").items():
         if result in ("hit", "collapsed", "stale"):

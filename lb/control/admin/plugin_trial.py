@@ -1,10 +1,9 @@
 """
-What plugins would say to a request, for `lb explain`.
+Dry-run plugins against a request, for `lb explain`.
 
-This module, run by itself, makes each plugin anew, in a process that ends with the answer:
-whatever their code does, the controller and the workers go on. A hook that waits for somebody
-else is not called, so nothing leaves this machine; and what live ones have counted or learnt is
-not known here.
+This module runs as a short-lived subprocess with fresh plugin instances, so plugin code cannot
+disturb the controller or the workers. Asynchronous hooks are skipped, because they may call
+external services. The state of the live plugins, such as their counters, is not available.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ PASSES: Final = "allows the request"
 async def try_plugins(
     uses: Sequence[PluginUse], code: Mapping[str, Mapping[str, str]], request: Mapping[str, str]
 ) -> list[dict[str, Any]]:
-    """Return what each use says, in their order, up to the first that answers."""
+    """Run the plugins in a subprocess. Return their results, up to the first that responds."""
     question = {
         "uses": [(use.plugin, use.place, use.settings) for use in uses],
         "code": {use.plugin: dict(code[use.plugin]) for use in uses if use.plugin in code},
@@ -57,7 +56,7 @@ async def try_plugins(
 
 
 def trial(question: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """Ask one plugin after the other, as a worker does."""
+    """Call each plugin's `on_request` in order, as a worker does, and yield the results."""
     asked = question["request"]
     origin = Origin(
         request_head(asked["head"]),
@@ -93,5 +92,5 @@ def _said(name: str, place: str, says: str, status: int | None = None) -> dict[s
 
 
 if __name__ == "__main__":
-    answers, sys.stdout = sys.stdout, sys.stderr  # What plugins print is no answer.
+    answers, sys.stdout = sys.stdout, sys.stderr  # Keep plugin output out of the JSON result.
     json.dump(list(trial(json.load(sys.stdin))), answers)

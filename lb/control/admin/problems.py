@@ -1,6 +1,7 @@
-"""RFC 9457 problems: every error of the admin API, its status and its title.
+"""
+The admin API's errors as RFC 9457 problem details, each with a code, status and title.
 
-A code here is part of the contract: the CLI turns it into an exit status, scripts branch on it.
+The codes are a public interface: the CLI maps them to exit codes, and scripts branch on them.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from lb.errors import AccordError
 
 @dataclass(frozen=True, slots=True)
 class ProblemKind:
-    """What all problems of one code share."""
+    """The HTTP status and title of a problem code."""
 
     status: int
     title: str
@@ -61,8 +62,8 @@ KINDS = {
 }
 
 
-class ApiProblem(AccordError):  # noqa: N818 - RFC 9457's own word.
-    """One answer that is an error; raised anywhere below the admin's handlers."""
+class ApiProblem(AccordError):  # noqa: N818  # "Problem" is RFC 9457's term.
+    """An error response, which any code called by a handler can raise. `code` is a `KINDS` key."""
 
     def __init__(self, code: str, detail: str, hint: str = "", **more: Any) -> None:
         super().__init__(detail, hint)
@@ -75,7 +76,7 @@ class ApiProblem(AccordError):  # noqa: N818 - RFC 9457's own word.
         return KINDS[self.code].status
 
     def as_plain(self) -> dict[str, Any]:
-        """The body: type, code, title, status, detail, hint, and what else belongs to this code."""
+        """Return the response body, including any extension members in `more`."""
         kind = KINDS[self.code]
         return {
             "type": f"urn:accord:{self.code}",

@@ -1,4 +1,4 @@
-"""What the admin API shows: the instance's status, its upstreams, the config in force."""
+"""Read-only admin API endpoints: status, upstreams, backends, config, changes and plugins."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from lb.registry import BackendEntry, By, Changed, Source, UpstreamEntry, whole_
 from lb.renames import public_name
 from lb.telemetry.metrics import Reading
 
-LATELY_S: Final = 3600.0  # So long `lb status` names the last changes,
-CONFIG_LATELY_S: Final = 86_400.0  # and those of the config, which change the most.
-LATELY_MAX: Final = 2_000  # Changes that are looked at for that.
+LATELY_S: Final = 3600.0  # How long `lb status` shows a change.
+CONFIG_LATELY_S: Final = 86_400.0  # The same for config changes, which have the widest effect.
+LATELY_MAX: Final = 2_000  # Maximum number of changes scanned for that.
 CONFIG_KINDS: Final = frozenset({"reload", "rollout", "apply-file", "sync-file"})
-# Status has these elsewhere, and `rollout` says what came of the votes.
+# The status shows these elsewhere, and the `rollout` change reports the result of the vote.
 UNTOLD_KINDS: Final = frozenset({"offer-rollout", "vote-on-rollout", "start", "ready"})
-CHANGES_MAX: Final = 10_000  # Of one answer.
+CHANGES_MAX: Final = 10_000  # Per response.
 CONFIRM_SECONDS_MAX: Final = 5.0
-DIGITS_MAX: Final = 40  # Of a number in a query.
-Views = Mapping[str, dict[str, Any]]  # What each member says, by name.
+DIGITS_MAX: Final = 40  # Maximum length of a number in a query.
+Views = Mapping[str, dict[str, Any]]  # Each member's view, by member name.
 
 
 class Reads:
-    """Handlers of GET; none of them changes anything."""
+    """Handlers for read-only GET operations."""
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class Reads:
             "generation": standing.generation,
             "source": standing.source,
             "files": list(standing.files),
-            # Of thousands of upstreams that takes a second.
+            # Serializing takes a second with thousands of upstreams.
             "config": orjson.Fragment(await aside(config.model_dump_json)),
         }
         return respond(plain, ETag=f'"{standing.generation}"')
@@ -144,7 +144,7 @@ class Reads:
         return respond({"changes": found})
 
     async def _prepare(self, request: web.Request, upstream: str) -> Views | None:
-        """Do what the query asks for before the answer: read through the leader, ask all."""
+        """Handle `?consistent` and `?view`. Return the members' views if they were requested."""
         if flag(request, "consistent"):
             await confirm(self._instance)
         match request.query.get("view"):
@@ -182,9 +182,9 @@ class Reads:
 
 def last_changes(changes: Sequence[Mapping[str, Any]], now: float) -> list[Mapping[str, Any]]:
     """
-    Return the last change of the config, of a backend and of anything else, the newest first.
+    Return the latest config change, backend change and other change, newest first.
 
-    A small one that came later is not to hide the one that somebody looks for.
+    Reporting one of each keeps a later minor change from hiding an important one.
     """
     found: dict[str, Mapping[str, Any]] = {}
     for each in reversed(changes):
@@ -197,7 +197,12 @@ def last_changes(changes: Sequence[Mapping[str, Any]], now: float) -> list[Mappi
 
 
 async def confirm(instance: Instance) -> None:
-    """Return when the registry here is as new as any was at the call, or say that it may not be."""
+    """
+    Wait until the local registry has every write committed before the call (a linearizable read).
+
+    Raises:
+        ApiProblem: `no-quorum`, if that is not confirmed within `CONFIRM_SECONDS_MAX`.
+    """
     try:
         async with asyncio.timeout(CONFIRM_SECONDS_MAX):
             await instance.group.confirm()
@@ -210,16 +215,16 @@ async def confirm(instance: Instance) -> None:
         ) from None
 
 
-# What exists
+# Lookups
 
 
 def upstream_names(instance: Instance) -> list[str]:
-    """Return the names that config or registry know, the config's first and in its order."""
+    """Return all upstream names: the config's in order, then those only in the registry."""
     return list({**dict.fromkeys(instance.config.upstream), **dict.fromkeys(_registered(instance))})
 
 
 def known_upstream(instance: Instance, name: str) -> str:
-    """Return the name, or answer that there is no such upstream."""
+    """Return `name`, or raise a `not-found` problem if there is no such upstream."""
     if name not in instance.config.upstream and name not in _registered(instance):
         raise ApiProblem(
             "not-found",
@@ -231,9 +236,9 @@ def known_upstream(instance: Instance, name: str) -> str:
 
 def entry_of(instance: Instance, name: str) -> UpstreamEntry:
     """
-    Return what is routed by: the registry's entry, or the file's list until it has one.
+    Return an upstream's registry entry, or one built from the config if it has none yet.
 
-    One that is gone since its name was read, as it may be in a thread, has no backends.
+    A caller in a thread may pass an upstream that was just removed. Its entry has no backends.
     """
     entry = _registered(instance).get(name)
     if entry is not None:
@@ -251,7 +256,7 @@ def entry_of(instance: Instance, name: str) -> UpstreamEntry:
 
 
 def known_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
-    """Return the key of the backend that the text names: its name, or its address."""
+    """Return the key of the backend with this name or address, or raise a `not-found` problem."""
     for key in (text, canonical_key(text)):
         if key in entry.backends:
             return key
@@ -263,7 +268,7 @@ def known_key(upstream: str, entry: UpstreamEntry, text: str) -> str:
 
 
 def canonical_key(text: str) -> str:
-    """Return an address in the one spelling that we use for it; anything else as it came."""
+    """Return the canonical form of an address, or `text` unchanged if it is not an address."""
     try:
         return str(backend_address(text))
     except BadAddressError:
@@ -274,11 +279,11 @@ def _registered(instance: Instance) -> Mapping[str, UpstreamEntry]:
     return instance.store.registry.upstreams
 
 
-# How it looks
+# JSON representations
 
 
 def standing_as_plain(instance: Instance, group: GroupStanding) -> dict[str, Any]:
-    """Return how this instance is, but for what goes through it."""
+    """Return the instance status, without traffic statistics."""
     standing = instance.standing()
     unready = instance.unready()
     return {
@@ -341,7 +346,7 @@ def standing_as_plain(instance: Instance, group: GroupStanding) -> dict[str, Any
 def upstream_as_plain(
     instance: Instance, recent: Recent, reading: Reading, name: str, entry: UpstreamEntry
 ) -> dict[str, Any]:
-    """Return one upstream as the design shows it."""
+    """Return an upstream in the admin API's JSON format."""
     configured = instance.config.upstream.get(name)
     return {
         "name": name,
@@ -360,7 +365,7 @@ def upstream_as_plain(
 def backend_as_plain(
     instance: Instance, recent: Recent, reading: Reading, upstream: str, backend: BackendEntry
 ) -> dict[str, Any]:
-    """Return one backend as the design shows it."""
+    """Return a backend in the admin API's JSON format."""
     trouble = recent.troubled(reading).get((upstream, backend.key), "")
     seen = look_at(instance, upstream, backend, trouble)
     labels = {"upstream": upstream, "backend": backend.key}
@@ -400,13 +405,13 @@ def _is_number(text: str) -> bool:
 
 def _changed(backend: BackendEntry) -> dict[str, Any] | None:
     if backend.revision == 0:
-        return None  # Nobody wrote it yet: it is served from the file.
+        return None  # The backend comes from the config file and is not in the registry yet.
     changed = backend.changed
     return whole_plain(changed)
 
 
 def _of_upstream(views: Views, upstream: str) -> dict[str, Any]:
-    """Cut what each member says of all upstreams down to one."""
+    """Narrow each member's view of all upstreams to one upstream."""
     shown = {}
     for member, said in views.items():
         upstreams = said.get("upstreams")
@@ -419,7 +424,7 @@ def _of_upstream(views: Views, upstream: str) -> dict[str, Any]:
 
 
 def _of_backend(views: Views, key: str) -> dict[str, Any]:
-    """Cut it down to one backend; None where a member does not know it."""
+    """Narrow each member's view to one backend. `health` is None if the member lacks it."""
     shown = {}
     for member, said in views.items():
         backends = said.get("backends")
@@ -432,7 +437,7 @@ def _of_backend(views: Views, key: str) -> dict[str, Any]:
 
 
 def leaving(reading: Reading, upstream: str, entry: UpstreamEntry) -> Iterator[dict[str, Any]]:
-    """Yield those that are out of the registry while workers still finish what runs there."""
+    """Yield the backends that were removed from the registry but still have in-flight requests."""
     active = reading.within("lb_backend_requests_in_flight", "backend", upstream=upstream)
     for key, count in active.items():
         if count > 0 and key not in entry.backends:
@@ -440,7 +445,7 @@ def leaving(reading: Reading, upstream: str, entry: UpstreamEntry) -> Iterator[d
 
 
 class PluginReads:
-    """What an operator may know of plugins; their settings are the config's to show."""
+    """The handler for `/v1/plugins`. Plugin settings are shown only as part of the config."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance

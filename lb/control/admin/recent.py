@@ -1,4 +1,4 @@
-"""What was lately: how long requests took, and which backends fail or are slow."""
+"""Statistics over a short sliding window: request latency, and failing or slow backends."""
 
 from __future__ import annotations
 
@@ -18,30 +18,31 @@ from lb.registry import BackendEntry
 from lb.telemetry.metrics import NO_OBSERVATIONS, Histogram, Labels, Reading
 
 TURN_SECONDS: Final = 10.0
-TURNS: Final = 3  # What is shown covers so many, and what has begun.
+TURNS: Final = 3  # The window covers this many intervals, plus the current partial one.
 BACKEND, REQUEST = "lb_backend_first_byte_seconds", "lb_request_duration_seconds"
 
-FAILED_MIN: Final = 5  # Fewer failures are nobody's trouble,
-FAILED_SHARE: Final = 0.1  # nor is a smaller part of what a backend was asked,
-ALONE_MIN: Final = 3  # unless it alone fails in a way that others, asked as well, do not:
-ALONE_SHARE: Final = 0.01  # then so few say that it is the one.
-SLOW_SECONDS: Final = 1.0  # Faster than that nobody is called slow,
-SLOW_TIMES: Final = 5  # nor is one that takes less than so many times what the fastest takes.
-ANSWERS_MIN: Final = 5  # To say anything of its speed.
-TROUBLED_MAX: Final = 50  # Backends that one answer names.
+FAILED_MIN: Final = 5  # A backend is failing if it has this many failures,
+FAILED_SHARE: Final = 0.1  # and they are at least this fraction of its attempts.
+ALONE_MIN: Final = 3  # Lower thresholds apply to a kind of failure
+ALONE_SHARE: Final = 0.01  # that no other backend of the upstream has.
+SLOW_SECONDS: Final = 1.0  # A backend is slow if its median latency is at least this,
+SLOW_TIMES: Final = 5  # and at least this multiple of the fastest backend's.
+ANSWERS_MIN: Final = 5  # Minimum number of responses for comparing latency.
+TROUBLED_MAX: Final = 50  # Maximum number of problem backends per response.
 UNKNOWN_PROXIES: Final = "lb_untrusted_forwarded_total", "listener", "proto"
-UNKNOWN_SHARE: Final = 0.5  # Of who asks: a stranger alone, who makes it up, is nobody's trouble.
+# Minimum fraction of requests, so that one client forging the header raises no alarm.
+UNKNOWN_SHARE: Final = 0.5
 FAILURES: Final = CAUSES | {
     "5xx": "it returns 5xx",
     "abandoned": "clients disconnect before it responds",
 }
 
-Place = tuple[str, str]  # An upstream and a backend's key.
+Place = tuple[str, str]  # (upstream, backend key)
 NO_FAILURES: Final = Counter[str]()
 
 
 class CountsAt(NamedTuple):
-    """What had been counted at one time: `ends` says of each backend's tries how they went."""
+    """A sample of the counters. `ends` counts each backend's attempts by outcome."""
 
     latency: Mapping[Labels, Histogram]
     ends: Mapping[tuple[str, ...], float]
@@ -57,17 +58,19 @@ NOTHING: Final = CountsAt({}, {}, {}, 0, 0, {}, {})
 
 class Recent:
     """
-    The last few pictures of the counters, taken `TURN_SECONDS` apart.
+    The last few samples of the counters, taken `TURN_SECONDS` apart.
 
-    They count from the start of the instance; a p99 over weeks says nothing about now.
+    The counters accumulate from startup, so current values such as p99 need the difference between
+    two samples.
     """
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self._pictures: tuple[CountsAt, ...] = (NOTHING,)
         self._slow: dict[Place, str] = {}
-        self.unlike: Mapping[str, Mapping[str, Mapping[str, str]]] = {}  # By upstream; see there.
-        # Made once for each reading: who is in trouble, and how often each was asked.
+        # By upstream; see `neighbours.unlike`.
+        self.unlike: Mapping[str, Mapping[str, Mapping[str, str]]] = {}
+        # Cached per reading: the problem backends, and each backend's number of attempts.
         self._found: tuple[Reading | None, Mapping[Place, str], Mapping[Place, int]] = None, {}, {}
 
     @property
@@ -75,13 +78,13 @@ class Recent:
         return self._pictures[0]
 
     async def run(self) -> None:
-        """Take pictures until cancelled."""
+        """Take samples until cancelled."""
         while True:
             await beside(self.turn, self._instance)
             await asyncio.sleep(TURN_SECONDS)
 
     def turn(self, reading: Reading) -> None:
-        """Take the next picture."""
+        """Take the next sample, and update the slow and unusual backends."""
         latency: dict[Labels, Histogram] = {(): reading.histogram(REQUEST)}
         for labels in reading.series(BACKEND):
             latency[labels] = reading.histogram(BACKEND, **dict(labels))
@@ -90,14 +93,14 @@ class Recent:
         away = _turned_away(reading)
         failed = reading.by(failures.FAILURES, *failures.LABELS)
         picture = CountsAt(latency, _ends(reading), codes, lost, away, proxies, failed)
-        # What was counted before the first picture is not recent.
+        # Counts from before the first sample are not recent.
         known = () if self._older is NOTHING else self._pictures[-TURNS:]
         self._pictures = (*known, picture)
         self._slow = dict(_slow(self._older.latency, latency))
         self.unlike = self._compare(self._older, picture)
 
     def _compare(self, before: CountsAt, now: CountsAt) -> dict[str, dict[str, dict[str, str]]]:
-        """Say of each upstream which of its backends are unlike the others."""
+        """Return, by upstream, the backends that differ from the others."""
         tries = dict(_tries(_grown(before.ends, now.ends)))
         upstreams: defaultdict[str, dict[str, Lately]] = defaultdict(dict)
         for name, entry in self._instance.store.registry.upstreams.items():
@@ -111,7 +114,7 @@ class Recent:
         return {name: found for name, each in upstreams.items() if (found := unlike(each))}
 
     def _weight(self, upstream: str, backend: BackendEntry) -> int:
-        """Return by what its share is due to a backend; 0 if it was not, all the while."""
+        """Return the weight that set a backend's share for the whole window, or 0 if none did."""
         configured = self._instance.config.upstream.get(upstream)
         if configured is None or configured.balance == "hash" or backend.backup:
             return 0
@@ -120,16 +123,16 @@ class Recent:
         return backend.weight if seen.usable and since < wall_time() - TURNS * TURN_SECONDS else 0
 
     def of_requests(self, reading: Reading) -> dict[str, Any]:
-        """Return p50 and p99 of whole requests, in milliseconds."""
+        """Return the p50 and p99 request duration, in milliseconds."""
         return self._latency(reading.histogram(REQUEST), ())
 
     def of_backend(self, reading: Reading, upstream: str, key: str) -> dict[str, Any]:
-        """Return p50 and p99 of a backend to its first byte, in milliseconds."""
+        """Return a backend's p50 and p99 time to first byte, in milliseconds."""
         labels = (("upstream", upstream), ("backend", key))
         return self._latency(reading.histogram(BACKEND, **dict(labels)), labels)
 
     def troubled(self, reading: Reading) -> Mapping[Place, str]:
-        """Return which backends fail or are slow, and how."""
+        """Return the failing or slow backends, each with a description."""
         return self._look(reading)[0]
 
     def _look(self, reading: Reading) -> tuple[Mapping[Place, str], Mapping[Place, int]]:
@@ -142,7 +145,9 @@ class Recent:
         return found, asked
 
     def unknown_proxies(self, reading: Reading) -> dict[str, float]:
-        """Return listeners where many speak for others and are not believed, and how many."""
+        """
+        Return listeners where many requests claim HTTPS from untrusted proxies, with the fraction.
+        """
         grown = _grown(self._older.proxies, reading.by(*UNKNOWN_PROXIES))
         shares = {
             name: count / (count + grown.get((name, "nothing"), 0))
@@ -152,7 +157,7 @@ class Recent:
         return {name: share for name, share in shares.items() if share >= UNKNOWN_SHARE}
 
     def troubles(self, reading: Reading) -> dict[str, Any]:
-        """Return what is wrong in the workers, and shows in no verdict."""
+        """Return recent worker problems that health checks do not reveal."""
         older = self._older
         codes = _grown(older.codes, reading.by("lb_requests_total", "code"))
         found, tries = self._look(reading)
@@ -175,7 +180,7 @@ class Recent:
         }
 
     def _is_there(self, upstream: str, key: str) -> bool:
-        """Whether a backend has not left meanwhile."""
+        """Return whether a backend has not been removed from its upstream."""
         entry = self._instance.store.registry.upstreams.get(upstream)
         return entry is None or key in entry.backends
 
@@ -185,12 +190,12 @@ class Recent:
 
 
 def _turned_away(reading: Reading) -> float:
-    """Return how many clients found all connections taken, and were told so."""
+    """Return the number of clients rejected by the connection limit."""
     return reading.total("lb_limit_rejections_total", limit="connections")
 
 
 def _ends(reading: Reading) -> dict[tuple[str, ...], float]:
-    """Return how tries ended: a class of status, or why there was no answer."""
+    """Return attempt counts by (upstream, backend, status class or error kind)."""
     place = "upstream", "backend"
     return {
         **reading.by("lb_backend_requests_total", *place, "code"),
@@ -207,7 +212,7 @@ def _grown(
 def _tries(
     grown: Mapping[tuple[str, ...], float],
 ) -> Iterator[tuple[Place, tuple[int, Counter[str]]]]:
-    """Yield of each backend how often it was asked, and how that failed."""
+    """Yield each backend with its number of attempts and its failure counts by kind."""
     asked: dict[Place, int] = {}
     failed: defaultdict[Place, Counter[str]] = defaultdict(Counter)
     for (upstream, key, end), count in grown.items():
@@ -234,7 +239,7 @@ def _failing(tries: Mapping[Place, tuple[int, Counter[str]]]) -> Iterator[tuple[
         alone = (
             count == failed_in[upstream, worst]
             and count >= max(ALONE_MIN, ALONE_SHARE * asked)
-            and 2 * (asked_in[upstream] - asked) >= asked  # Else the others show nothing.
+            and 2 * (asked_in[upstream] - asked) >= asked  # The others need enough traffic too.
         )
         if alone or failed >= max(FAILED_MIN, FAILED_SHARE * asked):
             yield place, f"{failed} of its last {asked} requests failed: {FAILURES[worst]}"
@@ -243,7 +248,7 @@ def _failing(tries: Mapping[Place, tuple[int, Counter[str]]]) -> Iterator[tuple[
 def _slow(
     before: Mapping[Labels, Histogram], now: Mapping[Labels, Histogram]
 ) -> Iterator[tuple[Place, str]]:
-    """Compare backends of one upstream: what all of them take may be what the work takes."""
+    """Yield backends that are slow relative to their upstream, whose work may just be slow."""
     upstreams: defaultdict[str, dict[str, float]] = defaultdict(dict)
     for labels, histogram in now.items():
         grown = histogram.minus(before.get(labels, NO_OBSERVATIONS))
@@ -262,5 +267,5 @@ def _slow(
 
 
 def millis(seconds: float | None) -> float | None:
-    """Return milliseconds as people read them."""
+    """Convert seconds to milliseconds, rounded for display."""
     return None if seconds is None else round(seconds * 1000, 2)

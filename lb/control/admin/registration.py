@@ -1,10 +1,10 @@
 """
-What a `register` token may do with a backend, and what it is told.
+Restrictions on what a `register` token can do and see.
 
-It is the least of all tokens: an agent on some machine has it, and perhaps whoever got into that
-machine. So it brings backends for a time and with a bounded weight, only within its networks,
-and hears nothing of what we find there: else its answers would be a scanner of ports, run from
-our place in the network.
+This is the least privileged role, because the token is stored on backend machines, which may be
+compromised. It can only add leased backends, with a limited weight, within its allowed networks. It
+never sees health check results, which would let it scan ports from this instance's position in the
+network.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from lb.registry import BackendEntry, Fields, Registry
 
 
 def not_allowed(detail: str, hint: str) -> ApiProblem:
-    """Return what a caller hears who has a token, and not for this."""
+    """Return the 403 for a caller whose token does not permit the operation."""
     return ApiProblem("insufficient-role", detail, hint)
 
 
 def judge_place(request: web.Request, caller: Caller, registry: Registry) -> None:
-    """Refuse what is not this token's: another upstream, or a backend that somebody else added."""
+    """Reject another upstream, `?force`, or an existing backend without a lease."""
     upstream = request.match_info["upstream"]
     if upstream not in caller.upstreams:
         raise not_allowed(
@@ -49,7 +49,7 @@ def judge_place(request: web.Request, caller: Caller, registry: Registry) -> Non
 
 
 def judge_fields(caller: Caller, fields: Fields) -> None:
-    """Refuse what would last for good, or draw more requests than this token's backends may."""
+    """Reject a backend that has no TTL, or a weight above the token's limit."""
     if not fields.ttl:
         raise not_allowed("a register token must set a ttl", 'add "ttl": "15s"')
     if fields.weight is not None and fields.weight > caller.weight_max:
@@ -61,9 +61,9 @@ def judge_fields(caller: Caller, fields: Fields) -> None:
 
 def only_renews(there: BackendEntry, fields: Fields, networks: tuple[str, ...] | None) -> bool:
     """
-    Whether a leased backend is registered again, and nothing is said but that it lives.
+    Return whether a PUT merely re-registers a leased backend, and so counts as a renewal.
 
-    Scripts do so every few seconds, and must not undo what an operator has said meanwhile.
+    Scripts do this every few seconds, and must not undo an operator's changes.
     """
     says = Fields(address=fields.address, ttl=fields.ttl)
     return (
@@ -76,10 +76,10 @@ def only_renews(there: BackendEntry, fields: Fields, networks: tuple[str, ...] |
 
 def own_as_plain(backend: BackendEntry) -> dict[str, Any]:
     """
-    Return a backend to whom it belongs: what was said of it, and until when it holds.
+    Return a backend as a register token sees it: its settings and its lease expiry.
 
-    `why` says that it is out of bounds, where the address alone tells that: what a name resolves
-    to here is not for everybody to know.
+    `reason` reports only an IP address outside the allowed networks. Doing that for a host name
+    would leak how this instance resolves it.
     """
     assert backend.ttl is not None, "a register token's backend has a lease"
     address, networks = backend.address, backend.networks

@@ -1,10 +1,9 @@
-"""What every admin request passes first: who may ask, in what form, and what an error looks like.
+"""
+Shared request handling for the admin API: browser defences, body parsing and error responses.
 
-A browser is the danger here: any page on the web may make it send requests to a loopback
-address. So on TCP the Host must be one that only we have (a name of an attacker's that points
-to 127.0.0.1 is not), an Origin must be that host itself, and a write must be JSON, which no
-form can send without asking first. A unix socket is out of a browser's reach and needs none
-of it.
+Any web page can make a browser send requests to a loopback address. TCP requests therefore need an
+allowed Host (against DNS rebinding), an Origin that matches it (against CSRF), and a JSON content
+type on writes, which needs a CORS preflight. Browsers cannot reach a Unix socket, so it is exempt.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ BY_STATUS = {
     503: {"Retry-After": "1"},
 }
 
-# What proxies add, beside all that begins with X-Forwarded.
+# Headers that proxies add, in addition to any that start with X-Forwarded.
 PROXY_FIELDS = frozenset(
     {
         "via",
@@ -75,31 +74,31 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 def respond(plain: Any, status: int = 200, **headers: str) -> web.Response:
-    """Return a JSON answer; header names come with `_` for `-`."""
+    """Return a JSON response. Underscores in header names become hyphens."""
     return respond_text(orjson.dumps(plain).decode(), status, headers)
 
 
 def respond_text(text: str, status: int, headers: Mapping[str, str]) -> web.Response:
-    """Return an answer that is JSON already."""
+    """Like `respond`, for a body that is already encoded as JSON."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     return web.Response(text=text, status=status, headers=named, content_type="application/json")
 
 
 def wall_time() -> float:
-    """Return the time of day, in seconds since 1970."""
-    return time.time()  # noqa: TID251 - the one that others are given
+    """Return the Unix time, in seconds."""
+    return time.time()  # noqa: TID251  # the admin API's wall clock
 
 
 def idempotency_key(request: web.Request) -> str:
-    """Return the caller's; ours if need be: who misses the answer can still repeat it safely."""
+    """Return the caller's Idempotency-Key, or generate one so that a retry can still be safe."""
     return request.headers.get("Idempotency-Key") or secrets.token_hex(16)
 
 
 def as_response(problem: ApiProblem) -> web.Response:
-    """Return the problem as the answer it stands for."""
+    """Convert a problem to an `application/problem+json` response."""
     text = json.dumps(problem.as_plain(), separators=(",", ":"), ensure_ascii=False)
     return web.Response(
-        body=text.encode(errors="replace"),  # It may quote a header that is no UTF-8.
+        body=text.encode(errors="replace"),  # The text may quote a header with invalid UTF-8.
         status=problem.status,
         headers=BY_STATUS.get(problem.status, {}),
         content_type="application/problem+json",
@@ -109,7 +108,7 @@ def as_response(problem: ApiProblem) -> web.Response:
 
 @web.middleware
 async def answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Turn whatever is raised below into a problem; our own bugs are logged, never shown."""
+    """Convert exceptions to problem responses. Tracebacks are logged and never sent."""
     try:
         refuse_old_parameters(request)
         response = await handler(request)
@@ -119,7 +118,7 @@ async def answer_errors(request: web.Request, handler: Handler) -> web.StreamRes
             response.headers["Allow"] = error.headers["Allow"]
     except AccordError as error:
         response = as_response(as_problem(error))
-    # The one broad except of the admin: here a bug must become an answer.
+    # Catch everything else here, so that a bug still produces a response.
     except Exception:
         log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
         response = as_response(
@@ -135,7 +134,7 @@ async def answer_errors(request: web.Request, handler: Handler) -> web.StreamRes
 
 
 def as_problem(error: AccordError) -> ApiProblem:
-    """Return the problem that says to an operator what this error says to us."""
+    """Convert an internal error to the corresponding API problem."""
     match error:
         case ApiProblem():
             return error
@@ -158,11 +157,11 @@ def as_problem(error: AccordError) -> ApiProblem:
 
 
 def guard(hosts: Callable[[], Collection[str]]) -> Any:
-    """Return the middleware that holds TCP callers to Host, Origin and Content-Type."""
+    """Return the middleware that checks Host, Origin and Content-Type on TCP requests."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if request.method == PURGE:  # Its Host is the page's, and browsers say who sent them.
+        if request.method == PURGE:  # Host names the cached site, so reject any browser Origin.
             check_origin(request.headers.get("Origin"), "")
         elif not by_unix_socket(request):
             check_host(request.headers.get("Host", ""), hosts())
@@ -175,7 +174,7 @@ def guard(hosts: Callable[[], Collection[str]]) -> Any:
 
 
 def check_host(host: str, allowed: Collection[str]) -> None:
-    """Refuse a Host that is neither an IP literal, `localhost`, nor one of `admin.hosts`."""
+    """Reject a Host that is not an IP literal, `localhost` or in `admin.hosts`."""
     if is_ours(host, allowed):
         return
     raise ApiProblem(
@@ -186,13 +185,13 @@ def check_host(host: str, allowed: Collection[str]) -> None:
 
 
 def is_ours(host: str, allowed: Collection[str]) -> bool:
-    """Whether a Host means the admin itself, and no site that somebody else may name."""
+    """Return whether a Host header refers to the admin API rather than to some other site."""
     name = host_name(host)
     return name == "localhost" or any(host_fits(each, name) for each in allowed) or _is_ip(name)
 
 
 def check_origin(origin: str | None, host: str) -> None:
-    """Refuse a browser that another site sent here."""
+    """Reject a cross-origin browser request."""
     if origin is None:
         return
     scheme, _, rest = origin.partition("://")
@@ -206,7 +205,7 @@ def check_origin(origin: str | None, host: str) -> None:
 
 
 def check_type(content_type: str) -> None:
-    """Refuse a body that is not declared as JSON."""
+    """Reject a body that is not declared as JSON."""
     if content_type.partition(";")[0].strip().lower() != "application/json":
         raise ApiProblem(
             "not-json",
@@ -228,14 +227,20 @@ async def read_object(
     request: web.Request, bytes_max: int = 0, what: str = "the request body", seconds: float = 0.0
 ) -> dict[str, Any]:
     """
-    Return the JSON object that is the body; without a body, an empty one.
+    Read the body as a JSON object. An empty body gives an empty dict.
 
-    `bytes_max` and `seconds` are for one that may be larger, and slower, than others.
+    Args:
+        bytes_max: The size limit, or 0 for `BODY_BYTES_MAX`.
+        what: What to call the body in error messages.
+        seconds: The read timeout, or 0 for `BODY_SECONDS_MAX`.
+
+    Raises:
+        ApiProblem: The body is too large, too slow, incomplete or not a JSON object.
     """
     seconds = seconds or BODY_SECONDS_MAX
     source = request.clone(client_max_size=bytes_max) if bytes_max else request
     try:
-        # With most writes all of it has come together with the head.
+        # Skip the timer in the common case that the body arrived with the headers.
         async with asyncio.timeout(None if source.content.is_eof() else seconds):
             body = await source.read()
     except web.HTTPRequestEntityTooLarge:
@@ -252,7 +257,7 @@ async def read_object(
     if not body:
         return {}
     try:
-        plain = orjson.loads(body)  # Unlike json, it refuses half a surrogate pair, as UTF-8 does.
+        plain = orjson.loads(body)  # Unlike json, orjson rejects lone surrogates.
     except orjson.JSONDecodeError as error:
         raise ApiProblem("bad-request", f"the body is not valid JSON: {error}") from None
     if not isinstance(plain, dict):
@@ -261,7 +266,7 @@ async def read_object(
 
 
 def only(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
-    """Return a body that says nothing but these."""
+    """Return `body`, or raise a `bad-request` problem if it has a field not in `names`."""
     for name in body:
         if name not in names:
             hint = (
@@ -272,7 +277,7 @@ def only(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
 
 
 def value_of(kind: Kind, value: object, name: str = "") -> Any:
-    """Read a value as the config file has it, or answer what is wrong with it."""
+    """Parse a value in config file syntax, or raise a `bad-request` problem."""
     try:
         return kind.read(value)
     except PydanticCustomError as error:
@@ -282,7 +287,7 @@ def value_of(kind: Kind, value: object, name: str = "") -> Any:
 
 
 def seconds_in(value: object, name: str) -> float | None:
-    """Read a duration, from a body or a query."""
+    """Parse an optional duration from a body or a query, in seconds."""
     return None if value is None else float(value_of(Duration(), value, name))
 
 
@@ -299,7 +304,7 @@ def flag(request: web.Request, name: str) -> bool:
 
 
 def came_by_proxy(request: web.Request) -> bool:
-    """Whether a proxy says that it asks for somebody else; one that says nothing goes unseen."""
+    """Return whether the request has a proxy header. A proxy that adds none is not detected."""
     return any(
         name in PROXY_FIELDS or name.startswith("x-forwarded")
         for name in (key.lower().replace("_", "-") for key in request.headers)
@@ -307,7 +312,7 @@ def came_by_proxy(request: web.Request) -> bool:
 
 
 def by_unix_socket(request: web.Request) -> bool:
-    """Whether a request came over a unix socket, which only who may open it can call."""
+    """Return whether the request arrived on a Unix socket, which file permissions protect."""
     if request.transport is None:
         return False
     sock = request.transport.get_extra_info("socket")

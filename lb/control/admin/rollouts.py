@@ -1,4 +1,4 @@
-"""Configs for the whole group, by HTTP: offered, confirmed, taken back, let go of."""
+"""Endpoints for cluster-wide config rollouts: start, confirm, roll back and detach."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from lb.control.group.operations import Plain
 from lb.registry import OfferRollout, Rollout, Stage, whole_plain
 from lb.renames import CONFIG_KEYS, public_name, renamed
 
-BODY_BYTES_MAX: Final = 4 << 20  # A config of 1 MiB, and what JSON makes of it.
-CLOCKS_APART_S: Final = 60.0  # Who offered it may have another clock.
-TAKE_SECONDS_MAX: Final = 8.0  # For all instances to go by what was decided, before the answer.
+BODY_BYTES_MAX: Final = 4 << 20  # A 1 MiB config plus JSON encoding overhead.
+CLOCKS_APART_S: Final = 60.0  # Allowance for clock skew from the proposing member.
+TAKE_SECONDS_MAX: Final = 8.0  # How long a response waits for all instances to apply the decision.
 
 
 class RolloutActs:
-    """Handlers of `/v1/rollouts` and what is below it."""
+    """Handlers for `/v1/rollouts` and its subpaths."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -59,7 +59,7 @@ class RolloutActs:
         )
 
     def _changed(self, rollouts: Sequence[Rollout]) -> dict[int, str]:
-        """Return what each changed on this instance, by its id: as `lb events` has it."""
+        """Return what each rollout changed on this instance, by ID, as shown by `lb events`."""
         since = min((each.offered.at for each in rollouts), default=wall_time())
         return {
             each["revision"]: each["text"].partition(": ")[2]
@@ -138,7 +138,7 @@ class RolloutActs:
 
     async def _shown(self, rollout: Rollout, seconds: float = 0.0) -> Plain:
         members = await self._instance.rollouts.members(seconds)
-        registry = self._instance.store.registry  # Another may have come by now.
+        registry = self._instance.store.registry  # Read after the wait: it may have changed.
         shown = as_plain(registry.rollout(rollout.id) or rollout)
         in_force = registry.in_force and registry.in_force.id
         return {**shown, "active": in_force, "members": members}
@@ -156,7 +156,7 @@ class RolloutActs:
 
 
 def as_plain(rollout: Rollout) -> Plain:
-    """Return a rollout as it is shown; never its text, which may hold secrets."""
+    """Return a rollout in the API's JSON format, without its config, which may hold secrets."""
     offered, since, ended = rollout.offered, rollout.since, rollout.ended
     shown: Plain = {
         "id": rollout.id,
@@ -179,7 +179,7 @@ def as_plain(rollout: Rollout) -> Plain:
 
 
 def _shared(config: object, name: str) -> tuple[str, list[str]]:
-    """Return what of a text is for all, and which sections were not; it must be TOML."""
+    """Return a TOML config without its per-instance sections, and the names of those sections."""
     if not isinstance(config, str) or not config.strip():
         raise ApiProblem(
             "bad-request", '"config" must be a string with the contents of a config file'

@@ -1,8 +1,8 @@
 """
-How this instance finds a backend: whether new requests go there, and if not, why.
+A backend's status on this instance: whether it receives new requests and, if not, why.
 
-`lb status`, `lb upstream show`, `lb top`, the dashboard, the metrics and by them the alerts say
-what `look_at` says, so that nobody who was woken has to wonder which of them is right.
+`lb status`, `lb upstream show`, `lb top`, the dashboard and the metrics all use `look_at`, so that
+they never contradict each other.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from lb.ipc.plans import is_checked
 from lb.model import Health, State
 from lb.registry import BackendEntry
 
-# Best first: a backend is as well as the best of its endpoints.
+# Best first. A backend is as healthy as its healthiest endpoint.
 HEALTH_ORDER = (Health.HEALTHY, Health.CHECKING, Health.UNHEALTHY)
 
 
 class Seen(NamedTuple):
     """
-    What this instance has found out about a backend. `since`: of this verdict.
+    A backend's status on this instance. `since` is when it entered its current health state.
 
-    `why`: what keeps requests from it; of one that is usable, what is wrong all the same.
+    `why` is the reason that it is unusable or, for a usable backend, an optional warning.
     """
 
     usable: bool
@@ -43,7 +43,7 @@ class Seen(NamedTuple):
     down_s: float
 
     def to_plain(self) -> dict[str, Any]:
-        """Return it as the dashboard is told."""
+        """Return the status fields for the dashboard."""
         last = self.last
         return {
             "usable": self.usable,
@@ -58,9 +58,9 @@ class Seen(NamedTuple):
 
 def look_at(instance: Instance, upstream: str, backend: BackendEntry, trouble: str = "") -> Seen:
     """
-    Return that, in one look: thousands are asked for at once.
+    Compute a backend's status. This must be fast, because it runs for thousands of backends.
 
-    `trouble` is what workers have met with there lately, see `Recent.troubled`.
+    `trouble` describes recent failures or slowness seen by the workers; see `Recent.troubled`.
     """
     address = backend.address
     endpoints = _endpoints(instance, upstream, address, instance.resolved())
@@ -108,13 +108,13 @@ def look_at(instance: Instance, upstream: str, backend: BackendEntry, trouble: s
 
 
 def _both(why: str, of_name: str | None) -> str:
-    """Say of one that fails that its name is in trouble, too: it may have moved."""
+    """Append any DNS problem to a failure reason, because the backend may have moved."""
     return "; ".join(filter(None, (why, of_name)))
 
 
 def endpoints_as_plain(instance: Instance, upstream: str, address: str) -> list[dict[str, Any]]:
-    """Return what is known of each address that a backend stands for."""
-    resolved = instance.resolved()  # Once: by the next question it may be another.
+    """Return the health and ejection status of each endpoint of a backend."""
+    resolved = instance.resolved()  # Read once, because it can change between calls.
     endpoints = _endpoints(instance, upstream, address, resolved)
     ejections = instance.ejected().get(upstream, {})
     return [
@@ -134,7 +134,7 @@ def endpoints_as_plain(instance: Instance, upstream: str, address: str) -> list[
 def _endpoints(
     instance: Instance, upstream: str, address: str, resolved: Resolved
 ) -> dict[str, Check]:
-    """Return what is known of each of a backend's endpoints, by its id."""
+    """Return the health check state of each of a backend's endpoints, by endpoint ID."""
     default = Check(Health.CHECKING if _checked(instance, upstream) else Health.UNCHECKED)
     found = endpoint_ids_of(address, resolved)
     return {each: instance.check(upstream, each) or default for each in found}
@@ -150,11 +150,11 @@ def _health(checked: bool, endpoints: Mapping[str, Check]) -> str:
         return Health.UNCHECKED.value
     verdicts = {check.verdict for check in endpoints.values()}
     best = (verdict for verdict in HEALTH_ORDER if verdict in verdicts)
-    return next(best, Health.CHECKING).value  # A name that is not resolved yet has no endpoint.
+    return next(best, Health.CHECKING).value  # An unresolved name has no endpoints.
 
 
 def _last_check(endpoints: Mapping[str, Check]) -> dict[str, Any] | None:
-    """Return the newest check: where a backend has one endpoint, that is the one."""
+    """Return the most recent health check result among the endpoints."""
     checks = [check.last_check for check in endpoints.values() if check.last_check is not None]
     return dict(max(checks, key=lambda check: float(check["at"]))) if checks else None
 

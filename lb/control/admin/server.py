@@ -1,12 +1,12 @@
 """
-The admin API: HTTP for operators, their scripts and the dashboard.
+The HTTP servers for the admin API and the probe address.
 
-This file has the servers. `requests` is what every request passes; whatever answers one says so
-itself (`operations`). The admin judges the form of a request only: whether a backend may go is
-decided in `registry.apply`, alike on every instance.
+Every request passes the middleware in `requests`, and handlers declare their own routes with
+`operations`. The API validates only the form of a write. `registry.apply` decides whether to accept
+it, identically on every instance.
 
-Not here: `proxy/`. Control and data path share no HTTP code on purpose: this side may be slow
-and complete, that side must be neither.
+The admin API deliberately shares no HTTP code with `proxy/`: it favours completeness, whereas the
+data path must be small and fast.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ from lb.control.admin.traffic import History
 from lb.control.admin.writes import Writes
 from lb.control.group.tasks import RestartingTasks
 
-METHODS: Final = ("GET", "PUT", "PATCH", "POST", "DELETE", PURGE)  # In the order of the docs.
-STOP_SECONDS_MAX = 1.0  # What runs at a stop gets this long.
+METHODS: Final = ("GET", "PUT", "PATCH", "POST", "DELETE", PURGE)  # In documentation order.
+STOP_SECONDS_MAX = 1.0  # Grace period for in-flight requests at shutdown.
 
 
 class Server:
-    """An aiohttp application on a socket that somebody else bound."""
+    """Serves an aiohttp application on a socket that is already bound."""
 
     def __init__(self, app: web.Application, tls: Tls) -> None:
         self._app = app
@@ -73,7 +73,7 @@ class Server:
 
 
 class AdminServer(Server):
-    """Everything under `admin.address`, on one listening socket; `tls` says how to speak there."""
+    """The full admin API on one listening socket. `tls` supplies the current TLS context."""
 
     def __init__(self, instance: Instance, tls: Tls = plain) -> None:
         self._instance = instance
@@ -85,13 +85,13 @@ class AdminServer(Server):
         self.exchanges = Exchanges(instance)
         self.clients = Clients(instance)
         self._samplers: RestartingTasks | None = None
-        # Have it hear of all that is applied.
+        # The caller must subscribe this to applied log entries.
         self.events = Events(instance, self._access.still_reads)
         self._locks = Locks(instance)
         super().__init__(self._routed(), tls)
 
     async def start(self, sock: socket.socket) -> None:
-        """Serve on a listening socket; TCP or unix."""
+        """Start the background samplers, and serve on a TCP or Unix socket."""
         self._samplers = RestartingTasks()
         for sampler in (self._recent, self._history, self.alarms):
             self._samplers.begin(sampler.run)
@@ -99,7 +99,7 @@ class AdminServer(Server):
         await super().start(sock)
 
     async def stop(self) -> None:
-        """Stop serving; what runs gets a second."""
+        """Stop serving. In-flight requests get `STOP_SECONDS_MAX` to finish."""
         if self._samplers is not None:
             await self._samplers.close()
         self.events.stop()
@@ -141,7 +141,7 @@ class ProbeServer(Server):
 
 
 def stamp(instance: Instance) -> Any:
-    """Return what has each answer say what it goes by, streams too: revision and term."""
+    """Return a hook that adds the revision and term headers to `/v1/` responses and streams."""
 
     async def add(request: web.Request, response: web.StreamResponse) -> None:
         if request.path.startswith("/v1/"):
@@ -152,7 +152,7 @@ def stamp(instance: Instance) -> Any:
 
 
 class Description:
-    """Answers what all of this answers."""
+    """The handler for `/openapi.json`."""
 
     @Operation("GET", "/openapi.json", Need.ANY)
     async def get(self, request: web.Request) -> web.Response:
@@ -161,7 +161,7 @@ class Description:
 
 
 def operations() -> list[Operation]:
-    """Return all that there are: whoever imports this file has all who answer."""
+    """Return all operations. The list is complete because this module imports every handler."""
     return sorted(OPERATIONS.values(), key=lambda row: (row.path, METHODS.index(row.method)))
 
 

@@ -1,13 +1,11 @@
 """
-The dashboard's session: a browser swaps its token for a cookie and a key.
+Dashboard sessions: a browser exchanges its token for a cookie and a session key.
 
-No script can read the cookie, but browsers give it to every port of the host, and so to the sites
-that we serve. The key is the page's own: browsers keep it by origin, which has the port in it.
-Neither does anything alone.
+Scripts cannot read the cookie, but browsers send it to every port of the host, including proxied
+sites. The key is stored per origin, which includes the port. API access requires both.
 
-A session is as good as the token behind it, and no longer: one that was taken out of the
-configuration, or changed, ends its sessions at once. Sessions are in this process's memory;
-a new controller knows none, and the dashboard asks for the token again.
+Removing or changing a token ends its sessions immediately. Sessions are kept in memory, so the
+dashboard asks for the token again after the controller restarts.
 """
 
 from __future__ import annotations
@@ -26,22 +24,22 @@ from lb.config.secrets import digest_of
 
 COOKIE: Final = "lb_session"
 KEY: Final = "X-Session-Key"
-KEY_IN_QUERY: Final = "session_key"  # For an EventSource, which sends no fields of ours.
-SESSIONS_MAX: Final = 1024  # Of all tokens together; the oldest ends first.
-SESSIONS_OF_ONE_MAX: Final = 32  # Of one token: nobody drives out the others.
-SESSION_SECONDS: Final = 8 * 3600.0  # A working day; then the token is asked for again.
+KEY_IN_QUERY: Final = "session_key"  # For EventSource, which cannot send custom headers.
+SESSIONS_MAX: Final = 1024  # Across all tokens; the oldest session is evicted first.
+SESSIONS_OF_ONE_MAX: Final = 32  # Per token, so that one token cannot evict all the others.
+SESSION_SECONDS: Final = 8 * 3600.0  # One working day.
 ID_BYTES: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
 class _Session:
     name: str
-    digest: str  # Of the token that it was opened with.
+    digest: str  # Digest of the token that opened the session.
     ends: float
 
 
 class Sessions:
-    """All open sessions, by the digest of their cookie. `now` is monotonic."""
+    """The open sessions, keyed by the digest of their cookie. `now` is a monotonic clock."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -52,7 +50,7 @@ class Sessions:
         return len(self._open)
 
     def open(self, token: Token) -> str:
-        """Begin a session of who showed this token; return the cookie's value."""
+        """Start a session for an authenticated token, and return the cookie value."""
         now = self._now()
         for key in [key for key, each in self._open.items() if each.ends <= now]:
             del self._open[key]
@@ -66,19 +64,19 @@ class Sessions:
         return value
 
     def key_of(self, value: str) -> str:
-        """Return the key that goes with a cookie."""
+        """Derive the session key from a cookie value."""
         text = value.encode(errors="surrogatepass")
         return blake2b(text, key=self._secret, digest_size=ID_BYTES).hexdigest()
 
     def fits(self, value: str, key: str) -> bool:
-        """Whether a key goes with a cookie."""
+        """Return whether `key` belongs to this cookie value, comparing in constant time."""
         return secrets.compare_digest(
             self.key_of(value).encode(), key.encode(errors="surrogatepass")
         )
 
     def token_of(self, value: str, tokens: Sequence[Token]) -> Token | None:
-        """Find whose session a cookie is, among the tokens that there are now."""
-        # Looked up by digest: how long that takes says nothing about the value.
+        """Return the token of a cookie's session, or None if either is no longer valid."""
+        # Look up by digest, so that timing reveals nothing about the cookie.
         session = self._open.get(digest_of(value))
         if session is None or session.ends <= self._now():
             return None
@@ -92,17 +90,17 @@ class Sessions:
 
 
 def key_in(request: web.Request) -> str:
-    """Return the key that a page of ours shows."""
+    """Return the session key from the request's header or query, or ""."""
     return request.headers.get(KEY) or request.query.get(KEY_IN_QUERY, "")
 
 
 def cookie_in(request: web.Request) -> str:
-    """Return the cookie that a browser sends, or nothing."""
+    """Return the request's session cookie, or ""."""
     return request.cookies.get(_cookie_of(request), "")
 
 
 def set_cookie(request: web.Request, response: web.StreamResponse, value: str) -> None:
-    """Hand the cookie to a browser."""
+    """Set the session cookie on a response."""
     response.set_cookie(
         _cookie_of(request),
         value,
@@ -115,12 +113,12 @@ def set_cookie(request: web.Request, response: web.StreamResponse, value: str) -
 
 
 def drop_cookie(request: web.Request, response: web.StreamResponse) -> None:
-    """Have a browser forget it."""
+    """Tell the browser to delete the session cookie."""
     name, secure = _cookie_of(request), request.secure
     response.del_cookie(name, path="/", httponly=True, samesite="Strict", secure=secure)
 
 
 def _cookie_of(request: web.Request) -> str:
-    """Name the cookie by the port that was asked: instances on one host would share it."""
+    """Return a per-port cookie name, so that instances on one host do not share a cookie."""
     port = request.host.rpartition("]")[2].partition(":")[2]
     return f"{COOKIE}_{port}" if port.isascii() and port.isdigit() else COOKIE

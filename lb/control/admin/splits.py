@@ -1,4 +1,4 @@
-"""`/v1/splits`: how routes share their requests out, live and in the whole group."""
+"""`/v1/splits`: view and change the traffic splits of routes at runtime, cluster-wide."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Plain = dict[str, Any]
 
 
 class Splits:
-    """Handlers."""
+    """Handlers for `/v1/splits`."""
 
     def __init__(self, instance: Instance, writes: Writes) -> None:
         self._instance = instance
@@ -56,7 +56,7 @@ class Splits:
                 raise ApiProblem(
                     "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
                 )
-        # In the file's order first: as a share grows, it keeps its clients.
+        # Keep the config file's order, so that an upstream keeps its clients as its share grows.
         order = [name for name in self._instance.config.route[route].targets() if name in shares]
         order += [name for name in shares if name not in order]
         return await self._write(

@@ -1,10 +1,10 @@
 """
-Who calls the admin API: by token, by the dashboard's cookie, or as somebody on this machine.
+Caller identity, token lookup and brute-force protection for the admin API.
 
-Only digests of tokens are here, and each is compared, in constant time, whichever matches: how
-long an answer takes tells nothing. Whoever shows many different wrong tokens is guessing, and
-gets no more answers for a while; a script with one that is out of date is not. Others may share
-its address: a token that was good from there lately is let in all the same.
+Only token digests are stored. All of them are compared in constant time, so timing reveals nothing.
+An address that sends many distinct invalid tokens is locked out temporarily; repeating one outdated
+token does not trigger that. Because addresses can be shared, a token that was recently accepted
+from an address bypasses its lockout.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from lb.config.admin import Token
 from lb.config.secrets import SECRET_LENGTH_MAX, digest_of
 from lb.http1.ip import network_of
 
-WRONG_TOKENS_MAX: Final = 20  # Different ones, from one address, within
-WRONG_SECONDS: Final = 60.0  # so long from the first.
-ADDRESSES_MAX: Final = 1024  # Whose wrong tokens are remembered; the oldest are forgotten.
-GOOD_MAX: Final = 4096  # Good tokens, each with where it was shown,
-GOOD_SECONDS: Final = 86_400.0  # that are let in from there for so long, whatever others show.
-TOLD_SECONDS: Final = 60.0  # From one line about wrong tokens to the next.
-SUBJECT_MAX: Final = 200  # Characters of a certificate's subject that are kept.
+WRONG_TOKENS_MAX: Final = 20  # Distinct invalid tokens from one address that trigger a lockout.
+WRONG_SECONDS: Final = 60.0  # The counting window, measured from the first invalid token.
+ADDRESSES_MAX: Final = 1024  # Maximum number of tracked addresses; the oldest is evicted.
+GOOD_MAX: Final = 4096  # Maximum number of remembered (address, valid token) pairs.
+GOOD_SECONDS: Final = 86_400.0  # How long such a pair bypasses a lockout.
+TOLD_SECONDS: Final = 60.0  # Minimum interval between log lines about invalid tokens.
+SUBJECT_MAX: Final = 200  # Certificate subjects are truncated to this many characters.
 
 log = logging.getLogger("lb.admin")
 
@@ -35,10 +35,10 @@ log = logging.getLogger("lb.admin")
 @dataclass(frozen=True, slots=True)
 class Caller:
     """
-    Who makes a request. `token` is the token's name, empty for somebody on this machine.
+    The identity behind a request. `token` is the token's name, or "" for an unnamed local caller.
 
-    `subject` is that of the client's certificate, where one had to be shown. The rest bounds a
-    register token.
+    `subject` is the client certificate's subject, if there is one. The remaining fields are the
+    limits of a register token.
     """
 
     role: str
@@ -50,7 +50,7 @@ class Caller:
 
     @property
     def who(self) -> str:
-        """As `by.token` names them: `ops`, `CN=alice,O=Example`, or both."""
+        """The name recorded in `by.token`: `ops`, `CN=alice,O=Example`, or both."""
         if self.token and self.subject:
             return f"{self.token} ({self.subject})"
         return self.token or self.subject
@@ -60,7 +60,7 @@ LOCAL: Final = Caller("admin")
 
 
 def find_token(tokens: Sequence[Token], shown: str) -> Token | None:
-    """Find the token that was shown; every one is compared."""
+    """Return the token that matches `shown`, or None. All are compared, to avoid timing leaks."""
     if len(shown) > SECRET_LENGTH_MAX:
         return None
     digest, found = digest_of(shown), None
@@ -77,7 +77,7 @@ class _Wrong:
 
 
 class WrongTokens:
-    """Counts wrong tokens by address, and tells of them once a minute. `now` is monotonic."""
+    """Counts invalid tokens per address, and logs at most once a minute. `now` is monotonic."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -87,22 +87,22 @@ class WrongTokens:
         self._logged_at = float("-inf")
 
     def too_many(self, address: str) -> float:
-        """Return for how many seconds nobody is let in from there; 0 if anybody may try."""
+        """Return the remaining lockout for `address` in seconds, or 0 if it is not locked out."""
         wrong = self._by_address.get(network_of(address))
         if wrong is None or len(wrong.digests) < WRONG_TOKENS_MAX:
             return 0.0
         return max(0.0, wrong.since + WRONG_SECONDS - self._now())
 
     def note_good(self, address: str, token: Token) -> None:
-        """Take down that a token of ours came from there."""
+        """Record that a valid token was sent from `address`."""
         self._good.greet((network_of(address), token.token), self._now())
 
     def was_good(self, address: str, token: Token) -> bool:
-        """Whether that was so lately."""
+        """Return whether `token` was recently accepted from `address`."""
         return self._good.knows((network_of(address), token.token), self._now())
 
     def add(self, address: str, shown: str) -> None:
-        """Take down a token that is none of ours."""
+        """Record an invalid token from `address`."""
         now, key = self._now(), network_of(address)
         wrong = self._by_address.get(key)
         if wrong is None or now - wrong.since >= WRONG_SECONDS:

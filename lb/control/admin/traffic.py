@@ -1,4 +1,6 @@
-"""What goes through this instance: a second's rates, from two readings, and the last hour."""
+"""
+This instance's traffic rates, computed from pairs of counter samples, and one hour of history.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from lb.telemetry.metrics import Reading
 
 POINT_SECONDS: Final = 10.0
 POINTS_MAX: Final = 360  # An hour.
-FEW: Final = 2  # Points: who opens the page after a first start is not to see empty charts.
+FEW: Final = 2  # With fewer points, add a partial one so that charts are not empty at startup.
 BEGUN_S: Final = 0.5
 COLUMNS: Final = (
     *("at", "2xx", "3xx", "4xx", "5xx", "p50_ms", "p99_ms"),
@@ -26,20 +28,20 @@ Plain = dict[str, Any]
 
 
 class Moment(NamedTuple):
-    """All counters at one time, by the steady clock."""
+    """A sample of all counters. `at` is monotonic time, in seconds."""
 
     at: float
     reading: Reading
 
     def since(self, now: Reading, name: str, *labels: str) -> dict[tuple[str, ...], float]:
-        """Return how much a counter has grown since, for each combination of these labels."""
+        """Return a counter's increase since this sample, grouped by `labels`, omitting zeros."""
         before = self.reading.by(name, *labels)
         grown = {key: count - before.get(key, 0) for key, count in now.by(name, *labels).items()}
         return {key: more for key, more in grown.items() if more > 0}
 
 
 class Span(NamedTuple):
-    """What lies between two moments."""
+    """The interval between two samples."""
 
     before: Moment
     now: Moment
@@ -49,7 +51,7 @@ class Span(NamedTuple):
         return max(self.now.at - self.before.at, 0.001)
 
     def rates(self, name: str, *labels: str) -> dict[tuple[str, ...], float]:
-        """Return how much a counter grew a second, for each combination of these labels."""
+        """Return a counter's rate per second, grouped by `labels`."""
         before = self.before.reading.by(name, *labels)
         return {
             key: max(0.0, count - before.get(key, 0)) / self.seconds
@@ -57,18 +59,18 @@ class Span(NamedTuple):
         }
 
     def rate(self, name: str) -> float:
-        """Return how much a counter grew a second, all of it."""
+        """Return a counter's total rate per second."""
         return sum(self.rates(name).values())
 
     def latency(self, **labels: str) -> Plain:
-        """Return how long requests took that ended meanwhile."""
+        """Return the p50 and p99 duration, in ms, of requests that finished in this interval."""
         before = self.before.reading.histogram(REQUEST, **labels)
         took = self.now.reading.histogram(REQUEST, **labels).minus(before)
         return {"p50_ms": millis(took.quantile(0.5)), "p99_ms": millis(took.quantile(0.99))}
 
 
 def classes_of(rates: dict[tuple[str, ...], float]) -> Plain:
-    """Add rates up by class of status, which is the last part of each key."""
+    """Sum rates by status class. The last element of each key is the status code or class."""
     found: Counter[str] = Counter()
     for key, rate in rates.items():
         found[f"{key[-1][:1]}xx"] += rate  # type: ignore[assignment]
@@ -76,7 +78,7 @@ def classes_of(rates: dict[tuple[str, ...], float]) -> Plain:
 
 
 def traffic_in(span: Span) -> Plain:
-    """Sum up what went through the whole instance, a second."""
+    """Return instance-wide rates per second, and the current connection and queue counts."""
     now = span.now.reading
     return {
         **classes_of(span.rates("lb_requests_total", "code")),
@@ -89,29 +91,29 @@ def traffic_in(span: Span) -> Plain:
 
 
 class History:
-    """The last hour, a point every ten seconds; and the reading that the newest ends with."""
+    """The last hour of traffic, one point per ten seconds, and the latest counter samples."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self.points: deque[tuple[Any, ...]] = deque(maxlen=POINTS_MAX)
         self.newest: Moment | None = None
-        self.before: Moment | None = None  # The one before that.
+        self.before: Moment | None = None  # The sample before `newest`.
 
     async def run(self) -> None:
-        """Take points until cancelled."""
+        """Record points until cancelled."""
         while True:
             await beside(self.turn, self._instance)
             await asyncio.sleep(POINT_SECONDS)
 
     def turn(self, reading: Reading) -> None:
-        """Take the next point; the first reading only begins it."""
+        """Record the next point. The first reading only sets the baseline."""
         before, self.newest = self.newest, Moment(monotonic(), reading)
         self.before = before
         if before is not None:
             self.points.append(_point(Span(before, self.newest)))
 
     def to_plain(self, now: Moment) -> Plain:
-        """Return all points, the oldest first; while there is hardly one, what began, too."""
+        """Return all points, oldest first. Just after startup, include the partial interval."""
         points = list(self.points)
         if len(points) < FEW and self.newest is not None and now.at - self.newest.at >= BEGUN_S:
             points.append(_point(Span(self.newest, now)))

@@ -1,4 +1,4 @@
-"""Writes to the registry: the form is judged here, everything else where it is applied."""
+"""Registry write endpoints. They validate the request's form; the registry checks the rest."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ from lb.telemetry.metrics import Reading
 
 log = logging.getLogger("lb.admin")
 
-# Seconds. A write is not asked for its counters, and adding up those of 10,000 backends takes a
-# while: then they may be older still.
+# Maximum age, in seconds, of the counters in a write response. It grows towards READING_AGE_MAX
+# when summing is slow, as with 10,000 backends.
 READING_AGE = 5.0
 READING_AGE_MAX = 60.0
-READING_SHARE = 0.01  # Of all time, at most, goes into adding up for those who write.
-ROUTED_SECONDS_MAX = 1.0  # So long an answer waits for the workers.
-LOOK_SECONDS = 0.02  # So often, and so many times, one looks whether the file's upstream is known.
+READING_SHARE = 0.01  # Maximum fraction of time spent summing counters for write responses.
+ROUTED_SECONDS_MAX = 1.0  # How long a response waits for the workers to apply the write.
+LOOK_SECONDS = 0.02  # Polling interval while waiting for a configured upstream to be registered.
 KNOWN_LOOKS_MAX = 100
 
 FIELDS = ("address", "name", "weight", "state", "backup", "labels", "ttl")
@@ -76,7 +76,7 @@ STATES = tuple(state.value for state in State)
 
 
 class Writes:
-    """Handlers that propose one command each, and answer once workers route by it."""
+    """Handlers that each propose one command, then wait briefly for the workers to apply it."""
 
     def __init__(self, instance: Instance, recent: Recent) -> None:
         self._instance = instance
@@ -101,7 +101,8 @@ class Writes:
         caller = request[CALLER]
         networks = None
         if caller.role == "register":
-            judge_place(request, caller, self._instance.store.registry)  # The body took its time.
+            # Check again: the registry may have changed while the body was read.
+            judge_place(request, caller, self._instance.store.registry)
             judge_fields(caller, fields)
             networks = caller.networks
         none_match = request.headers.get("If-None-Match")
@@ -120,7 +121,7 @@ class Writes:
             except ApiProblem as problem:
                 if problem.code != "not-found":
                     raise
-                common["idempotency_key"] = secrets.token_hex(16)  # It ended just now.
+                common["idempotency_key"] = secrets.token_hex(16)  # The lease has just expired.
         return await self.write(
             request,
             PutBackend(
@@ -169,7 +170,7 @@ class Writes:
         return await self.write(request, RemoveUpstream(named_by=naming, **common))
 
     async def restore(self, request: web.Request, content: dict[str, Any]) -> web.Response:
-        """Bring back what a backup has; an ordinary write."""
+        """Restore the registry from a backup, as an ordinary write."""
         command = Restore(content=needed_of(content), **self.common(request))
         return await self.write(request, command)
 
@@ -228,10 +229,12 @@ class Writes:
         return as_deregistration(store.registry, command)
 
     async def _counters(self) -> Reading:
-        """Return counters for an answer; the longer adding up takes, the older they may be."""
+        """
+        Return cached counters for a response. The slower the summing, the longer they are cached.
+        """
         began = time.monotonic()
         if self._reading is None or began >= self._read_until:
-            # Others who write meanwhile make do with what there is.
+            # Concurrent writes use the old counters during the refresh.
             self._read_until = began + READING_AGE_MAX if self._reading is not None else 0.0
             self._reading = await beside(lambda reading: reading, self._instance)
             took = time.monotonic() - began
@@ -241,9 +244,10 @@ class Writes:
 
     async def _until_known(self, upstream: str) -> None:
         """
-        Wait a moment for an upstream of which only the file knows.
+        Wait briefly for an upstream that is in the config but not yet in the registry.
 
-        What files say is proposed once the group has a leader, and so may a first write be.
+        The config's upstreams are proposed once the cluster has a leader, so an early write can
+        race with them.
         """
         instance = self._instance
         for _ in range(KNOWN_LOOKS_MAX):
@@ -253,11 +257,11 @@ class Writes:
             ):
                 return
             if not instance.group.standing().quorum:
-                return  # `propose` says so, in its own time.
+                return  # `propose` reports the missing quorum.
             await asyncio.sleep(LOOK_SECONDS)
 
     def common(self, request: web.Request) -> dict[str, Any]:
-        """What every command carries."""
+        """Return the fields that all commands share, taken from the request."""
         upstream = request.match_info.get("upstream", "")
         configured = self._instance.config.upstream.get(upstream)
         return {
@@ -271,7 +275,7 @@ class Writes:
         }
 
     def _present_key(self, request: web.Request) -> str:
-        """Return the key in the path; whether it is there is for the registry to say."""
+        """Return the backend key from the path. The registry checks whether the backend exists."""
         known_upstream(self._instance, request.match_info["upstream"])
         entry = self._instance.store.registry.upstreams.get(request.match_info["upstream"])
         text = request.match_info["backend"]
@@ -281,13 +285,13 @@ class Writes:
 
 
 def by_of(request: web.Request, instance: Instance) -> By:
-    """Return whose write this is."""
+    """Return the author of a write: the caller, this member and the optional note."""
     note = request.query.get("note", "")
     return By(token=who_of(request), member=instance.name, source="api", note=note)
 
 
 async def decide(instance: Instance, command: Command) -> Reply:
-    """Have the group decide; where nobody knows whether it has, say how to ask again."""
+    """Propose a command. If its outcome is unknown, raise a problem with the key for a retry."""
     try:
         return await instance.store.propose(command)
     except UnknownOutcome as error:
@@ -301,14 +305,14 @@ async def decide(instance: Instance, command: Command) -> Reply:
 
 
 def refuse(reply: Reply, **more: Any) -> None:
-    """Answer a refusal with its own code, which is a problem's as well."""
+    """Raise ApiProblem if the command was refused. Refusal codes are also problem codes."""
     if (refusal := reply.refusal) is not None:
         more["revision"] = reply.revision
         raise ApiProblem(public_name(refusal.code), refusal.detail, refusal.hint, **more)
 
 
 def key_in(request: web.Request) -> str:
-    """Return the key that a PUT names: an address in its one spelling, or a name."""
+    """Return the backend key from a PUT's path: a name or a canonical address."""
     text = request.match_info["backend"]
     if ":" not in text and NAME.fullmatch(text):
         return text
@@ -316,7 +320,7 @@ def key_in(request: web.Request) -> str:
 
 
 def address_in(text: object) -> str:
-    """Return an address in its one spelling, or answer what is wrong with it."""
+    """Return the canonical form of a backend address, or raise a `bad-request` problem."""
     if not isinstance(text, str):
         raise ApiProblem("bad-request", "an address must be a string", 'for example "10.0.0.5:80"')
     try:
@@ -326,7 +330,7 @@ def address_in(text: object) -> str:
 
 
 def fields_in(body: Mapping[str, Any], key: str) -> Fields:
-    """Read what a body says of a backend; an unknown or misshapen field is an error."""
+    """Parse a backend's fields. Raise a `bad-request` problem for an unknown or invalid one."""
     for name in body:
         if name not in FIELDS:
             close = get_close_matches(name, FIELDS, n=1)
@@ -351,9 +355,10 @@ def fields_in(body: Mapping[str, Any], key: str) -> Fields:
 
 def edits_in(body: Mapping[str, Any]) -> tuple[tuple[str, Fields | None], ...]:
     """
-    Read a PATCH of an upstream: `{"backends": {KEY: {...} or null}}`; null removes.
+    Parse the body of an upstream PATCH: `{"backends": {KEY: {...} or null}}`.
 
-    A list, as GET shows it, is taken as well: each backend with its `name` or `address`.
+    Null removes the backend. `backends` may also be a list, as in a GET response, in which each
+    item has a `name` or an `address`.
     """
     if set(body) != {"backends"}:
         raise ApiProblem("bad-request", 'the body must be {"backends": {...}} and nothing else')
@@ -372,7 +377,7 @@ def edits_in(body: Mapping[str, Any]) -> tuple[tuple[str, Fields | None], ...]:
 
 
 def if_match_in(header: str | None) -> IfMatch:
-    """Read If-Match; an ETag that cannot be one of ours matches nothing."""
+    """Parse If-Match into revisions, "*" or None. An ETag that is not a revision never matches."""
     if header is None:
         return None
     if header.strip() == "*":
