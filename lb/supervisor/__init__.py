@@ -1,10 +1,12 @@
-"""The process that `lb run` becomes: holds what must not be lost, and keeps the others running.
+"""
+The supervisor: the main process of `lb run`, comparable to nginx's master process.
 
-It holds all sockets, the newest edition and the counters' memory, starts controller and
-workers by command line, starts them again when they end, and turns signals into actions.
-It knows nothing of configuration, backends or HTTP: what it does not know cannot end it.
+It owns everything that must survive a crash: the listening sockets, the latest worker config
+snapshot ("edition") and the metrics memory. It starts the controller and the workers, restarts them
+when they exit, and handles signals. It knows nothing about configuration, backends or HTTP, so
+faults in those areas cannot crash it.
 
-This file joins the parts; `instance` is what they share.
+This module connects the components; `instance` holds their shared state.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ log = logging.getLogger(__name__)
 
 
 class Supervisor:
-    """All of it; `main` lives as long as the instance."""
+    """Connects the supervisor's components. `main` runs for the lifetime of the instance."""
 
     def __init__(
         self, config_path: str, fd: int | None, fork_server: ForkServer, *, stays: bool
@@ -69,7 +71,11 @@ class Supervisor:
             self._taking = TakingOver(fd, instance, *parts)
 
     async def main(self, given: list[tuple[str, socket.socket]]) -> int:
-        """Run until told to stop, or until the start has failed; return the exit status."""
+        """
+        Run until stopped or until startup fails, and return the exit status.
+
+        `given` holds the named sockets from socket activation.
+        """
         self._take_signals()
         for name, sock in given:
             log.info("received a socket from the service manager: %s, %s", name, sock.getsockname())
@@ -80,7 +86,7 @@ class Supervisor:
         try:
             return await self._instance.exit
         finally:
-            # A signal that comes only now is too late to change anything but our exit status.
+            # From here on, a signal could only corrupt our exit status.
             signal.pthread_sigmask(signal.SIG_BLOCK, FOR_THE_SUPERVISOR)
             self._instance.sockets.close()
             self._instance.fork_server.close()
@@ -97,11 +103,12 @@ class Supervisor:
             signal.SIGUSR2: self._upgrade,
         }.items():
             self._instance.loop.add_signal_handler(number, self._signalled, action)
-        # Who started us for an upgrade held these back until now, or one could have ended us.
+        # In an upgrade, the old supervisor starts us with these signals blocked, because they would
+        # have killed us before the handlers were installed.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_SUPERVISOR)
 
     def _signalled(self, action: Callable[[], None]) -> None:
-        """Act, unless the instance is another program's: before it is ours signals are theirs."""
+        """Run a signal's action, unless the instance still belongs to the old supervisor."""
         if not self._instance.sockets.theirs or self._upgrading.done:
             action()
 
@@ -135,46 +142,46 @@ class Supervisor:
         else:
             self._upgrading.start("requested by SIGUSR2")
 
-    # What the parts ask of each other
+    # Callbacks from the components
 
     def tell_workers(self) -> None:
-        """Tell the controller who works where, and the program before us how far we are."""
+        """Send the worker list to the controller, and report progress to the old supervisor."""
         self._control.tell_workers()
         if self._taking is not None:
             self._taking.look()
 
     def worker_gone(self) -> None:
-        """Go on with a stop."""
+        """Continue a shutdown after a worker has exited."""
         self._stopping.go_on()
 
     def controller_gone(self) -> None:
-        """Go on with a stop."""
+        """Continue a shutdown after the controller has exited."""
         self._stopping.go_on()
 
     def stop_begins(self, seconds: float) -> None:
-        """Say so, and how long it may take; give up an upgrade."""
+        """Tell the service manager how long shutdown may take, and cancel any upgrade."""
         self._service.stopping(seconds)
         self._upgrading.cancel()
 
     def last_gone(self) -> None:
-        """End; after an upgrade as it wants it."""
+        """Exit after the last child, or leave that decision to a completed upgrade."""
         if self._upgrading.done:
             self._upgrading.ended()
         else:
             self._instance.finish(0)
 
     def upgrade_asked(self, number: int) -> None:
-        """Upgrade, as the admin asks for it."""
+        """Start an upgrade for admin API request `number`."""
         self._upgrading.asked(number)
 
     def controller_up(self) -> None:
-        """Tell the program before us, or whoever waits for our start."""
+        """Record that the controller is ready, and notify the old supervisor if there is one."""
         if self._taking is not None:
             self._taking.controller_up()
         self._part_ready("the controller")
 
     def all_serve(self) -> None:
-        """Tell whoever waits for our start."""
+        """Record that all workers are serving."""
         self._part_ready("all workers")
 
     def _part_ready(self, who: str) -> None:
@@ -189,46 +196,46 @@ class Supervisor:
                     )
 
     def reloading(self) -> None:
-        """Tell whoever asked for it."""
+        """Notify the service manager that a reload has started."""
         self._service.reloading()
 
     def reloaded(self, error: str) -> None:
-        """Tell whoever asked for it; a reload that failed leaves us as ready as before."""
+        """Notify the service manager that a reload ended. We are ready even if it failed."""
         words = self._workers.in_words()
         self._service.ready(f"{words}; the last reload failed: {error}" if error else words)
 
     def failed_to_take_over(self, why: str) -> None:
-        """Leave all to the program before us."""
+        """Abandon an upgrade in progress, leaving the instance to the old supervisor."""
         if self._taking is not None:
             self._taking.fail(why)
 
     def changed(self, kind: str, fds: Sequence[int] = (), **fields: object) -> None:
-        """Pass on to the program that is to follow us what changes meanwhile."""
+        """Forward a state change to the new supervisor during an upgrade."""
         self._upgrading.changed(kind, fds, **fields)
 
     def stop_asked(self, drain: float | None) -> None:
-        """Stop gracefully, as the admin asks for it."""
+        """Shut down gracefully for the admin API. `drain` overrides the timeout, in seconds."""
         self._stopping.stop(drain)
 
     def on_beat(self, child: Child, message: Message) -> None:
-        """Take a child's beat, and look whether the others still beat."""
+        """Record a child's heartbeat, and kill any children whose heartbeats have stopped."""
         instance = self._instance
         now = instance.loop.time()
         hanging = silent_after_beat(instance.children(), child, now)
-        # Also while we stop: who hangs finishes nothing, and would take all of `drain` for it.
+        # This also applies during shutdown: a hung child would use up the whole drain timeout.
         if instance.phase in (Phase.SERVING, Phase.GRACE, Phase.DRAINING):
             for other in hanging:
                 log.error("%s (pid %d) is unresponsive: replacing it", other.name, other.pid)
-                other.beat_at = now  # The kernel may take its time to end it.
+                other.beat_at = now  # The kernel may take a while to kill it.
                 other.kill()
         if message["asked"]:
             instance.asked_at = now
 
     def refused(self, child: Child, message: Message) -> bool:
         """
-        Refuse a child that runs another program than we do: the two are not made for each other.
+        Kill a child from a different build, which may be incompatible, and return True if so.
 
-        Where that leaves nobody who serves, the whole instance becomes that program.
+        If that leaves no serving worker, upgrade the whole instance to the installed build.
         """
         if message["build"] == BUILD:
             return False
@@ -251,10 +258,12 @@ class Supervisor:
 
 def run(config_path: str, fd: int | None = None, *, stays: bool = False) -> int:
     """
-    Be the supervisor of one instance until it ends; return the exit status of `lb run`.
+    Supervise one instance until it stops, and return the exit status of `lb run`.
 
-    `fd` is the way to a program that we are to follow. `stays`: after an upgrade this process
-    goes on until the one that follows it ends, since its end would be taken for the instance's.
+    Args:
+        fd: In an upgrade, the channel to the old supervisor.
+        stays: After an upgrade, keep this process alive until its successor exits, because the
+            parent would take our exit for the end of the instance.
     """
     stays = stays or os.getpid() == 1 or (sys.stdin is not None and sys.stdin.isatty())
     stays = stays or is_watched(os.environ)

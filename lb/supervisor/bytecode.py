@@ -1,8 +1,8 @@
 """
-Bytecode of what the controller imports last, written while it is still busy with the rest.
+Precompiles the modules that the controller imports last, while it is importing the others.
 
-pip and our packages bring it along. uv leaves it to the first start, which then takes more than
-twice as long, on one core while the others wait.
+pip and our packages install bytecode. uv leaves compilation to the first start, which then takes
+more than twice as long and uses only one core.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from importlib.machinery import SourceFileLoader
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path
 
-# Packages, and which of their files. One that is not installed, or not needed, does no harm.
+# (package, file pattern) pairs. A package that is missing or unused does no harm.
 IMPORTED_LAST = (
     ("aiohttp", "*.py"),
     ("attr", "*.py"),
@@ -27,7 +27,7 @@ IMPORTED_LAST = (
 
 
 def write_missing(wanted: Iterable[tuple[str, str]] = IMPORTED_LAST) -> None:
-    """Write the bytecode that imports would, where there is none; nothing is imported or run."""
+    """Write any missing .pyc files, without importing or running the modules."""
     if sys.dont_write_bytecode:
         return
     for package, pattern in wanted:
@@ -39,5 +39,5 @@ def write_missing(wanted: Iterable[tuple[str, str]] = IMPORTED_LAST) -> None:
             continue
         for path in map(str, folder.glob(pattern)):
             if not os.path.exists(cache_from_source(path)):
-                with suppress(OSError, SyntaxError):  # Whoever imports it will say so.
+                with suppress(OSError, SyntaxError):  # The import will report it.
                     SourceFileLoader(package, path).get_code(package)

@@ -1,4 +1,4 @@
-"""Starting child processes, noticing how they are, and how soon to try again."""
+"""Child processes: starting them, monitoring their heartbeats, and restart backoff."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ from lb.linux import process_descriptor
 
 log = logging.getLogger(__name__)
 
-STEADY = 10.0  # Seconds that a child must have lived for its end not to count as a crash loop.
+STEADY = 10.0  # seconds a child must live for its exit not to count as a crash loop
 FIRST_WAIT = 0.1
 LONGEST_WAIT = 30.0
-SILENT_AFTER = 10.0  # Seconds without a beat after which a child hangs, and is no use to anybody.
-SPEAKER_LATE = 3.0  # If the child that beats now is so late itself, the machine stood still.
-LOST_PATIENCE = 1.0  # Seconds from the end of a child's channel, which is mostly its own end.
-START_AGAIN = 1.0  # Seconds to the next try where the machine refused us a process.
+SILENT_AFTER = 10.0  # seconds without a heartbeat before a child counts as hung
+SPEAKER_LATE = 3.0  # a heartbeat gap this long suggests that the whole machine was paused
+LOST_PATIENCE = 1.0  # seconds before killing a child whose channel closed; most exit first
+START_AGAIN = 1.0  # seconds before retrying if no process could be started
 
 Process = subprocess.Popen[bytes] | Forked
 
 
 class ChildStage(Enum):
-    """How far a child has come."""
+    """A child's progress through startup."""
 
     STARTED = "started"
-    GREETED = "greeted"  # It said hello,
-    WELCOMED = "welcomed"  # and got all that it needs.
-    SERVING = "serving"  # A worker that accepts clients.
+    GREETED = "greeted"  # It has sent "hello".
+    WELCOMED = "welcomed"  # It has been sent its initial state.
+    SERVING = "serving"  # It is a worker that accepts connections.
 
 
 class Backoff:
-    """How long to wait before the next start: nothing at first, ever longer in a crash loop."""
+    """The restart delay: zero after the first exit, then exponential in a crash loop."""
 
     def __init__(self) -> None:
-        self.crashes = 0  # Ends in a row, each soon after its start.
+        self.crashes = 0  # consecutive exits soon after starting
 
     def wait_after(self, lived: float) -> float:
-        """Return the wait after a child that lived so many seconds has ended."""
+        """Return the restart delay for a child that ran for `lived`. Both are in seconds."""
         if lived >= STEADY:
             self.crashes = 0
         self.crashes += 1
@@ -60,11 +60,11 @@ class Backoff:
         return min(FIRST_WAIT * 2.0 ** min(self.crashes - 2, 16), LONGEST_WAIT)
 
 
-RUNNING: set[int] = set()  # All that were started here, until their ends are taken.
+RUNNING: set[int] = set()  # PIDs of the children started here and not yet reaped
 
 
 class Child:
-    """One running child process and the channel to it."""
+    """A running child process and its control channel."""
 
     def __init__(
         self,
@@ -75,7 +75,11 @@ class Child:
         start: Callable[[list[str], int], Process] | None = None,
         adopted: tuple[Process, socket.socket] | None = None,
     ) -> None:
-        """`adopted`: another process has started it, and this is our end of the way to it."""
+        """
+        Start `python -m` with the arguments `words`, or adopt a running process.
+
+        `adopted` is a process that another supervisor started, with our end of its channel.
+        """
         self.name = name
         self.loop = asyncio.get_running_loop()
         self.started = self.loop.time()
@@ -83,7 +87,7 @@ class Child:
         self.beat_at = self.started
         self._on_message = on_message
         self._on_end = on_end
-        self._killed = False  # By us.
+        self._killed = False  # whether we killed it
         if adopted is None:
             ours, theirs = link.make_channel()
             words = [*words, "--fd", str(theirs.fileno())]
@@ -94,7 +98,7 @@ class Child:
         try:
             self._pidfd = process_descriptor(self._process.pid)
         except OSError:
-            if adopted is None:  # Or it would work beside the one that is started in its place.
+            if adopted is None:  # Otherwise it would run alongside its replacement.
                 self._process.kill()
                 ours.close()
             raise
@@ -109,12 +113,12 @@ class Child:
 
     @property
     def welcomed(self) -> bool:
-        """Return whether it can be told things."""
+        """Whether the child has its initial state and can receive further messages."""
         return self.standing in (ChildStage.WELCOMED, ChildStage.SERVING)
 
     @property
     def serving(self) -> bool:
-        """Return whether it is a worker that accepts clients."""
+        """Whether the child is a worker that accepts connections."""
         return self.standing is ChildStage.SERVING
 
     @property
@@ -123,7 +127,7 @@ class Child:
 
     @property
     def status(self) -> int | None:
-        """Return its exit status, negative for a signal; None while it runs."""
+        """The exit status (negative for a signal), or None while the child is running."""
         return self._process.poll()
 
     def end_in_words(self) -> str:
@@ -142,11 +146,11 @@ class Child:
 
     def _on_channel_message(self, message: Message, fds: list[int]) -> None:
         if self.standing is ChildStage.STARTED:
-            self.beat_at = self.loop.time()  # Its start may take long; from now on it has to beat.
+            self.beat_at = self.loop.time()  # Startup may be slow, so heartbeats count from now.
         self._on_message(self, message, fds)
 
     def _lost(self) -> None:
-        """End a child that closed its channel, or reads it no more: nobody can steer it."""
+        """Kill a child that has closed or stopped reading its channel: it cannot be controlled."""
         self.loop.call_later(LOST_PATIENCE, self.kill)
 
     def _ended(self) -> None:
@@ -160,10 +164,11 @@ class Child:
 
 def silent_after_beat(children: Sequence[Child], speaker: Child, now: float) -> list[Child]:
     """
-    Take in a beat of `speaker`; return those that have not beaten for too long.
+    Record a heartbeat from `speaker`, and return the children that count as hung.
 
-    Nobody is where the speaker is late itself: then the machine stood still, and not they. After
-    that all begin anew, since one may beat twice before the others have come to it once.
+    `now` is event loop time. If the speaker itself is late, the whole machine was paused and no
+    child is to blame. All timers are then reset, because one child may send two heartbeats before
+    the others send one.
     """
     stood_still = now - speaker.beat_at > SPEAKER_LATE
     speaker.beat_at = now
@@ -174,7 +179,7 @@ def silent_after_beat(children: Sequence[Child], speaker: Child, now: float) -> 
 
 
 def program(words: list[str], fd: int) -> Process:
-    """Start a child that inherits `fd`, of the package that we run ourselves."""
+    """Execute `python -m` with `words`, using our own package. The child inherits `fd`."""
     with signals_held_back():
         return subprocess.Popen(
             [sys.executable, "-m", *words],
@@ -187,9 +192,10 @@ def program(words: list[str], fd: int) -> Process:
 @contextmanager
 def signals_held_back() -> Iterator[None]:
     """
-    Keep the terminal's signals from whoever is started meanwhile, until it lets them in.
+    Block the supervisor's signals, so that a child started meanwhile inherits the mask.
 
-    They are sent to the whole process group, and would end it before it can ignore them.
+    A terminal signals the whole process group, which would kill the child before it can ignore
+    these signals.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, FOR_THE_SUPERVISOR)
     try:
@@ -199,11 +205,15 @@ def signals_held_back() -> Iterator[None]:
 
 
 def environment() -> dict[str, str]:
-    """Return ours, and where the package is: `-m` would look into the working folder first."""
+    """
+    Return the environment for children, set up so that `-m` finds our own package.
+
+    By default, `-m` would search the working directory first.
+    """
     words = {
-        # Else glibc keeps an arena for each thread, as large as a registry that it once encoded.
+        # Otherwise glibc keeps one arena per thread, as large as any registry encoded there.
         "MALLOC_ARENA_MAX": "2",
-        # Else it looks through all that is installed for what would watch it judge a config.
+        # Otherwise pydantic scans all installed packages for validation plugins.
         "PYDANTIC_DISABLE_PLUGINS": "__all__",
         **os.environ,
         "PYTHONSAFEPATH": "1",
@@ -216,7 +226,7 @@ def environment() -> dict[str, str]:
 
 
 def say_end(child: Child, wait: float, backoff: Backoff) -> None:
-    """Say how a child ended and when another follows."""
+    """Log how a child exited and when it will be restarted."""
     if wait == 0.0:
         log.warning("%s (pid %d) %s; restarting it", child.name, child.pid, child.end_in_words())
         return
@@ -232,9 +242,9 @@ def say_end(child: Child, wait: float, backoff: Backoff) -> None:
 
 
 def no_first_process(error: OSError) -> StartError:
-    """Say why an instance cannot start, by what the first of its processes met."""
+    """Return the startup error for a failure to start the first child process."""
     cure = "free memory, or raise the process limit (TasksMax or ulimit -u)"
-    if isinstance(error, PermissionError):  # It lies in somebody's home, mostly root's.
+    if isinstance(error, PermissionError):  # Python is in a home directory, usually root's.
         cure = (
             f"this user may not execute {sys.executable}: install lb in an accessible directory, "
             "such as /opt"
@@ -245,7 +255,7 @@ def no_first_process(error: OSError) -> StartError:
 def say_no_process(
     loop: asyncio.AbstractEventLoop, start: Callable[[], None], error: OSError
 ) -> None:
-    """Go on without a child while the machine has no process or descriptor to spare."""
+    """Log that processes or file descriptors are exhausted, and schedule a retry."""
     why = reason_of(error)
     log.error("cannot start a process: %s; retrying in %g s", why, START_AGAIN)
     loop.call_later(START_AGAIN, start)

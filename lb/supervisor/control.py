@@ -1,4 +1,4 @@
-"""The controller as the supervisor keeps it: started again, supplied, and obeyed in few things."""
+"""Supervision of the controller process: restarts, initial state, and the requests it sends."""
 
 from __future__ import annotations
 
@@ -30,26 +30,27 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-HAND_OVER_SECONDS = 10.0  # For a controller to let go in good order, its leadership passed on.
-TASKS_MAX = 256  # Requests for sockets under way; the controller makes one at a time.
+HAND_OVER_SECONDS = 10.0  # for the controller to release everything and transfer leadership
+TASKS_MAX = 256  # concurrent bind requests; the controller sends one at a time
 
 
 class Control:
-    """The controller, and what it may ask for."""
+    """Manages the controller process and handles its messages."""
 
     def __init__(self, instance: Instance, workers: Workers, supervisor: Supervisor) -> None:
         self._instance = instance
         self._workers = workers
         self._supervisor = supervisor
         self._backoff = Backoff()
-        self._end, self._disk_failed = "", False  # How the last ended; any that had this log.
-        self._reload_waits = False  # A reload was asked for while there was no controller.
-        self._reload_runs = False  # One has begun, and whoever manages us waits for its end.
-        self._on_gone: Callable[[], None] | None = None  # Who waits for the end of the present one.
+        # how the last one exited; any disk failure on this log
+        self._end, self._disk_failed = "", False
+        self._reload_waits = False  # A reload was requested while there was no controller.
+        self._reload_runs = False  # The service manager is waiting for a reload to finish.
+        self._on_gone: Callable[[], None] | None = None  # callback for a pending `hand_over`
         self._tasks: set[asyncio.Task[None]] = set()
         self._binding = asyncio.Lock()
 
-    # Coming and going
+    # Starting and exiting
 
     def start(self) -> None:
         instance = self._instance
@@ -93,7 +94,7 @@ class Control:
             instance.loop.call_later(wait, self.start)
 
     def _fail_start(self, child: Child) -> None:
-        """End as the controller did: it has said why, unless something killed it."""
+        """Exit with the controller's status. It has reported the reason unless it was killed."""
         self._instance.phase = Phase.ENDING
         status = child.status or 1
         if status < 0:
@@ -103,23 +104,24 @@ class Control:
             worker.kill()
         self._instance.finish(status)
 
-    # Handing over
+    # Handover during an upgrade
 
     @property
     def disk_failed(self) -> bool:
-        """Whether any of our controllers could not make its log sure."""
+        """Whether any of our controllers failed to make the replicated log durable."""
         return self._disk_failed
 
     @property
     def reload_waits(self) -> bool:
-        """Whether a reload was asked for, and nobody there to do it."""
+        """Whether a reload is pending because no controller was available."""
         return self._reload_waits
 
     def hand_over(self, gone: Callable[[], None], seconds: float = HAND_OVER_SECONDS) -> None:
         """
-        Have the controller let go of everything, and start none; `gone` hears when it has.
+        Make the controller release everything, suspend restarts, and then call `gone`.
 
-        It stays at rest: what it was started from may be gone from disk when it is wanted again.
+        The controller stays alive on standby, because its code may no longer be on disk if it is
+        needed again. It is killed if it has not released everything within `seconds`.
         """
         instance = self._instance
         instance.control_elsewhere = True
@@ -143,7 +145,7 @@ class Control:
             controller.kill()
 
     def dismiss(self) -> None:
-        """End a controller that is not wanted again."""
+        """Stop a standby controller that is no longer needed."""
         if self._instance.controller is not None:
             self._instance.controller.channel.send("stop")
 
@@ -153,7 +155,7 @@ class Control:
             gone()
 
     def begin(self, *, disk_failed: bool = False) -> None:
-        """Work from now on: nobody else's controller does."""
+        """Activate our controller, now that no other supervisor's controller is active."""
         instance = self._instance
         instance.control_elsewhere = False
         self._disk_failed |= disk_failed
@@ -164,14 +166,14 @@ class Control:
             self._welcome(controller)
 
     def own(self) -> None:
-        """Tell the controller that the instance is ours."""
+        """Tell the controller that this supervisor now owns the instance."""
         if self._instance.controller is not None:
             self._instance.controller.channel.send("yours")
 
-    # What it is told
+    # Messages to the controller
 
     def reload(self) -> None:
-        """Have the file read again, now or once there is somebody to do it."""
+        """Reload the config file, now or as soon as a controller is available."""
         controller = self._instance.controller
         if controller is not None and controller.welcomed:
             controller.channel.send("reload")
@@ -180,7 +182,7 @@ class Control:
             log.warning("reload postponed until the controller has restarted")
 
     def tell_workers(self) -> None:
-        """Tell it who works where."""
+        """Send the state of each worker slot to the controller."""
         controller = self._instance.controller
         if controller is None or not controller.welcomed:
             return
@@ -226,7 +228,7 @@ class Control:
         if controller is None or not controller.welcomed:
             return
         memories = [(slot.number, slot.metrics) for slot in slots]
-        # Counters of the program before us have no slot, but belong to the totals.
+        # Counters from before an upgrade have no slot, but still count towards the totals.
         memories += [(-1 - number, fd) for number, fd in enumerate(self._instance.retired)]
         for start in range(0, len(memories), link.MESSAGE_FDS_MAX):
             some = memories[start : start + link.MESSAGE_FDS_MAX]
@@ -234,7 +236,7 @@ class Control:
                 "metrics", [fd for _, fd in some], slots=[number for number, _ in some]
             )
 
-    # What it says
+    # Messages from the controller
 
     def _on_message(self, child: Child, message: Message, fds: list[int]) -> None:
         {
@@ -256,7 +258,7 @@ class Control:
         if self._supervisor.refused(child, message):
             return
         child.standing = ChildStage.GREETED
-        self._let_go()  # It says so once more when it is at rest.
+        self._let_go()  # A controller sends "hello" again when it enters standby.
         if not self._instance.control_elsewhere and child.standing is ChildStage.GREETED:
             self._welcome(child)
         self._supervisor.tell_workers()
@@ -271,7 +273,7 @@ class Control:
         self._supervisor.upgrade_asked(message["id"])
 
     def _up(self, _: Child, message: Message, __: list[int]) -> None:
-        self._disk_failed &= message["in_doubt"]  # Else that log was removed, as it should be.
+        self._disk_failed &= message["in_doubt"]  # Otherwise the failed log was duly removed.
         self._supervisor.controller_up()
 
     def _settings(self, _: Child, message: Message, __: list[int]) -> None:
@@ -286,7 +288,7 @@ class Control:
             log=instance.log,
         )
         if not instance.slots:
-            # More or fewer than now would need queues of their own: that takes an upgrade.
+            # The worker count changes only in an upgrade, because each slot has its own sockets.
             instance.sockets.slots = message["workers"]
             instance.slots = [Slot(number) for number in range(message["workers"])]
             self._tell_metrics()
@@ -299,7 +301,7 @@ class Control:
         task.add_done_callback(self._tasks.discard)
 
     async def _bind(self, child: Child, message: Message) -> None:
-        """Hold sockets for what the controller asks, deal them out, answer."""
+        """Bind the requested addresses, pass the listeners to the workers, and reply."""
         own, sockets = message["own"], self._instance.sockets
         async with self._binding:
             new: list[str] = []
@@ -336,7 +338,7 @@ class Control:
 
     def _end_reload(self, error: str) -> None:
         self._reload_runs = False
-        if self._instance.phase is Phase.SERVING:  # Who stops is not ready again.
+        if self._instance.phase is Phase.SERVING:  # Do not report readiness during shutdown.
             self._supervisor.reloaded(error)
 
     def _keep_edition(self, _: Child, __: Message, fds: list[int]) -> None:
@@ -354,7 +356,7 @@ class Control:
 
 
 def forget(instance: Instance, workers: Workers, addresses: list[str]) -> None:
-    """Let go of listeners' addresses, here and in the workers."""
+    """Close the listening sockets for `addresses`, in the supervisor and in the workers."""
     held = instance.sockets.held
     given = [address for address in addresses if address in held and held[address].given]
     instance.sockets.forget(addresses)

@@ -1,10 +1,10 @@
 """
-Where the first controller and the first workers come from: a fork of `lb run` that forks them.
+The fork server: a fork of `lb run` that forks the first controller and the first workers.
 
-A child that is started as a program pays for all that it imports, in time and in memory. These
-share what this process has imported before it had a loop or a thread, for as long as nobody
-writes to it. It ends once all of them are up: it would keep the old copy of each page that they
-write to. Who is to replace one of them later is started as a program, from what is on disk then.
+A child started with exec spends time and memory on all its imports. Forked children instead share,
+copy-on-write, what the fork server imported before it had an event loop or threads. The fork server
+exits once all children are ready, because it would retain the old copy of every page that they
+modify. Later replacements are started with exec, from the code that is then on disk.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ from lb.linux import adopt_orphans, keep_descriptors, limit_arenas, show_as
 from lb.supervisor import bytecode
 from lb.supervisor.children import RUNNING, Process, environment, program, signals_held_back
 
-WORKER = "lb.proxy.worker"  # Most children are one, so what it imports is imported before.
-SHARED = ("lb.ipc.edition", "lb.plugin.code")  # With most of what the controller needs as well.
-PATIENCE = 30.0  # Seconds for one fork, and an import before it.
+WORKER = "lb.proxy.worker"  # Most children are workers, so this is imported before forking.
+SHARED = ("lb.ipc.edition", "lb.plugin.code")  # These import most of the controller's needs too.
+PATIENCE = 30.0  # seconds for one fork, including a preceding import
 WORDS_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
 
 
 class ForkServer:
-    """The process that forks, as the supervisor sees it. To be made before any thread."""
+    """The supervisor's handle on the fork server. Create it before starting any thread."""
 
     def __init__(self) -> None:
         self._way, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._way.settimeout(PATIENCE)
         self._pid = 0
-        with signals_held_back(), theirs, suppress(OSError):  # Refused, all will be programs.
+        with signals_held_back(), theirs, suppress(OSError):  # If fork fails, children use exec.
             adopt_orphans(True)
-            gc.freeze()  # A collection, here or there, would write to all that is shared.
+            gc.freeze()  # A garbage collection in either process would dirty the shared pages.
             self._pid = os.fork()
             if self._pid == 0:
                 _run_and_end(lambda: _serve(theirs))
@@ -55,16 +55,16 @@ class ForkServer:
             self._way.close()
 
     def start(self, words: list[str], fd: int) -> Process:
-        """Start a child that inherits `fd`: a fork, or a program where there can be none."""
+        """Start a child that inherits `fd`: by fork if possible, otherwise by exec."""
         if self._pid:
-            with suppress(OSError, ValueError):  # No answer is no number.
+            with suppress(OSError, ValueError):  # An empty reply raises ValueError.
                 socket.send_fds(self._way, [json.dumps([words, fd]).encode()], [fd])
                 return Forked(int(self._way.recv(WORDS_BYTES_MAX)))
             self.close()
         return program(words, fd)
 
     def close(self) -> None:
-        """End it: all are up."""
+        """Stop the fork server, once all children are ready."""
         if self._pid:
             self._way.close()
             os.kill(self._pid, signal.SIGKILL)
@@ -75,7 +75,7 @@ class ForkServer:
 
 
 def _run_and_end(work: Callable[[], int]) -> NoReturn:
-    """Be a fork that does this and nothing else: what `lb run` was about to do is not for it."""
+    """Run `work` in a forked process and exit, never returning into the parent's call stack."""
     status = 1
     try:
         status = work()
@@ -84,23 +84,23 @@ def _run_and_end(work: Callable[[], int]) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
-        # As at any program's end: what was said last, by a plugin's `print` too, may still wait.
+        # Flush as a normal exit would: output may still be buffered, including a plugin's `print`.
         atexit._run_exitfuncs()
         logging.shutdown()
         for stream in (sys.stdout, sys.stderr):
-            with suppress(AttributeError, OSError, ValueError):  # None, broken or closed.
+            with suppress(AttributeError, OSError, ValueError):  # It is None, broken or closed.
                 stream.flush()
         os._exit(status)
 
 
 def _serve(way: socket.socket) -> int:
-    """Fork until the supervisor has enough, or has ended."""
-    atexit._clear()  # That is for `lb run` to do.
+    """Serve fork requests until the supervisor closes the socket or exits."""
+    atexit._clear()  # These handlers belong to `lb run`.
     keep_descriptors(STDIN, STDOUT, STDERR, way.fileno())
     os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
     _take_environment()
     show_as([Path(sys.executable).name, "-m", __name__])
-    gc.disable()  # Imports leave no garbage.
+    gc.disable()  # Imports create no garbage.
     for name in SHARED:
         import_module(name)
     while data := (received := socket.recv_fds(way, WORDS_BYTES_MAX, 1))[0]:
@@ -110,18 +110,18 @@ def _serve(way: socket.socket) -> int:
         (fd,) = received[1]
         way.send(_fork_for_the_supervisor(partial(_become, words, fd, number)))
         os.close(fd)
-        import_module(WORKER)  # Nobody waits for us now, and soon somebody will.
+        import_module(WORKER)  # Import it while idle, because a worker will be requested soon.
         if words[0] != WORKER:
             bytecode.write_missing()
     return 0
 
 
 def _take_environment() -> None:
-    """Heed what `program` says by the environment, which is read at a program's start."""
+    """Apply the settings from `environment` that would normally be read at process start."""
     os.environ.update(environment())
     limit_arenas(int(os.environ["MALLOC_ARENA_MAX"]))
     if not sys.flags.safe_path:
-        del sys.path[0]  # The folder of the script, or the working folder.
+        del sys.path[0]  # the script's directory or the working directory
     for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep):
         if folder and folder not in sys.path:
             sys.path.insert(0, folder)
@@ -129,9 +129,9 @@ def _take_environment() -> None:
 
 def _fork_for_the_supervisor(work: Callable[[], int]) -> bytes:
     """
-    Make a child whose end the supervisor sees: its own parent has ended.
+    Double-fork a child, so that it is reparented to the supervisor (a subreaper).
 
-    Returns its number, or nothing where the machine refuses a process.
+    Return its PID as ASCII digits, or b"" if a fork failed.
     """
     told, tell = os.pipe()
     with suppress(OSError):
@@ -151,7 +151,7 @@ def _fork_for_the_supervisor(work: Callable[[], int]) -> bytes:
 
 
 def _become(words: list[str], fd: int, number: int) -> int:
-    """Be what `python -m` would make of these words, with `fd` under the number that they name."""
+    """Run `words` as `python -m` would, with `fd` moved to the descriptor `number`."""
     keep_descriptors(STDIN, STDOUT, STDERR, fd)
     if fd != number:
         os.dup2(fd, number)

@@ -1,31 +1,33 @@
-"""What an old and a new program say to each other while one follows the other.
+"""
+The protocol between the old and the new supervisor during an in-place upgrade.
 
-The old supervisor starts the new one as a child with a channel, so both speak as supervisor
-and child do (`lb.ipc.link`). Versions differ on the two ends: fields may be added, none may change
-its meaning, and `PROTOCOL` is raised where that does not do.
+The old supervisor starts the new one as a child with a channel, so they use the ordinary message
+format (`lb.ipc.link`). The two may be different versions. Fields may be added but must never change
+meaning; any other change must increment `PROTOCOL`.
 
     new -> old   hello     protocol
-    old -> new   begin     build, grace, drain, log, workers, stays; the edition
+    old -> new   begin     build, grace, drain, log, workers, stays; the config snapshot
                  sockets   entries: [address, index, count, own, shared, file, given], one
-                           descriptor each; those without address are a service manager's
+                           descriptor each; no address means a socket from socket activation
                  metrics   slots, state (current | retired), one descriptor each
-                 go        that was all: start workers beside ours
-                 edition, settings, sockets, forget    what changed since
-    new -> old   serving   all workers serve, and a controller waits
-    old -> new   control   disk_failed: our controller has ended and let go of the data_dir
+                 go        the state is complete: start workers alongside the old ones
+                 edition, settings, sockets, forget    later changes to the state
+    new -> old   serving   all new workers are serving, and the new controller is on standby
+    old -> new   control   disk_failed; the old controller has released the data_dir
     new -> old   up        the new controller is ready
-    old -> new   yours     the instance is yours; our workers drain
-                 drained   they have ended
-                 reload, reopen, stop, quit    signals that came to us all the same
+    old -> new   yours     the new supervisor owns the instance; the old workers are draining
+                 drained   the old workers have exited
+                 reload, reopen, stop, quit    signals that the old supervisor still received
     new -> old   failed    reason
-    old -> new   abort     end, what you began to serve finished
-    new -> old   released  the new controller has let go of the data_dir
+    old -> new   abort     finish in-flight requests and exit
+    new -> old   released  the new controller has released the data_dir
 
-Where the first program stays, the one that follows it goes too, once another follows that one:
+If the first supervisor has to stay alive, its successor exits after the next upgrade, and passes
+its own successor to the first:
 
-    new -> old   leaving   another follows us; our workers drain
-                 heir      pid: who follows us now, and our end of the way to it
-    old -> new   end       it is ours to watch and to pass signals to
+    new -> old   leaving   the sender has been upgraded in turn; its workers are draining
+                 heir      pid of the sender's successor, and the channel to it
+    old -> new   end       exit: the first supervisor now monitors and signals that process
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ PROTOCOL = 1
 def pieces(
     sockets: Sockets, addresses: Iterable[str], *, with_given: bool = False
 ) -> Iterator[tuple[list[Any], list[int]]]:
-    """Yield what `sockets` messages say of these addresses, as many at a time as one takes."""
+    """Yield (entries, descriptors) for the `sockets` messages that transfer `addresses`."""
     rows: list[tuple[list[Any], int]] = []
     for address in addresses:
         held = sockets.held[address]
@@ -60,14 +62,19 @@ def pieces(
 
 
 class Incoming:
-    """Sockets on their way in: an address is adopted once all of its queues have come."""
+    """Collects transferred sockets. An address is adopted once all its sockets have arrived."""
 
     def __init__(self, sockets: Sockets) -> None:
         self._sockets = sockets
         self._partly: dict[str, list[socket.socket]] = {}
 
     def take(self, message: Message, fds: list[int]) -> list[str]:
-        """Take one message; return the addresses that are held now. StartError: one is not."""
+        """
+        Handle one `sockets` message, and return the listener addresses that it completes.
+
+        Raises:
+            StartError: An additional socket could not be bound.
+        """
         whole = []
         for entry, fd in zip(message["entries"], fds, strict=True):
             address, _, count, own, shared, file, given = entry

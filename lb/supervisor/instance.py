@@ -1,4 +1,4 @@
-"""What all parts of a supervisor share: the phase, the sockets, the edition, and who is there."""
+"""State shared by the supervisor's components: phase, sockets, config snapshot and children."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from lb.supervisor.sockets import Sockets
 from lb.telemetry import daemon_log
 from lb.telemetry.metrics import create_memory
 
-GRACE = 5.0  # Until the controller says what is configured.
+GRACE = 5.0  # default seconds, until the controller sends the configured values
 DRAIN = 30.0
 
 
 class Phase(Enum):
-    """Where this instance stands in its life."""
+    """The instance's life cycle phase."""
 
-    STARTING = "starting"  # No edition yet: if the controller ends, the instance does.
-    TAKING = "taking over"  # Beside the program that we follow; if any child ends, we do.
+    STARTING = "starting"  # No config snapshot yet; a controller exit ends the instance.
+    TAKING = "taking over"  # Taking over in an upgrade; any child's exit aborts that.
     SERVING = "serving"
-    GRACE = "grace"  # Not ready, but still accepting.
+    GRACE = "grace"  # Readiness fails, but connections are still accepted.
     DRAINING = "draining"
     ENDING = "ending"
 
 
 class Slot:
-    """One worker's place: its counters, its queues, and whoever works there."""
+    """A worker slot. Its metrics memory and accept queues outlive the worker that fills it."""
 
     def __init__(self, number: int, metrics: int | None = None) -> None:
         self.number = number
@@ -37,7 +37,7 @@ class Slot:
         self.worker: Child | None = None
         self.backoff = Backoff()
         self.restarts = 0
-        self.borrower: int | None = None  # The slot whose worker accepts here meanwhile.
+        self.borrower: int | None = None  # the slot whose worker temporarily accepts for this one
         self.lend_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -47,10 +47,10 @@ class Slot:
 
 @dataclass
 class Instance:
-    """The state of one instance; each part of the supervisor says what it changes here."""
+    """The mutable state of one instance, shared by all components of the supervisor."""
 
     config_path: str
-    started: float  # By the loop's clock: that on the wall may be set.
+    started: float  # event loop time, because the wall clock can jump
     loop: asyncio.AbstractEventLoop
     exit: asyncio.Future[int]
     fork_server: ForkServer
@@ -58,35 +58,35 @@ class Instance:
     sockets: Sockets = field(default_factory=Sockets)
     slots: list[Slot] = field(default_factory=list)
     controller: Child | None = None
-    edition: int | None = None  # The newest, as a descriptor.
-    tables: int = field(default_factory=create_tables)  # What plugins of all workers share.
+    edition: int | None = None  # file descriptor of the latest worker config snapshot
+    tables: int = field(default_factory=create_tables)  # shared memory for all workers' plugins
     grace: float = GRACE
     drain: float = DRAIN
-    log: dict[str, str] | None = None  # What `[log]` says, for those to come.
-    asked_at: float = float("-inf")  # When somebody last asked for readiness.
-    retired: list[int] = field(default_factory=list)  # Counters of the program before us.
-    program: Child | None = None  # The one that is to follow us, until it does or has failed.
-    upgrade: dict[str, object] | None = None  # How the last one failed, and when.
-    stays: bool = False  # Its process stands for the instance until the last follower has ended.
-    managed: bool = False  # By who ends all of our processes with ours: that before us, too.
-    predecessor_until: float | None = None  # By when its clients have left, if any may be.
-    control_elsewhere: bool = False  # A controller of ours may not begin: another program's works.
+    log: dict[str, str] | None = None  # the `[log]` settings, for children started later
+    asked_at: float = float("-inf")  # event loop time of the last readiness probe
+    retired: list[int] = field(default_factory=list)  # metrics memory from before an upgrade
+    program: Child | None = None  # the new supervisor, until its upgrade succeeds or fails
+    upgrade: dict[str, object] | None = None  # error and time of the last failed upgrade
+    stays: bool = False  # The first process must stay alive until its last successor exits.
+    managed: bool = False  # A service manager kills all processes when we exit, even a predecessor.
+    predecessor_until: float | None = None  # the old supervisor's drain deadline, while it drains
+    control_elsewhere: bool = False  # Another supervisor's controller is active, so ours must wait.
 
     def workers(self) -> list[Child]:
         return [slot.worker for slot in self.slots if slot.worker is not None]
 
     def children(self) -> list[Child]:
-        """Return all of our processes that run."""
+        """Return the running workers and the controller."""
         workers = self.workers()
         return workers if self.controller is None else [*workers, self.controller]
 
     def reopen_logs(self) -> None:
-        """Have all of our processes open their log files anew."""
+        """Reopen the log files in all processes."""
         daemon_log.reopen()
         for child in self.children():
             child.channel.send("reopen")
 
     def finish(self, status: int) -> None:
-        """End, with this exit status."""
+        """Make the supervisor exit with `status`."""
         if not self.exit.done():
             self.exit.set_result(status)

@@ -1,8 +1,8 @@
 """
-Waits for processes that others have left to us.
+Reaping of orphaned processes.
 
-As process 1 of a container we are the parent of whatever lost its own: of what a health check or
-`kubectl exec` began, say. Nobody else can take their ends, and until then each keeps its number.
+As PID 1 in a container, the supervisor inherits every orphan, such as those left by a health check
+or `kubectl exec`. No other process can reap them, and each zombie occupies a PID.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ EVERY_S: Final = 2.0
 
 
 def take_orphans(loop: asyncio.AbstractEventLoop, ours: Container[int]) -> None:
-    """Look now and then for ended children that are not `ours`, whose ends others wait for."""
+    """Periodically reap zombies, except the PIDs in `ours`, which other code waits for."""
     while True:
         try:
             ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -25,6 +25,6 @@ def take_orphans(loop: asyncio.AbstractEventLoop, ours: Container[int]) -> None:
             break
         if ended is None or ended.si_pid in ours:
             break
-        with suppress(ChildProcessError):  # A thread of ours has waited for it after all.
+        with suppress(ChildProcessError):  # One of our threads has already reaped it.
             os.waitpid(ended.si_pid, os.WNOHANG)
     loop.call_later(EVERY_S, take_orphans, loop, ours)

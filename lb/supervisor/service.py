@@ -1,7 +1,8 @@
-"""What a service manager is told and what it gives: systemd's notify protocol and sockets.
+"""
+Service manager integration: systemd's sd_notify(3) protocol and socket activation.
 
-Without one (no `NOTIFY_SOCKET`) nothing is said. Nothing here ever waits: what a manager has no
-room for is said again a little later, and not for ever.
+Without `NOTIFY_SOCKET`, nothing is sent. Nothing here blocks: if the manager's socket is full, the
+notification is retried a limited number of times.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from typing import Final
 
 log = logging.getLogger(__name__)
 
-FIRST_GIVEN = 3  # The descriptors of sockets that we are given begin here, by convention.
+FIRST_GIVEN = 3  # SD_LISTEN_FDS_START: the first descriptor from socket activation
 GIVEN_MAX = 1024
-SAY_AGAIN = 0.1  # Seconds until a manager may have room again,
-TRIES_MAX = 50  # and how often it is given the chance.
-STATUS_MAX = 200  # Characters of a line that `systemctl status` shows.
-# runit, s6, daemontools and OpenRC, as the kernel has their names: 15 letters of each. Then what
-# is process 1 of a container in our place (`docker run --init`), and ends the container with us.
+SAY_AGAIN = 0.1  # seconds between attempts to send a notification
+TRIES_MAX = 50  # attempts per notification
+STATUS_MAX = 200  # characters in the line that `systemctl status` shows
+# The supervisors of runit, s6, daemontools and OpenRC, by their kernel names (15 characters at
+# most). Then container init programs (`docker run --init`), which stop the container when we exit.
 WATCHERS: Final = frozenset({"runsv", "s6-supervise", "supervise", "supervise-daemo"}) | {
     *("tini", "tini-static", "docker-init", "podman-init", "catatonit", "dumb-init")
 }
 
 
 class ServiceManager:
-    """The one way to whoever started us as a service, if anybody did."""
+    """Sends notifications to the service manager, if there is one."""
 
     def __init__(self, environ: MutableMapping[str, str], loop: asyncio.AbstractEventLoop) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
@@ -42,29 +43,29 @@ class ServiceManager:
             self._sock.setblocking(False)
         watchdog = environ.get("WATCHDOG_USEC", "")
         if self._sock is not None and watchdog.isdigit() and int(watchdog) > 0:
-            # WATCHDOG_PID is not looked at: after an upgrade it names the program before us.
+            # Ignore WATCHDOG_PID: after an upgrade it holds the old supervisor's PID.
             self._still_alive(int(watchdog) / 2e6)
 
     def ready(self, status: str) -> None:
-        """Say that we serve, or serve by a new config."""
+        """Report readiness, after startup or after a reload."""
         self._say("READY=1", _status(status))
 
     def reloading(self) -> None:
-        """Say that `ready` will come again."""
-        # In microseconds of the clock that the manager looks at as well.
+        """Report that a reload has started. A call to `ready` must follow."""
+        # systemd compares this with its own CLOCK_MONOTONIC.
         self._say("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self, seconds: float) -> None:
-        """Say that a stop begins, and how long it may take, whatever `TimeoutStopSec` is."""
+        """Report a shutdown, and ask for `seconds` regardless of `TimeoutStopSec`."""
         time_wanted = f"EXTEND_TIMEOUT_USEC={int(seconds * 1e6)}"
         self._say("STOPPING=1", _status("shutting down: finishing in-flight requests"), time_wanted)
 
     def main_process(self, pid: int) -> None:
-        """Say who the service is from now on, while we may still say so."""
+        """Report the new main PID. Call this while we are still the main process."""
         self._say(f"MAINPID={pid}")
 
     def status(self, text: str) -> None:
-        """Say in words how things are."""
+        """Set the status line that `systemctl status` shows."""
         self._say(_status(text))
 
     def _say(self, *lines: str, tries: int = TRIES_MAX) -> None:
@@ -89,19 +90,19 @@ class ServiceManager:
 
 
 def is_watched(environ: Mapping[str, str]) -> bool:
-    """Whether our end is taken for the service's, by a manager that can be told of no other id."""
+    """Whether our parent treats our exit as the service's, and cannot be given a new PID."""
     if "SUPERVISOR_ENABLED" in environ or _parent_name() in WATCHERS:
         return True
     if environ.get("NOTIFY_SOCKET"):
         return False
-    return environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())  # A unit without `Type=notify`.
+    return environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())  # a unit without `Type=notify`
 
 
 def _parent_name() -> str:
     try:
-        # Of a long name there may be half a letter at the end.
+        # The kernel may truncate a long name in the middle of a character.
         return Path(f"/proc/{os.getppid()}/comm").read_text(errors="replace").strip()
-    except OSError:  # It is outside of our container.
+    except OSError:  # The parent is outside our container.
         return ""
 
 
@@ -111,9 +112,10 @@ def _status(text: str) -> str:
 
 def given_sockets(environ: MutableMapping[str, str]) -> list[tuple[str, socket.socket]]:
     """
-    Return the listening sockets that our manager bound for us, each with its name.
+    Return (name, socket) for each listening socket from socket activation (sd_listen_fds(3)).
 
-    Said once: the words about them are taken out, or our children would take them for theirs.
+    This removes the LISTEN_* variables from `environ` so that children do not inherit them, and
+    therefore works only once.
     """
     words = [environ.pop(f"LISTEN_{word}", "") for word in ("PID", "FDS", "FDNAMES")]
     pid, count, names = words

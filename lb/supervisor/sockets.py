@@ -1,9 +1,11 @@
-"""The listening sockets of an instance: bound once, held by the supervisor, dealt to workers.
+"""
+The instance's listening sockets, which the supervisor binds, holds and passes to the workers.
 
-A TCP address has one SO_REUSEPORT socket per worker slot, so that the kernel spreads the
-clients and no worker waits for another. A unix socket is one queue that all share.
-SO_REUSEPORT would also let a second daemon of the same user share the port without a word;
-so an address is first tried with a probe socket that does not ask for it.
+A TCP address has one SO_REUSEPORT socket per worker slot, so the kernel distributes connections and
+workers do not contend. A Unix socket has one accept queue that all workers share.
+
+SO_REUSEPORT would also let a second daemon of the same user silently share the port, so each
+address is first bound with a probe socket that does not set the option.
 """
 
 from __future__ import annotations
@@ -19,11 +21,11 @@ from ipaddress import ip_address
 
 from lb.errors import StartError
 
-BACKLOG = 4096  # The kernel cuts it to net.core.somaxconn.
-ADDRESSES_MAX = 1024  # Held at once; each costs one descriptor per worker slot.
-PROBE_PATIENCE = 2.0  # A predecessor that is just ending frees its port within this.
+BACKLOG = 4096  # The kernel caps this at net.core.somaxconn.
+ADDRESSES_MAX = 1024  # Each address costs one file descriptor per worker slot.
+PROBE_PATIENCE = 2.0  # seconds to wait for an exiting predecessor to release the port
 PROBE_STEP = 0.1
-LISTENER_MODE = 0o666  # Of unix sockets: who may ask a listener is for its folder to say.
+LISTENER_MODE = 0o666  # for Unix sockets; the directory's permissions control access
 OWN_MODE = 0o660
 
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -31,15 +33,15 @@ _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 @dataclass(frozen=True, slots=True)
 class SocketAddress:
-    """An address of the configuration in the words of the kernel."""
+    """A configured listen address, in the form that bind(2) takes."""
 
     family: socket.AddressFamily
     sockaddr: tuple[str, int] | str
-    dual: bool = False  # All addresses, of both families, on one socket.
+    dual: bool = False  # a dual-stack wildcard socket, for both IPv4 and IPv6
 
 
 def parse(address: str) -> SocketAddress:
-    """Understand `ip:port`, `[ip6]:port`, `:port` and `unix:/path`."""
+    """Parse `ip:port`, `[ip6]:port`, `:port` or `unix:/path`, or raise StartError."""
     if address.startswith("unix:"):
         return SocketAddress(socket.AF_UNIX, address.removeprefix("unix:"))
     host, colon, digits = address.rpartition(":")
@@ -60,34 +62,39 @@ def parse(address: str) -> SocketAddress:
 
 @dataclass(slots=True)
 class Held:
-    """The sockets of one address, in the order of the slots; a unix socket has only one."""
+    """The listening sockets of one address, in slot order. A Unix address has only one."""
 
     sockets: list[socket.socket]
-    file: tuple[str, int, int] | None = None  # Path, device and inode that we made.
-    own: bool = False  # Not dealt to workers: the controller's.
-    shared: bool = False  # One queue, of which every worker takes: unix, or given.
-    given: bool = False  # By a service manager, who goes on holding it.
+    file: tuple[str, int, int] | None = None  # path, device and inode of our socket file
+    own: bool = False  # for the controller, not the workers
+    shared: bool = False  # one accept queue for all workers (Unix or socket activation)
+    given: bool = False  # from socket activation; the service manager keeps it open
 
     def of(self, slot: int) -> socket.socket:
-        """Return the socket that a slot's worker accepts on."""
+        """Return the socket on which a slot's worker accepts connections."""
         return self.sockets[slot if len(self.sockets) > 1 else 0]
 
 
 @dataclass(slots=True)
 class Sockets:
-    """All addresses that this instance holds. Nothing here accepts: that is for the others."""
+    """All listening sockets of the instance. Only child processes accept on them."""
 
     slots: int = 1
     held: dict[str, Held] = field(default_factory=dict)
-    given: list[socket.socket] = field(default_factory=list)  # By a service manager.
-    theirs: bool = False  # Files are another program's to remove: of one that we follow, or leave.
+    given: list[socket.socket] = field(default_factory=list)  # from socket activation
+    theirs: bool = False  # During an upgrade, the other supervisor owns the socket files.
 
     async def ensure(
         self, addresses: Iterable[str], *, own: bool = False, patience: float = PROBE_PATIENCE
     ) -> list[str]:
-        """Hold sockets for all of `addresses` or, if one cannot be had, for no more than before.
+        """
+        Bind those of `addresses` that are not yet held, all or nothing, and return them.
 
-        Returns those that are new. Raises StartError, whose text names the address.
+        `own` marks them as the controller's. An address that is in use is retried for `patience`
+        seconds.
+
+        Raises:
+            StartError: An address cannot be bound. The message names it.
         """
         new: list[str] = []
         try:
@@ -108,7 +115,7 @@ class Sockets:
         return new
 
     def forget(self, addresses: Iterable[str]) -> None:
-        """Close our copies. Clients who wait are refused only once the last copy is closed."""
+        """Close our descriptors. Queued connections are reset only when the last copy closes."""
         for address in addresses:
             held = self.held.pop(address, None)
             if held is None:
@@ -120,10 +127,11 @@ class Sockets:
 
     def adopt(self, address: str, held: Held) -> None:
         """
-        Hold what the program before us held; a queue for each slot, where slots have their own.
+        Take over an address from the old supervisor, adjusting its sockets to our slot count.
 
-        Queues past our slots stay with its workers, who take them to their ends. New ones take
-        clients only once a worker of ours opens them: none may ever come so far.
+        Surplus sockets stay with the old workers, which drain them. Additional sockets are bound
+        but do not listen until one of our workers opens them, because our workers may fail to
+        start.
         """
         if not held.own and not held.shared:
             while len(held.sockets) > self.slots:
@@ -138,17 +146,17 @@ class Sockets:
         self.held[address] = held
 
     def unused(self) -> list[str]:
-        """Return where sockets listen that we were given and have no use for."""
+        """Return the addresses of activated sockets that the config does not use."""
         held = [each.sockets[0].getsockname() for each in self.held.values() if each.given]
         names = [sock.getsockname() for sock in self.given]
         return [str(name) for name in names if name not in held]
 
     def listeners(self) -> list[str]:
-        """Return the addresses that are dealt to workers."""
+        """Return the addresses that are passed to the workers."""
         return [address for address, held in self.held.items() if not held.own]
 
     def close(self, keep: Collection[str] = ()) -> None:
-        """Close all but `keep`, at the end of the instance."""
+        """Close all addresses except `keep`, at shutdown."""
         self.forget([address for address in self.held if address not in keep])
 
     async def _bind(self, address: str, own: bool, patience: float) -> Held:
@@ -171,9 +179,9 @@ class Sockets:
 
     def _widens(self, place: SocketAddress) -> bool:
         """
-        Whether we hold the port already, and one of the two addresses stands for all.
+        Whether we already hold this port, and the old or the new address is a wildcard.
 
-        Then it is ourselves whom a probe would find, and we may listen at both for a moment.
+        A probe would then conflict with our own socket. Listening on both briefly is harmless.
         """
         if place.family == socket.AF_UNIX:
             return False
@@ -187,7 +195,7 @@ def _is_everywhere(place: SocketAddress) -> bool:
 
 
 def _is_at(sock: socket.socket, place: SocketAddress) -> bool:
-    """Whether a socket that we were given listens where a place is."""
+    """Whether an activated socket is bound to `place`."""
     if sock.family != place.family:
         return False
     name = sock.getsockname()
@@ -195,10 +203,11 @@ def _is_at(sock: socket.socket, place: SocketAddress) -> bool:
 
 
 def _probe(place: SocketAddress) -> None:
-    """Raise EADDRINUSE where somebody listens, even one who would share the port with us.
+    """
+    Raise EADDRINUSE if another socket is listening, even one that has SO_REUSEPORT.
 
-    SO_REUSEADDR here and on what we listen with: without it the connections that a
-    predecessor left in TIME_WAIT would look like somebody listening.
+    Both the probe and our listeners set SO_REUSEADDR. Otherwise a predecessor's connections in
+    TIME_WAIT would look like a listener.
     """
     with _bound(place, share=False):
         pass
@@ -252,7 +261,7 @@ def _bind_unix(path: str, own: bool) -> Held:
 
 
 def _remove_stale(path: str) -> None:
-    """Remove the file of a socket that nobody listens on: its daemon was killed."""
+    """Remove a stale socket file left by a killed daemon. Raise OSError if the path is in use."""
     try:
         if not stat.S_ISSOCK(os.lstat(path).st_mode):
             raise FileExistsError(errno.EEXIST, "the path exists and is not a socket", path)
@@ -266,28 +275,28 @@ def _remove_stale(path: str) -> None:
             os.unlink(path)
             return
         except BlockingIOError:
-            pass  # Somebody listens, whose queue is full.
+            pass  # A listener exists, and its accept queue is full.
     raise OSError(errno.EADDRINUSE, "another process is listening on the socket", path)
 
 
 def _remove_file(path: str, device: int, inode: int) -> None:
-    """Remove the file that we made, unless a successor has put its own there."""
+    """Remove our socket file, unless a successor has replaced it."""
     try:
         now = os.stat(path)
         if (now.st_dev, now.st_ino) == (device, inode):
             os.unlink(path)
     except OSError:
-        return  # The folder is gone or no longer ours; a stale file is in nobody's way.
+        return  # The directory is gone or inaccessible; a stale file is harmless.
 
 
 def _explained(address: str, error: OSError) -> StartError:
-    """Say which address, what is in the way and what to do about it."""
+    """Return a StartError with the address, the reason that binding failed, and a hint."""
     unix = address.startswith("unix:")
     match error.errno:
         case errno.EADDRINUSE if unix:
             why = "another program is listening on that socket"
             hint = "find it with `ss -lxp`, or choose another address"
-        case errno.EADDRINUSE:  # By who listens, or for a connection of its own, from high ports.
+        case errno.EADDRINUSE:  # by a listener, or as a connection's ephemeral port
             port = address.rpartition(":")[2]
             why = "another program is using that port"
             hint = f"find it with `ss -tanp 'sport = :{port}'`, or choose another address"

@@ -1,4 +1,4 @@
-"""Stopping: first not ready, then no more clients, then what runs is finished, then the end."""
+"""Graceful shutdown: fail readiness, stop accepting, drain in-flight requests, then exit."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-ASKED_RECENTLY = 30.0  # Nobody asked for readiness since: nobody will see that it fails.
-ASKED_PATIENCE = 0.1  # For the others to pass on whether somebody has asked just now.
-DRAIN_MARGIN = 2.0  # Workers cut what still runs at the end of `drain`; this is for the rest.
-LOOK_AGAIN = 0.1  # Seconds between two looks whether the program before us has ended.
-STOP_PATIENCE = 2.0  # Seconds from `stop` to SIGKILL.
-END_SECONDS_MAX = 10.0  # For all that a stop takes beside `grace` and `drain`.
+ASKED_RECENTLY = 30.0  # seconds; with no readiness probe this recent, skip the grace period
+ASKED_PATIENCE = 0.1  # seconds for the children to report a very recent readiness probe
+DRAIN_MARGIN = 2.0  # seconds for workers to exit after aborting requests at the `drain` timeout
+LOOK_AGAIN = 0.1  # seconds between checks for the old supervisor's exit
+STOP_PATIENCE = 2.0  # seconds between the `stop` message and SIGKILL
+END_SECONDS_MAX = 10.0  # allowance for shutdown in addition to `grace` and `drain`
 
 
 class Stopping:
-    """The last phases of an instance, and who takes it into them."""
+    """Moves the instance through the shutdown phases."""
 
     def __init__(self, instance: Instance, workers: Workers, supervisor: Supervisor) -> None:
         self._instance = instance
@@ -30,14 +30,14 @@ class Stopping:
         self._supervisor = supervisor
 
     def asked(self) -> None:
-        """Stop, as a signal asks for it: a second one stops now."""
+        """Handle a stop signal: gracefully the first time, immediately the second time."""
         if self._instance.phase in (Phase.SERVING, Phase.STARTING):
             self.stop(None)
         else:
             self.stop_now()
 
     def stop(self, drain: float | None) -> None:
-        """Stop gracefully; `drain` in place of what is configured."""
+        """Shut down gracefully. `drain` overrides the configured timeout, in seconds."""
         instance = self._instance
         if instance.phase is Phase.STARTING:
             self.stop_now()
@@ -46,7 +46,7 @@ class Stopping:
             return
         if drain is not None:
             instance.drain = drain
-            if instance.predecessor_until is not None:  # What it still has to finish runs, too.
+            if instance.predecessor_until is not None:  # It applies to the old workers too.
                 until = instance.loop.time() + drain
                 instance.predecessor_until = min(instance.predecessor_until, until)
         if left := self._predecessor_has():
@@ -63,7 +63,7 @@ class Stopping:
         instance.loop.call_later(ASKED_PATIENCE, self._wait_grace)
 
     def stop_now(self) -> None:
-        """End, whatever runs; the second time without asking anybody."""
+        """Stop without draining. A second call kills the children with SIGKILL."""
         instance = self._instance
         if instance.phase is Phase.ENDING:
             for child in instance.children():
@@ -81,17 +81,17 @@ class Stopping:
         self.go_on()
 
     def go_on(self) -> None:
-        """Go on with the stop when nobody is left whom it waits for."""
+        """Advance the shutdown if every process that it waits for has exited."""
         instance = self._instance
         if instance.program is not None:
-            return  # The program that follows us has requests to finish, too.
+            return  # The new supervisor also has requests to finish.
         if instance.phase is Phase.DRAINING and not instance.workers():
             self.stop_now()
         elif instance.phase is Phase.ENDING and not instance.children():
             self._supervisor.last_gone()
 
     def leave(self, slots: int) -> None:
-        """Let what runs end, and then end: another program serves on, in so many slots."""
+        """Drain and exit, leaving the instance to another supervisor that has `slots` workers."""
         instance = self._instance
         instance.phase = Phase.DRAINING
         instance.sockets.theirs = True
@@ -99,7 +99,7 @@ class Stopping:
         self._drain()
 
     def _wait_grace(self) -> None:
-        """Give those who look at readiness time to see it fail, if there are any."""
+        """If readiness is being probed, keep accepting until the probers have seen it fail."""
         instance = self._instance
         if instance.loop.time() - instance.asked_at < ASKED_RECENTLY and instance.grace > 0:
             log.info(
@@ -111,7 +111,7 @@ class Stopping:
             self._start_drain()
 
     def _predecessor_has(self) -> float:
-        """Return for how long the program before us may still serve, if it would end with us."""
+        """Return the old supervisor's remaining drain seconds, or 0 if it can outlive us."""
         instance = self._instance
         if instance.predecessor_until is None or not (instance.stays or instance.managed):
             return 0.0
@@ -121,7 +121,7 @@ class Stopping:
         instance = self._instance
         if instance.phase is not Phase.GRACE:
             return
-        if self._predecessor_has():  # Meanwhile nobody is refused: we go on accepting.
+        if self._predecessor_has():  # Keep accepting meanwhile, so no client is refused.
             instance.loop.call_later(LOOK_AGAIN, self._start_drain)
             return
         instance.phase = Phase.DRAINING

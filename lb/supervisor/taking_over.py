@@ -1,9 +1,9 @@
 """
-Upgrading in place, seen from the program that comes.
+The new supervisor's side of an in-place upgrade. See `handover` for the protocol.
 
-It gets all sockets, the counters and the edition, starts its workers beside the old ones, and
-waits with its controller until the old one has let go. Until it is told that the instance is
-its own, any failure ends it, with what it began to serve finished.
+It receives the sockets, the metrics memory and the config snapshot, starts its workers alongside
+the old ones, and keeps its controller on standby until the old controller has released the data
+directory. Until it owns the instance, any failure makes it finish its in-flight requests and exit.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ from lb.telemetry.metrics import Meters
 
 log = logging.getLogger(__name__)
 
-RETREAT_SECONDS = 2.0  # For our controller to let go: the old one waits.
-SAME_SIGNAL = 1.0  # Seconds in which a stop of both programs is one: a terminal's goes to all.
-# What a signal to the first program asks of the last one.
+RETREAT_SECONDS = 2.0  # for our controller to release the data_dir while the old one waits
+# A terminal signals both supervisors, so a direct and a forwarded stop within this many seconds
+# count as one.
+SAME_SIGNAL = 1.0
+# Forwarded signals that must reach the newest supervisor.
 MEANT_FOR_THE_INSTANCE = frozenset({"reload", "stop", "quit", "reopen"})
 
 
 class Progress(Enum):
-    """How far we have come."""
+    """The progress of the takeover."""
 
-    ASKING = "asking"  # What there is to hold is on its way.
-    STARTING = "starting"  # Our workers come up.
-    WAITING = "waiting"  # They serve; the old controller has the word.
+    ASKING = "asking"  # The old supervisor is sending its state.
+    STARTING = "starting"  # Our workers are starting.
+    WAITING = "waiting"  # Our workers are serving; the old controller is still active.
 
 
 class TakingOver:
-    """The new program's end of an upgrade."""
+    """Handles the old supervisor's messages during and after an upgrade."""
 
     def __init__(
         self,
@@ -60,7 +62,7 @@ class TakingOver:
         self._upgrading = upgrading
         self._incoming = Incoming(instance.sockets)
         self._current: list[int] = []
-        self._free: list[int] = []  # Counters that nobody counts in any more.
+        self._free: list[int] = []  # metrics memory that no worker writes to any more
         self._progress = Progress.ASKING
         self._stop_signalled = self._stop_passed_on = float("-inf")
         instance.phase = Phase.TAKING
@@ -78,7 +80,7 @@ class TakingOver:
         if kind in MEANT_FOR_THE_INSTANCE and self._upgrading.done:
             self._upgrading.pass_on(kind)
             if kind in ("reload", "stop"):
-                return  # What drains here has its time.
+                return  # Let our own workers finish draining.
         {
             "begin": self._begin,
             "sockets": self._take_sockets,
@@ -98,7 +100,7 @@ class TakingOver:
             "end": self._end,
         }[kind](message, fds)
 
-    # What is handed over
+    # Receiving the state
 
     def _begin(self, message: Message, fds: list[int]) -> None:
         self._instance.edition = fds[0]
@@ -150,10 +152,10 @@ class TakingOver:
     def _forget(self, message: Message, _: list[int]) -> None:
         forget(self._instance, self._workers, message["addresses"])
 
-    # Step by step
+    # Takeover steps
 
     def look(self) -> None:
-        """Say that all workers serve and a controller waits, as soon as that is so."""
+        """Send "serving" once all our workers are serving and our controller is on standby."""
         instance = self._instance
         controller = instance.controller
         if (
@@ -171,7 +173,7 @@ class TakingOver:
             self._control.begin(disk_failed=message["disk_failed"])
 
     def controller_up(self) -> None:
-        """Say that our controller is ready."""
+        """Tell the old supervisor that our controller is ready."""
         if self._instance.phase is Phase.TAKING:
             self._channel.send("up")
 
@@ -188,10 +190,10 @@ class TakingOver:
         if self._instance.predecessor_until is not None:
             self._instance.predecessor_until = None
             for memory in self._instance.retired:
-                Meters(memory)  # Sets its gauges to zero: nobody counts there any more.
+                Meters(memory)  # This zeroes the gauges, which no worker updates any more.
 
     def _lost(self) -> None:
-        """Take the old program's end: in the middle of it all is ours, before that nothing."""
+        """Handle the old supervisor's exit: take over if we have all its state, or else exit."""
         if self._instance.phase is not Phase.TAKING:
             self._drained({}, [])
         elif self._progress is not Progress.ASKING:
@@ -205,10 +207,10 @@ class TakingOver:
         else:
             self._instance.finish(1)
 
-    # Ends
+    # Failure and shutdown
 
     def fail(self, why: str) -> None:
-        """Leave all to the old program."""
+        """Report the failure, and leave the instance to the old supervisor."""
         if self._instance.phase is Phase.TAKING:
             self._channel.send("failed", reason=why)
             self._retreat()
@@ -224,7 +226,7 @@ class TakingOver:
         log.warning(
             "upgrade aborted: the new version finishes its in-flight requests and then exits"
         )
-        self._stopping.leave(len(self._current))  # Queues past the old program's are ours alone.
+        self._stopping.leave(len(self._current))  # Only we hold the sockets of any extra slots.
         self._control.hand_over(self._released, RETREAT_SECONDS)
 
     def _released(self) -> None:
@@ -235,7 +237,7 @@ class TakingOver:
         self._control.reload()
 
     def _stop(self, _: Message, __: list[int]) -> None:
-        """Stop, since the old program was told to; before it is ours that means now."""
+        """Handle a forwarded stop. It is immediate if we do not own the instance."""
         if self._instance.phase in (Phase.TAKING, Phase.DRAINING):
             self._stopping.stop_now()
         else:
@@ -248,7 +250,11 @@ class TakingOver:
         self._instance.reopen_logs()
 
     def is_same_stop(self, *, passed_on: bool) -> bool:
-        """Whether a stop, a signal or one passed on to us, has come the other way just now."""
+        """
+        Whether this stop duplicates one that has just arrived by the other route.
+
+        `passed_on` is True for a stop forwarded by the old supervisor, and False for a signal.
+        """
         now = self._instance.loop.time()
         if now - (self._stop_signalled if passed_on else self._stop_passed_on) < SAME_SIGNAL:
             return True

@@ -1,9 +1,9 @@
 """
-Upgrading in place, seen from the program that goes.
+The old supervisor's side of an in-place upgrade. See `handover` for the protocol.
 
-What is installed now is started beside us with all sockets and the edition. Once its workers
-serve, our controller ends and its own begins; once that is ready, our workers drain and we
-end. Whatever fails before that ends the new program, and we go on as if nothing had been.
+The installed version is started alongside us and receives the sockets and the config snapshot. Once
+its workers are serving, our controller hands over to its controller. Once that is ready, our
+workers drain and we exit. Any earlier failure stops the new supervisor, and we continue unchanged.
 """
 
 from __future__ import annotations
@@ -34,28 +34,28 @@ from lb.supervisor.stopping import Stopping
 
 log = logging.getLogger(__name__)
 
-TRY_SECONDS = 60.0  # For the new program to be imported, however busy the machine is,
-WORKERS_SECONDS = 30.0  # for its workers to serve: the machine is busy with ours,
-READY_SECONDS = 10.0  # and for its controller to be ready, while ours is gone.
-ABORT_SECONDS = 5.0  # For a program that failed to let go of the data_dir.
-ABANDONED_SECONDS = 10.0  # For one that failed before, past the drain of its workers.
+TRY_SECONDS = 60.0  # for the preflight check, even on a busy machine
+WORKERS_SECONDS = 30.0  # for the new workers to serve, while ours also load the machine
+READY_SECONDS = 10.0  # for the new controller to be ready, while ours is on standby
+ABORT_SECONDS = 5.0  # for a failed new supervisor to release the data_dir
+ABANDONED_SECONDS = 10.0  # extra time after `drain` for one that failed before that handover
 REASON_MAX = 500
 
 
 class Step(Enum):
-    """How far an upgrade has come."""
+    """The progress of an upgrade."""
 
     NONE = "none"
-    TRYING = "trying"  # Whether what is installed can be started at all.
-    STARTING = "starting"  # Its workers come up beside ours.
-    HANDING = "handing over"  # Our controller ends.
-    WAITING = "waiting"  # Its controller begins.
-    UNDOING = "undoing"  # It lets go; then our controller comes back.
-    DONE = "done"  # The instance is its own, our workers drain.
+    TRYING = "trying"  # The preflight check is running.
+    STARTING = "starting"  # The new workers are starting alongside ours.
+    HANDING = "handing over"  # Our controller is releasing the data_dir.
+    WAITING = "waiting"  # The new controller is starting.
+    UNDOING = "undoing"  # Rolling back: ours resumes once the new controller has stopped.
+    DONE = "done"  # The new supervisor owns the instance; our workers are draining.
 
 
 class Upgrading:
-    """One upgrade at a time, and who asked for it."""
+    """Runs one upgrade at a time, and reports the result to the requester."""
 
     def __init__(
         self, instance: Instance, control: Control, stopping: Stopping, service: ServiceManager
@@ -65,24 +65,27 @@ class Upgrading:
         self._stopping = stopping
         self._service = service
         self._step = Step.NONE
-        self._asked: list[int] = []  # Questions of the controller, each to be answered once.
+        self._asked: list[int] = []  # IDs of the controller's requests that still need a reply
         self._timer: asyncio.TimerHandle | None = None
         self._trial: asyncio.Task[None] | None = None
-        self._successor: Child | None = None  # Who follows us, from `yours` on.
-        self._leaving: Child | None = None  # Who was that before, until it has ended.
-        self._last: Child | None = None  # Who ended first of these two: only then we know how.
+        self._successor: Child | None = None  # the new supervisor, once `yours` is sent
+        self._leaving: Child | None = None  # the previous successor, until it exits
+        # If the successor exits before `_leaving`, it is kept here: its status is known only once
+        # both have exited.
+        self._last: Child | None = None
         self._workers_wanted = 0
-        self.predecessor: Channel | None = None  # It would take who follows us, if it stays.
+        # to the old supervisor, which may adopt our successor
+        self.predecessor: Channel | None = None
 
     @property
     def done(self) -> bool:
-        """Return whether the instance is another program's by now."""
+        """Whether a new supervisor now owns the instance."""
         return self._step is Step.DONE
 
-    # Asking
+    # Starting an upgrade
 
     def asked(self, number: int) -> None:
-        """Upgrade, as the admin wants it; the answer goes to the controller."""
+        """Start an upgrade for admin API request `number`. The reply goes to the controller."""
         if why := self._unable():
             self._answer(number, why)
             return
@@ -90,7 +93,7 @@ class Upgrading:
         self.start("requested through the admin API")
 
     def start(self, why: str) -> None:
-        """Upgrade, unless one is under way or impossible now."""
+        """Start an upgrade, unless one is in progress or the instance cannot upgrade now."""
         if unable := self._unable():
             log.warning("cannot upgrade (%s): %s", why, unable)
             return
@@ -126,12 +129,12 @@ class Upgrading:
                 "be overloaded"
             )
             return
-        except (OSError, RuntimeError) as error:  # A thread that can't be had is the latter.
+        except (OSError, RuntimeError) as error:  # RuntimeError: no thread could be started.
             self._fail(f"cannot start the installed version: {error}")
             return
         if self._step is not Step.TRYING:
             return
-        # Whoever takes ends that nobody waits for may have taken its status before us.
+        # The orphan reaper may have taken the exit status first, so check the output too.
         if done.returncode or not done.stdout.strip():
             last = done.stderr.strip().splitlines()[-1:] or [f"exit status {done.returncode}"]
             self._fail(f"cannot start the installed version: {last[0][:REASON_MAX]}")
@@ -146,7 +149,7 @@ class Upgrading:
         self._workers_wanted = workers or len(self._instance.slots)
         self._start_program(build)
 
-    # The new program
+    # The new supervisor
 
     def _start_program(self, build: str) -> None:
         same = ", the same as the running build" if build == BUILD else f", replacing build {BUILD}"
@@ -186,10 +189,10 @@ class Upgrading:
                 self._leave(child)
             case "failed", _ if self._step is not Step.DONE:
                 self._fail(message["reason"])
-            case "released", _:  # Or it had nothing yet, and nobody waits.
+            case "released", _:  # This does nothing if it never had control.
                 self._resume()
             case "leaving", Step.DONE:
-                adopt_orphans(True)  # Or nobody could say how who follows it has ended.
+                adopt_orphans(True)  # Become a subreaper, to get its successor's exit status.
             case "heir", Step.DONE:
                 self._adopt(child, message["pid"], fds[0])
             case kind, step:
@@ -200,7 +203,7 @@ class Upgrading:
                 )
 
     def _hand_state(self, child: Child, hello: Message) -> None:
-        """Give it all that we hold: sockets, counters, the edition."""
+        """Send the sockets, metrics memory and config snapshot to the new supervisor."""
         if hello["protocol"] != PROTOCOL:
             self._fail(
                 f"the new version uses upgrade protocol {hello['protocol']}, but the running "
@@ -231,13 +234,13 @@ class Upgrading:
             child.channel.send("metrics", some, state=state)
 
     def changed(self, kind: str, fds: Sequence[int], **fields: object) -> None:
-        """Pass on what changes here after the state was handed over."""
+        """Forward a state change that happens after the state was sent."""
         program = self._instance.program
         if program is not None and self._step in (Step.STARTING, Step.HANDING, Step.WAITING):
             program.channel.send(kind, fds, **fields)
 
     def _hand_control(self) -> None:
-        """Its workers serve: answer who asked, and let our controller end."""
+        """Reply to the requester and hand over control, now that the new workers are serving."""
         log.info("upgrade: the new workers are serving; handing over to the new controller")
         self._step = Step.HANDING
         self._stop_waiting()
@@ -247,7 +250,7 @@ class Upgrading:
     def _controller_gone(self) -> None:
         program = self._instance.program
         if self._step is Step.UNDOING:
-            return  # It comes back when the new program has let go.
+            return  # Our controller resumes once the new one has released the data_dir.
         if self._step is not Step.HANDING or program is None:
             self._control.begin()
             return
@@ -275,10 +278,10 @@ class Upgrading:
         self._control.dismiss()
         self._stopping.leave(self._workers_wanted)
 
-    # Failing
+    # Failure
 
     def _fail(self, reason: str) -> None:
-        """Go on as before, and say why."""
+        """Roll back the upgrade, and report the reason."""
         if self._step in (Step.NONE, Step.DONE, Step.UNDOING):
             return
         self._stop_waiting()
@@ -293,12 +296,12 @@ class Upgrading:
             self._resume()
             return
         program.channel.send("abort")
-        # What it began to serve has its time, unless we wait for the data_dir.
+        # Let it drain its requests, unless we are waiting for the data_dir.
         patience = ABORT_SECONDS if controls else self._instance.drain + ABANDONED_SECONDS
         self._timer = self._instance.loop.call_later(patience, self._insist, program)
 
     def _insist(self, program: Child) -> None:
-        """End a new program that does not let go; its workers drain by themselves then."""
+        """Kill a new supervisor that has not aborted in time. Its workers drain on their own."""
         if self._instance.program is program:
             log.error("upgrade: the new supervisor did not exit in time: killed")
             program.kill()
@@ -320,10 +323,10 @@ class Upgrading:
                 self._finish_as(child)
             return
         if self._step is Step.DONE:
-            if child is self._leaving:  # It gave us who follows it, which is our child by now.
+            if child is self._leaving:  # Its successor has now been reparented to us.
                 self._leaving = None
                 adopt_orphans(False)
-                if self._last is not None:  # Unless its parent has asked already, and ended so.
+                if self._last is not None:  # If its parent reaped it, use the parent's status.
                     self._finish_as(child if self._last.status is None else self._last)
             return
         instance.program = None
@@ -336,13 +339,13 @@ class Upgrading:
         self._instance.finish(128 - status if status < 0 else status)
 
     def cancel(self) -> None:
-        """Give it up: the instance is to stop."""
+        """Abort any upgrade in progress, because the instance is stopping."""
         self._fail("the instance is shutting down")
 
-    # After it
+    # After the upgrade
 
     def ended(self) -> None:
-        """End ourselves, now that our last worker has; or stay for whoever watches us."""
+        """Exit now that our workers have drained, unless our parent needs this process to stay."""
         successor, predecessor = self._successor, self.predecessor
         if successor is not None:
             successor.channel.send("drained")
@@ -353,30 +356,30 @@ class Upgrading:
             predecessor.send("heir", [successor.channel.fileno()], pid=successor.pid)
 
     def _adopt(self, child: Child, pid: int, way: int) -> None:
-        """Have the one that follows our follower follow us, so that no more than two stay."""
+        """Adopt our successor's successor, so that at most two supervisors stay alive."""
         sock = socket.socket(fileno=way)
         try:
             adopt_orphans(True)
             self._successor = Child(
                 "the new supervisor", [], self._on_message, self._ended, adopted=(Forked(pid), sock)
             )
-        except OSError:  # It has ended: our follower does, too, and says how.
+        except OSError:  # It has exited. Our successor will exit too, with the same status.
             sock.close()
             return
         self._leaving = child
         child.channel.send("end")
 
     def pass_on(self, kind: str) -> None:
-        """Pass a signal on to who follows us: it was meant for the instance."""
+        """Forward a signal to our successor, as a message of type `kind`."""
         if self._successor is not None:
             self._successor.channel.send(kind)
 
     def pass_on_upgrade(self) -> None:
-        """Pass USR2 on as it is: a program of another build may know no message for it."""
+        """Forward SIGUSR2 as a signal, because another build may have no message for it."""
         if self._successor is not None:
             os.kill(self._successor.pid, signal.SIGUSR2)
 
-    # Answers
+    # Replies
 
     def _answer_all(self, error: str) -> None:
         asked, self._asked = self._asked, []

@@ -1,4 +1,4 @@
-"""Workers as the supervisor keeps them: started, supplied, started again, stood in for."""
+"""Supervision of the workers: starting, restarting, and lending out a missing worker's sockets."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LEND_AFTER = 1.0  # Seconds that a slot's clients wait for their own worker.
+LEND_AFTER = 1.0  # seconds before another worker accepts on a missing worker's sockets
 STARTABLE = (Phase.SERVING, Phase.STARTING, Phase.GRACE, Phase.TAKING)
 
 
 class Workers:
-    """All slots' workers."""
+    """Manages the worker process of every slot."""
 
     def __init__(self, instance: Instance, supervisor: Supervisor) -> None:
         self._instance = instance
         self._supervisor = supervisor
         self._announced = False
 
-    # Coming and going
+    # Starting and exiting
 
     def start(self, slot: Slot) -> None:
         instance = self._instance
@@ -47,7 +47,7 @@ class Workers:
         self._plan_lending(slot, LEND_AFTER)
 
     def start_missing(self) -> None:
-        """Start all that are not there."""
+        """Start a worker in every empty slot."""
         for slot in self._instance.slots:
             if slot.worker is None:
                 self.start(slot)
@@ -72,7 +72,7 @@ class Workers:
         instance.loop.call_later(wait, self.start, slot)
         self._supervisor.tell_workers()
 
-    # What they say
+    # Messages from workers
 
     def _on_message(self, slot: Slot, child: Child, message: Message, fds: list[int]) -> None:
         assert not fds, "workers hand over nothing"
@@ -94,7 +94,7 @@ class Workers:
                 log.error("%s sent an unknown message type %r", child.name, kind)
 
     def say_serving(self) -> None:
-        """Say once that all workers serve the instance."""
+        """Announce, only once, that all workers are serving."""
         if self._announced or self._instance.phase is Phase.TAKING:
             return
         if all(slot.serving for slot in self._instance.slots):
@@ -103,15 +103,15 @@ class Workers:
             self._supervisor.all_serve()
 
     def in_words(self) -> str:
-        """Say where we serve, and by how many."""
+        """Return a status line with the listen addresses and the number of workers."""
         count = len(self._instance.slots)
         where = ", ".join(self._instance.sockets.listeners()) or "no address"
         return f"serving on {where} with {count} worker{'' if count == 1 else 's'}"
 
-    # What they are told
+    # Messages to workers
 
     def welcome_all(self) -> None:
-        """Supply those who came before there was an edition."""
+        """Initialise the workers that started before the first config snapshot existed."""
         for slot in self._instance.slots:
             if slot.worker is not None and slot.worker.standing is ChildStage.GREETED:
                 self._welcome(slot, slot.worker)
@@ -133,7 +133,7 @@ class Workers:
         self.connect(slot)
 
     def connect(self, slot: Slot) -> None:
-        """Give the controller and a worker a new way to each other."""
+        """Create a new socket pair between the controller and a slot's worker."""
         controller, worker = self._instance.controller, slot.worker
         if controller is None or not controller.welcomed:
             return
@@ -145,12 +145,12 @@ class Workers:
             worker.channel.send("link", [theirs.fileno()])
 
     def settle(self) -> None:
-        """Tell what the config says that they act on beside the edition."""
+        """Send the settings that are not part of the config snapshot."""
         for worker in self._instance.workers():
             worker.channel.send("settings", drain=self._instance.drain, log=self._instance.log)
 
     def pass_edition(self) -> None:
-        """Have them serve by a newer edition, while no controller sends them any."""
+        """Send the latest config snapshot, during an upgrade when no controller does so."""
         edition = self._instance.edition
         assert edition is not None, "they serve by one"
         for worker in self._instance.workers():
@@ -158,26 +158,27 @@ class Workers:
                 worker.channel.send("edition", [edition])
 
     def forget(self, addresses: list[str], given: list[str]) -> None:
-        """Have listeners closed that are no more; a service manager goes on holding `given`."""
+        """Make the workers close removed listeners. The service manager keeps `given` open."""
         for worker in self._instance.workers():
             if worker.welcomed:
                 worker.channel.send("forget", addresses=addresses, given=given, slots=None)
 
     def close_queues(self, slots: range) -> None:
-        """Have the queues of these slots closed for good: nobody takes them over."""
+        """Permanently close the accept queues of slots that the other supervisor does not have."""
         if slots:
             addresses, numbers = self._own_queues(), list(slots)
             for number in numbers:
-                self._lend(self._instance.slots[number])  # Or nobody would take it to its end.
+                # Otherwise no worker would empty its queue.
+                self._lend(self._instance.slots[number])
             for worker in self._instance.workers():
                 if worker.welcomed:
                     worker.channel.send("forget", addresses=addresses, given=[], slots=numbers)
 
     def drain(self) -> None:
-        """Have them finish what runs; who does not serve yet just ends."""
+        """Drain the serving workers, and kill those that are not serving yet."""
         for slot in self._instance.slots:
             if slot.serving is None:
-                self._lend(slot)  # Clients that wait in its queue would be refused otherwise.
+                self._lend(slot)  # Otherwise its queued connections would be reset.
         for worker in self._instance.workers():
             if worker.serving:
                 followed = self._instance.sockets.theirs
@@ -186,24 +187,24 @@ class Workers:
                 worker.kill()
 
     def replace(self, slot: Slot) -> None:
-        """End a worker that is silent; another follows."""
+        """Kill an unresponsive worker, so that it is restarted."""
         if slot.worker is not None:
             log.error(
                 "%s (pid %d) is unresponsive: replacing it", slot.worker.name, slot.worker.pid
             )
             slot.worker.kill()
 
-    # Queues
+    # Accept queues
 
     def deal(self, addresses: list[str]) -> None:
-        """Give out new addresses' sockets."""
+        """Pass the sockets of new addresses to the workers."""
         for slot in self._instance.slots:
             self._deal(slot, slot.number, addresses)
             if slot.borrower is not None:
                 self._deal(slot, slot.borrower, addresses)
 
     def _deal(self, slot: Slot, to: int, addresses: list[str]) -> None:
-        """Give a slot's sockets to the worker of slot `to`, which need not be its own."""
+        """Pass a slot's sockets to the worker in slot `to`, which may be a different slot."""
         worker = self._instance.slots[to].worker
         if worker is None or not worker.welcomed:
             return
@@ -221,7 +222,7 @@ class Workers:
             slot.lend_timer = self._instance.loop.call_later(wait, self._lend, slot)
 
     def _lend(self, slot: Slot) -> None:
-        """Let another worker accept a slot's clients, unless its own does by now."""
+        """Let another worker accept on a slot's sockets, unless its own worker is now serving."""
         if slot.lend_timer is not None:
             slot.lend_timer.cancel()
             slot.lend_timer = None
@@ -243,7 +244,7 @@ class Workers:
         self._supervisor.tell_workers()
 
     def _take_back(self, slot: Slot) -> None:
-        """End the lending of a slot whose own worker serves."""
+        """Stop lending a slot's sockets, now that its own worker is serving."""
         if slot.lend_timer is not None:
             slot.lend_timer.cancel()
             slot.lend_timer = None
@@ -254,6 +255,6 @@ class Workers:
             slot.borrower = None
 
     def _own_queues(self) -> list[str]:
-        """Return the addresses with a queue a slot: others are everybody's already."""
+        """Return the addresses that have one accept queue per slot. The others need no lending."""
         sockets = self._instance.sockets
         return [address for address in sockets.listeners() if not sockets.held[address].shared]

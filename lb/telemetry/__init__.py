@@ -1,1 +1,1 @@
-"""Counters and logs."""
+"""Metrics, the access log and the daemon log."""

@@ -1,17 +1,19 @@
-"""What one line of the access log looks like: JSON, combined, or a template.
+"""
+Access log formats: JSON, combined, or a custom template.
 
-Pure: records in, lines out. All work is left for after the request, a batch at a time. What a
-client sent is shown in ASCII, and nothing in it can end a line or a field, whatever the format: see
-`Format`.
+This module does no I/O. It turns records into lines, in batches, after the requests have ended.
+Client-supplied data is escaped to ASCII, so that it cannot end a line or a field in any format (see
+`Format`).
 
 A template is text with fields in braces, such as
 
-    {client} "{method} {path}" {status} {ms} {header:user-agent}
+    {client} "{method} {path}" {status} {duration_ms} {header:user-agent}
 
-The fields are those of the JSON form, `endpoint` (where the last try went), `time` and `protocol`
-(as in combined), `target` (path and query as sent), `body_out` (the body alone of `bytes_out`),
-`user_agent`, `referer` and `header:NAME`. `{{` and `}}` stand for braces. What is empty or missing
-shows as `-`. A field can hold spaces: quote those that may.
+The fields are those of the JSON format, plus `endpoint` (the address of the last attempt), `time`
+and `protocol` (as in the combined format), `target` (path and query as sent), `body_out` (the
+body's part of `bytes_out`), `user_agent`, `referer` and `header:NAME`. `{{` and `}}` are literal
+braces. An empty or missing value is written as `-`. Values may contain spaces, so quote such
+fields.
 """
 
 from __future__ import annotations
@@ -39,36 +41,37 @@ from lb.telemetry.quick_lines import (
 )
 from lb.telemetry.record import Record
 
-CUTS = (512, 128, 32)  # What is left of a client's long fields, where a line must be short.
+CUTS = (512, 128, 32)  # field lengths in bytes, tried in turn until the line fits
 CUT_TRIES_MAX = 4
-CUT_LINES_MAX = 256  # Lines of a request head that a shortened log line can take headers from.
+CUT_LINES_MAX = 256  # request header lines that are kept for a shortened log line
 MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
-# The unsafe ASCII characters, the backslash first: the others are replaced with text that has one.
+# Unsafe ASCII characters and their escapes. The backslash must come first, because the other
+# escapes contain one.
 UNSAFE_ASCII: Final = [(bytes([byte]), b"\\x%02x" % byte) for byte in (*b'\\"\x7f', *range(0x20))]
 
 
 class Format(Protocol):
-    """
-    Records to lines. Each line ends with the only newline in it.
+    r"""
+    Formats records as lines. Each line contains exactly one newline, at its end.
 
-    Bytes that are not ASCII show as `\\xNN`: they may be of no or a misleading encoding, and
-    some steer terminals. JSON escapes the rest by its own rules; in the other forms control
-    characters, quotes and backslashes show as `\\xNN` too.
+    Non-ASCII bytes are written as `\xNN`, because their encoding is unknown and some are terminal
+    control codes. JSON escapes the rest by its own rules. The other formats also write control
+    characters, quotes and backslashes as `\xNN`.
     """
 
     @property
     def wants_head(self) -> bool:
-        """Tell whether records should carry the client's head."""
+        """Whether records must include the raw request headers."""
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         """Return one line for each record."""
 
     def short_line(self, record: Record, longest: int) -> bytes:
-        """Return a line with the client's long fields cut, so that it is not over `longest`."""
+        """Return a line with client-supplied fields truncated to fit `longest` bytes."""
 
 
 def make_format(settings: AccessLog, node: str, worker: int) -> Format:
-    """Return the format that `access_log.format` asks for."""
+    """Return the formatter for `access_log.format`."""
     redaction = Redaction(settings.redact)
     match settings.format:
         case "json":
@@ -80,7 +83,7 @@ def make_format(settings: AccessLog, node: str, worker: int) -> Format:
 
 
 class Redaction:
-    """What must not show: the `query`, and headers by name."""
+    """Hides the query string and the named headers, as `access_log.redact` specifies."""
 
     def __init__(self, redact: Sequence[str]) -> None:
         names = {name.lower() for name in redact}
@@ -92,7 +95,7 @@ class Redaction:
         return path, HIDDEN if query and self.query else query
 
     def header(self, name: str, value: bytes) -> bytes:
-        """Return a header's value. A Referer carries the query of the page before."""
+        """Return a header's redacted value. Referer contains the previous page's query string."""
         if value and name in self.headers:
             return HIDDEN
         if name == "referer" and self.query:
@@ -102,7 +105,7 @@ class Redaction:
 
 
 class JsonFormat:
-    """One JSON object a line, its fields in a fixed order."""
+    """Writes one JSON object per line, with the fields in a fixed order."""
 
     wants_head = False
 
@@ -122,7 +125,7 @@ class JsonFormat:
         return lines
 
     def short_line(self, record: Record, longest: int) -> bytes:
-        """Return a line with the client's long fields cut, so that it is not over `longest`."""
+        """Return a line with client-supplied fields truncated to fit `longest` bytes."""
         return _shorten(self._careful_line, record, longest)
 
     def _careful_line(self, record: Record) -> bytes:
@@ -138,14 +141,14 @@ class JsonFormat:
 
 
 class TextFormat:
-    """A template filled in; `combined` is one of them."""
+    """Fills in a template. The `combined` format is a predefined template."""
 
     def __init__(self, template: str, redaction: Redaction, node: str, worker: int) -> None:
         self._redaction = redaction
         fixed = {"": b"", "node": node.encode(), "worker": b"%d" % worker}
         self._readers: list[Callable[[Record], bytes]] = []
         self._header_names: list[str] = []
-        self._headers: dict[bytes, list[bytes]] = {}  # by head: many of one batch have the same
+        self._headers: dict[bytes, list[bytes]] = {}  # per-batch cache, as headers often repeat
         text = []
         for literal, name, header in parse_template(template):
             text.append(literal.encode().replace(b"%", b"%%"))
@@ -159,11 +162,11 @@ class TextFormat:
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
         lines = [self._line(record) for record in records]
-        self._headers.clear()  # There are secrets among them.
+        self._headers.clear()  # The cached headers may contain secrets.
         return lines
 
     def short_line(self, record: Record, longest: int) -> bytes:
-        """Return a line with the client's long fields cut, so that it is not over `longest`."""
+        """Return a line with client-supplied fields truncated to fit `longest` bytes."""
         line = _shorten(self._line, record, longest)
         self._headers.clear()
         return line
@@ -190,7 +193,7 @@ class TextFormat:
         return lambda record: _text_of(field(record))
 
     def _headers_in(self, head: bytes) -> list[bytes]:
-        """Return what the line shows of a client's headers."""
+        """Return the redacted values of the request headers that the template uses."""
         found = self._headers.get(head)
         if found is None:
             folded = head.lower()
@@ -210,9 +213,10 @@ HEADER_FIELDS = {"user_agent": "user-agent", "referer": "referer"}
 
 def parse_template(text: str) -> list[tuple[str, str, str]]:
     """
-    Return the template as pieces: literal text, the field after it or "", its header's name.
+    Parse a template into (literal text, field name or "", header name or "") tuples.
 
-    Raises OperatorError for what is no template.
+    Raises:
+        OperatorError: The template is invalid or has no fields.
     """
     hint = 'use "json", "combined", or a template such as "{client} {method} {path} {status}"'
     if not text.isprintable():
@@ -244,13 +248,13 @@ def parse_template(text: str) -> list[tuple[str, str, str]]:
 
 
 def check_format(text: str) -> None:
-    """Raise OperatorError with the reason if `text` is no value of `access_log.format`."""
+    """Raise OperatorError if `text` is not a valid value for `access_log.format`."""
     if text not in {"json", "combined"}:
         parse_template(text)
 
 
 def escape(value: bytes) -> bytes:
-    """Return `value` with all that could end a field or line, or steer a terminal, as `\\xNN`."""
+    r"""Escape as `\xNN` every byte that could end a field or a line, or control a terminal."""
     if not value.translate(None, PLAIN):
         return value
     for unsafe, escaped in UNSAFE_ASCII:
@@ -290,7 +294,7 @@ _LAST: Final = Second()
 
 def _combined_time(second: int) -> bytes:
     if second != _LAST.number:
-        at = time.gmtime(second)  # Not strftime's month, which speaks the locale's language.
+        at = time.gmtime(second)  # strftime's month name would depend on the locale.
         day = f"{at.tm_mday:02}/{MONTHS[at.tm_mon - 1]}"
         _LAST.text = f"{day}/{time.strftime('%Y:%H:%M:%S', at)} +0000".encode()
         _LAST.number = second
@@ -311,11 +315,12 @@ def _tries_text(tries: Sequence[tuple[str, float, str, str]]) -> str:
 
 
 def _endpoint(record: Record) -> bytes:
-    """Return where the last try went: a backend may stand for several places."""
+    """Return the address of the last attempt. One backend may have several endpoints."""
     return (record.tries[-1][3] or record.tries[-1][0]).encode() if record.tries else b""
 
 
-# What each field is, for all but the quick lines. `node` and `worker` are put in by the format.
+# The value of each field, except on the fast path (`QuickLines`). The formatter fills in `node` and
+# `worker`.
 FIELDS: dict[str, Callable[[Record], Any]] = {
     "ts": lambda r: _iso(r.ended),
     "id": lambda r: _ascii(r.request_id),
@@ -344,9 +349,9 @@ FIELDS: dict[str, Callable[[Record], Any]] = {
     "plugin": lambda r: r.plugin,
     "cache": lambda r: r.cache,
 }
-# As nginx and Apache write them: some who read their logs pass over lines with another.
+# Spelled as nginx and Apache do, because some log parsers skip lines with any other spelling.
 _PROTOCOLS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2.0")
-# As a template has them: what was sent is as it came, since all is escaped there in the end.
+# Field values for templates. Client data stays raw here, because it is escaped afterwards.
 SENT_FIELDS: dict[str, Callable[[Record], bytes]] = {
     "id": lambda r: r.request_id,
     "client": lambda r: r.client_address.encode(),
@@ -450,7 +455,7 @@ def _cut(record: Record, longest: int) -> Record:
 
 
 def _header_in(head: bytes, folded: bytes, name: bytes) -> bytes:
-    """Return a header's value as it came, b"" where there is none; `folded` is in lower case."""
+    """Return a header's raw value, or b"" if it is absent. `folded` is `head` in lower case."""
     begins = b"\n%b:" % name
     at = folded.find(begins)
     if at >= 0:
@@ -458,6 +463,6 @@ def _header_in(head: bytes, folded: bytes, name: bytes) -> bytes:
         return value.partition(b"\r")[0].strip(b" \t")
     if name not in folded:
         return b""
-    # In what is no request, it may look otherwise.
+    # A malformed request may have unusual header syntax.
     match = re.search(rb"\n%b[ \t]*+:[ \t]*([^\r\n]*)" % re.escape(name), b"\n" + folded)
     return b"" if match is None else head[match.start(1) - 1 : match.end(1) - 1].rstrip(b" \t")

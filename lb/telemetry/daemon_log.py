@@ -1,9 +1,9 @@
-"""The daemon's own log: what happens to it, in text for people or in JSON, one line at a time.
+"""
+The daemon log, in text or JSON lines. It is the equivalent of nginx's error log.
 
-Each process writes for itself, through `line_writer`, so that a reader of the log who has stopped
-or gone never holds up a request. Nothing is logged per request; that is the access log's.
-What came from outside cannot forge a line: control characters are escaped, and the lines of
-a traceback are indented behind a bar.
+Each process writes its own lines through `line_writer`, so a stalled or closed log reader never
+delays a request. Per-request logging belongs in the access log. External input cannot forge a log
+line: control characters are escaped, and traceback lines are indented behind a `|`.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ LEVELS = {
     "warning": logging.WARNING,
     "error": logging.ERROR,
 }
-codecs.lookup("unicode_escape")  # Python imports it at its first use: without descriptors too late.
+codecs.lookup("unicode_escape")  # Load it now: a lazy import fails if descriptors run out.
 FORMATS = ("text", "json")
-FIELDS = ("upstream", "backend", "token", "revision")  # Of a line in JSON that is about them.
-JOURNAL = {  # How a line's start tells systemd's journal its priority (sd-daemon(3)).
+FIELDS = ("upstream", "backend", "token", "revision")  # optional fields in JSON lines
+JOURNAL = {  # journald priority prefixes (sd-daemon(3))
     logging.DEBUG: b"<7>",
     logging.INFO: b"<6>",
     logging.WARNING: b"<4>",
     logging.ERROR: b"<3>",
     logging.CRITICAL: b"<2>",
 }
-CUTS = (2_000, 500, 100)  # What is left of message and traceback where a line must be short.
+CUTS = (2_000, 500, 100)  # lengths for message and traceback, tried in turn until the line fits
 
 
 class Lines(tuple[tuple[str, Mapping[str, object]], ...]):
-    """Messages that are logged by one record, in one write, each a line with its `FIELDS`."""
+    """Several (message, `FIELDS` values) pairs, logged as separate lines in a single write."""
 
     __slots__ = ()
 
@@ -51,9 +51,9 @@ class Lines(tuple[tuple[str, Mapping[str, object]], ...]):
 
 class DaemonLog(logging.Handler):
     """
-    Writes the records of one process, named in each line, to one outlet.
+    A logging handler that writes one process's records, tagged with the process name.
 
-    Until the configuration is known it writes text to the standard error, from `info` up.
+    Until the config is loaded, it writes text to stderr at level `info` and above.
     """
 
     def __init__(self, process: str, output: str = "stderr", style: str = "text") -> None:
@@ -64,7 +64,7 @@ class DaemonLog(logging.Handler):
         self._lost_reported = 0
 
     def use(self, output: str, style: str) -> str:
-        """Go on elsewhere, or in another form. Returns why it stays where it is, or nothing."""
+        """Switch the output and format. Return an error message if `output` cannot be opened."""
         if style not in FORMATS:
             raise OperatorError(f'log.format: "{style}" is not one of {", ".join(FORMATS)}')
         assert self.lock is not None
@@ -80,7 +80,7 @@ class DaemonLog(logging.Handler):
             return ""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write one record; what was lost before is told first."""
+        """Write one record, preceded by a notice if earlier lines were lost."""
         lines = self._lines(record)
         lost = self._writer.lost - self._lost_reported
         if lost and not self._writer.problem:
@@ -93,7 +93,7 @@ class DaemonLog(logging.Handler):
         self._writer.write(lines)
 
     def reopen(self) -> None:
-        """Go on in a new file of the same name, after somebody moved the old one."""
+        """Reopen the log file after rotation."""
         assert self.lock is not None
         with self.lock:
             self._lost_reported -= self._writer.lost
@@ -106,11 +106,11 @@ class DaemonLog(logging.Handler):
 
     @property
     def stale(self) -> str:
-        """Return why its path cannot be opened anew, if that is so."""
+        """The reason why the log file cannot be reopened, or "" if there is no problem."""
         return self._writer.stale and f"{self._writer.target}: {self._writer.stale}"
 
     def close(self) -> None:
-        """Write what waits, and let go."""
+        """Flush queued lines and close the output."""
         self._writer.close()
         super().close()
 
@@ -152,7 +152,7 @@ class DaemonLog(logging.Handler):
         for cut in CUTS:
             if longest is None or len(line) <= longest:
                 break
-            # The end of a traceback says what went wrong, the start of a message does.
+            # Keep the informative parts: the start of the message and the end of the traceback.
             line = self._json(record, message[:cut] + "...", traceback[-cut:], about)
         return line
 
@@ -171,7 +171,7 @@ class DaemonLog(logging.Handler):
             "logger": record.name,
             "message": printable(message),
         }
-        for name in FIELDS:  # Given as `extra` by whoever logs.
+        for name in FIELDS:  # Callers pass these in `extra`.
             if value := about.get(name):
                 plain[name] = printable(value) if isinstance(value, str) else value
         if traceback:
@@ -180,7 +180,7 @@ class DaemonLog(logging.Handler):
 
 
 def start(process: str) -> DaemonLog:
-    """Make `process` log to the standard error, from `info` up, until `adopt` says otherwise."""
+    """Log to stderr at level `info` under the name `process`, until `adopt` is called."""
     root = logging.getLogger()
     for handler in _installed():
         root.removeHandler(handler)
@@ -193,9 +193,9 @@ def start(process: str) -> DaemonLog:
 
 def adopt(settings: Mapping[str, str]) -> None:
     """
-    Log as `[log]` of the configuration says: `level`, `output`, `format`.
+    Apply the `[log]` settings: `level`, `output` and `format`.
 
-    An output that cannot be opened is said where the log went before, and it stays there.
+    If the new output cannot be opened, the error is logged to the old output, which stays in use.
     """
     level = LEVELS.get(settings["level"])
     if level is None:
@@ -208,7 +208,7 @@ def adopt(settings: Mapping[str, str]) -> None:
 
 
 def reopen() -> None:
-    """Open the log file anew, after somebody moved it."""
+    """Reopen the log file after rotation."""
     for handler in _installed():
         handler.reopen()
     if why := stale():
@@ -219,12 +219,12 @@ def reopen() -> None:
 
 
 def stale_file() -> str:
-    """Return the log whose new file cannot be opened, if that is so."""
+    """Return the path of the log file if it cannot be reopened, or "" otherwise."""
     return next((each.target for each in _installed() if each.stale), "")
 
 
 def stale() -> str:
-    """Return why the log's new file cannot be opened, while the old one is written on."""
+    """Return why the log file cannot be reopened, so that the old file is still used, or ""."""
     return next((each.stale for each in _installed() if each.stale), "")
 
 
@@ -235,7 +235,7 @@ def _installed() -> list[DaemonLog]:
 def _message(record: logging.LogRecord) -> str:
     try:
         return record.getMessage()
-    except (TypeError, ValueError):  # Words and values that do not fit together: our mistake.
+    except (TypeError, ValueError):  # A bug: the arguments do not match the format string.
         return f"{record.msg} {record.args!r}"
 
 

@@ -1,8 +1,10 @@
-"""The text of a scrape, over what all workers have counted.
+"""
+Renders the metrics of all workers in the Prometheus and OpenMetrics text formats.
 
-Apart from `metrics` because workers count and never show. Written out here: with a thousand
-backends a text has 30,000 lines, and prometheus-client takes 8 us for each of them. It knows the
-process's own metrics, though, and the tests read all of this by its parsers.
+This is separate from `metrics` because workers only count and never render. The text is generated
+here because a scrape with 1,000 backends has 30,000 lines, and prometheus-client takes 8 us per
+line. That library still collects the process metrics, and the tests check the output with its
+parsers.
 """
 
 from __future__ import annotations
@@ -20,10 +22,10 @@ from lb.telemetry.metric_names import FAMILIES, MetricType
 from lb.telemetry.metrics import BOUNDS, SUM, Labels, Reading, Values
 
 OPENMETRICS, PLAIN = "application/openmetrics-text", "text/plain"
-TEXTS_MAX: Final = 65_536  # Labels whose text is remembered from scrape to scrape.
+TEXTS_MAX: Final = 65_536  # label sets whose text is cached between scrapes
 _BOUND_TEXTS = (*map(str, BOUNDS), "+Inf")
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
-OF_PROCESS: Final = {  # What of a worker's process is shown, and how it is called.
+OF_PROCESS: Final = {  # the process metrics exported for each worker, and their names
     "process_cpu_seconds_total": "lb_worker_cpu_seconds_total",
     "process_resident_memory_bytes": "lb_worker_memory_bytes",
     "process_open_fds": "lb_worker_open_fds",
@@ -32,7 +34,7 @@ OF_PROCESS: Final = {  # What of a worker's process is shown, and how it is call
 
 
 class Shown(NamedTuple):
-    """One metric with its samples: labels as text, and a value."""
+    """A metric family ready for rendering. Each sample is (label text, value)."""
 
     name: str
     kind: str
@@ -44,10 +46,10 @@ def exposition(
     reading: Reading, extra: Iterable[Shown] = (), accept: str = ""
 ) -> tuple[bytes, str]:
     """
-    Return the text for a scrape and its content type, as the `Accept` header asks.
+    Return the body and content type for a scrape, negotiated from the `Accept` header.
 
-    `extra` are the controller's own metrics; see `family`. One that also comes from the
-    workers is joined to theirs, for a name may stand in the text only once.
+    `extra` holds the controller's own metrics (see `family`). A family that the workers also report
+    is merged with theirs, because each name may appear only once.
     """
     openmetrics = wants_openmetrics(accept)
     joined: dict[str, Shown] = {}
@@ -75,7 +77,7 @@ def exposition(
 
 
 def family(name: str, samples: Iterable[tuple[Mapping[str, str] | str, float]]) -> Shown:
-    """Return a counter or gauge of the table with these labels, or their text, and values."""
+    """Return a counter or gauge from `FAMILIES`. Each sample is (labels or label text, value)."""
     found = FAMILIES[name]
     made = [
         (labels if isinstance(labels, str) else label_text(tuple(labels.items())), value)
@@ -86,12 +88,12 @@ def family(name: str, samples: Iterable[tuple[Mapping[str, str] | str, float]]) 
 
 @lru_cache(maxsize=TEXTS_MAX)
 def label_text(labels: Labels) -> str:
-    """Return labels as they stand between the braces."""
+    """Return the sorted and escaped labels, as they appear between the braces."""
     return ",".join([f'{name}="{value.translate(_ESCAPES)}"' for name, value in sorted(labels)])
 
 
 def standard_metrics(version: str) -> Iterator[Shown]:
-    """Yield `lb_build_info` and the `process_*` metrics of the process that calls."""
+    """Yield `lb_build_info` and the `process_*` metrics of the calling process."""
     build = {"version": version, "python": platform.python_version()}
     yield family("lb_build_info", [(build, 1)])
     for name, (kind, meaning, value) in _of_process("self").items():
@@ -99,7 +101,7 @@ def standard_metrics(version: str) -> Iterator[Shown]:
 
 
 def worker_metrics(pids: Mapping[str, int]) -> Iterator[Shown]:
-    """Yield what workers take of the machine, by slot; one that has just ended is left out."""
+    """Yield each worker's resource usage. `pids` is keyed by slot; exited workers are omitted."""
     found = {slot: _of_process(pid) for slot, pid in pids.items()}
     for name, ours in OF_PROCESS.items():
         yield family(
@@ -120,10 +122,10 @@ def _of_process(pid: int | str) -> dict[str, tuple[str, str, float]]:
 def _opening(
     name: str, kind: str, meaning: str, known: Iterable[str], openmetrics: bool
 ) -> Iterator[str]:
-    """Yield the lines before a metric. OpenMetrics names a counter's family without `_total`."""
+    """Yield the HELP and TYPE lines. OpenMetrics names a counter's family without `_total`."""
     if openmetrics and kind == MetricType.COUNTER:
         family_name = name.removesuffix("_total")
-        if family_name in known:  # It has no two families of one name.
+        if family_name in known:  # Family names must be unique.
             kind = "unknown"
         else:
             name = family_name
@@ -154,7 +156,7 @@ def _of_series(name: str, series: Mapping[Labels, Values]) -> Iterator[str]:
 
 
 def wants_openmetrics(accept: str) -> bool:
-    """Read the `Accept` header; whoever asks for nothing that we have gets plain text."""
+    """Whether the `Accept` header prefers OpenMetrics. The default is the plain text format."""
     shares = {OPENMETRICS: 0.0, PLAIN: 0.0}
     for offer in accept.split(","):
         media, *parameters = (part.strip().lower() for part in offer.split(";"))

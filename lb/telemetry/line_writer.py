@@ -1,11 +1,12 @@
-"""Whole lines to a file, pipe, terminal or socket, without ever waiting for whoever reads.
+"""
+Writes whole lines to a file, pipe, terminal or socket without waiting for the reader.
 
-A regular file gets each batch in one appending write. A pipe, terminal or socket may block
-for as long as its reader likes, so a thread writes to it, from a bounded queue, in pieces
-that the kernel never mixes with those of another process. What cannot be written is counted and
-forgotten; the next batch tries anew, so that logging resumes when there is room again.
+A regular file gets each batch in one O_APPEND write. A pipe, terminal or socket can block
+indefinitely, so a thread writes to it from a bounded queue, in pieces of at most PIPE_BUF bytes
+that the kernel does not interleave with other processes' output. Lines that cannot be written are
+counted and dropped. The next batch tries again, so logging resumes once there is space.
 
-Descriptors that we inherited are never made non-blocking: that would reach everybody who
+Inherited descriptors are never made non-blocking, because that would affect every process that
 shares them.
 """
 
@@ -24,8 +25,8 @@ from time import monotonic
 
 from lb.linux import journal_reads
 
-QUEUE_PIECES_MAX = 1_024  # Of at most PIPE_BUF bytes: 4 MiB wait for a reader that stopped.
-CLOSE_SECONDS = 1.0  # How long a close waits for the thread to get rid of what is queued.
+QUEUE_PIECES_MAX = 1_024  # of up to PIPE_BUF bytes each, so 4 MiB for a stalled reader
+CLOSE_SECONDS = 1.0  # how long `close` waits for the thread to flush its queue
 AGAIN_SECONDS = 10.0
 FILE_MODE = 0o640
 OPENING = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOCTTY | os.O_NONBLOCK
@@ -35,46 +36,45 @@ INHERITED = {"stdout": 1, "stderr": 2}
 
 class LineWriter:
     """
-    Where lines go: `stdout`, `stderr` or a path. Each line ends with a newline of its own.
+    Writes newline-terminated lines to `stdout`, `stderr` or a path. It is not thread-safe.
 
-    `lost` counts the lines that could not be written, `problem` is the reason why the last
-    one was not, or empty. `stale` is why the path cannot be opened anew, while the file is written
-    that it once led to. Not to be shared between threads.
+    `lost` counts the dropped lines, and `problem` is the reason for the latest drop, or "". `stale`
+    is the reason why the path cannot be reopened, while the old file is still being written.
     """
 
     def __init__(self, target: str) -> None:
         self.target = target
         self._lost = 0
         self._problem = self.stale = ""
-        self._again_at = 0.0  # When a stale one tries the path again.
+        self._again_at = 0.0  # monotonic time of the next attempt to reopen
         self._descriptor: int | None = None
         self._writer: _Writer | None = None
-        self._torn = False  # The file ends in the middle of a line of ours.
+        self._torn = False  # A short write left a partial line at the end of the file.
         self._open()
 
     @property
     def lost(self) -> int:
-        """Return how many lines were lost so far."""
+        """The number of lines dropped so far."""
         return self._lost + (self._writer.lost if self._writer else 0)
 
     @property
     def problem(self) -> str:
-        """Return why the last line was lost, or nothing if it was not."""
+        """The reason why the last line was dropped, or "" if it was not."""
         return self._problem or (self._writer.problem if self._writer else "")
 
     @property
     def line_max(self) -> int | None:
-        """Return how long a line may be, its newline included; None: as long as it likes."""
+        """The maximum line length in bytes, including the newline, or None if unlimited."""
         return PIPE_BUF if self._writer else None
 
     @property
     def to_journal(self) -> bool:
-        """Tell whether systemd's journal reads it, and takes a priority from each line's start."""
+        """Whether the output is systemd's journal, which parses a priority prefix on each line."""
         inherited = INHERITED.get(self.target)
         return inherited is not None and journal_reads(inherited)
 
     def write(self, lines: Sequence[bytes]) -> None:
-        """Write these lines, or lose and count them."""
+        """Write the lines, or drop and count them."""
         if self._descriptor is None:
             self._open()
         elif self.stale and monotonic() >= self._again_at:
@@ -94,9 +94,9 @@ class LineWriter:
 
     def reopen(self) -> None:
         """
-        Open the path anew, after somebody moved the file; nothing for what we inherited.
+        Reopen the path after log rotation. This does nothing for stdout and stderr.
 
-        Where that fails the old file is written on, and the new one tried again now and then.
+        On failure the old file stays in use, and reopening is retried periodically.
         """
         if self.target in INHERITED:
             return
@@ -108,19 +108,19 @@ class LineWriter:
             self._again_at = monotonic() + AGAIN_SECONDS
 
     def close(self, wait: float = CLOSE_SECONDS) -> None:
-        """Let go of the target; what is queued gets `wait` seconds to be written."""
+        """Close the output, waiting up to `wait` seconds for queued lines to be written."""
         self._let_go(self._descriptor, self._writer, wait)
         self._descriptor = self._writer = None
 
     def _let_go(self, descriptor: int | None, writer: _Writer | None, wait: float) -> None:
         if writer is not None:
-            writer.end(wait)  # It closes the descriptor, when it is done with it.
+            writer.end(wait)  # The thread closes the descriptor when it finishes.
             self._lost += writer.lost
         elif descriptor is not None and self.target not in INHERITED:
             os.close(descriptor)
 
     def _open(self) -> bool:
-        """Begin with what is there now; where that fails all stays as it is, but for `_problem`."""
+        """Open the target. On failure, set `_problem`, change nothing else, and return False."""
         inherited = INHERITED.get(self.target)
         try:
             descriptor = _open_path(self.target) if inherited is None else inherited
@@ -134,8 +134,8 @@ class LineWriter:
         if stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(descriptor):
             self._writer = _Writer(descriptor, owned=inherited is None)
         elif inherited is not None and stat.S_ISREG(mode):
-            # `lb run > log`: once somebody cuts that file (copytruncate), a write at the old
-            # place would leave a hole as large as all that was there.
+            # With `lb run > log`, a write at the old offset after copytruncate would leave a hole
+            # as large as the old content.
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
             fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
         return True
@@ -151,8 +151,8 @@ class LineWriter:
             self._torn = False
             self._problem = ""
             return
-        # The disk is full. A second write would fail, or put the rest behind another
-        # worker's line; the rest is given up instead.
+        # The disk is full. A second write would either fail or land after another worker's line, so
+        # drop the rest.
         whole = _count_whole(lines, written - self._torn)
         self._torn = data[:written][-1:] != b"\n" if written else self._torn
         self._lose(len(lines) - whole, "the disk filled up during a write")
@@ -163,21 +163,21 @@ class LineWriter:
 
 
 class _Writer:
-    """A thread that writes pieces to one descriptor, one after the other."""
+    """A thread that writes queued pieces to one descriptor, in order."""
 
     def __init__(self, descriptor: int, *, owned: bool) -> None:
-        self.lost = 0  # Only the thread adds to it.
+        self.lost = 0  # Only the thread updates this.
         self.problem = ""
         self._descriptor = descriptor
         self._owned = owned
         self._queue: Queue[tuple[bytes, int]] = Queue(QUEUE_PIECES_MAX)
         self._ending = False
-        # A daemon, for it may hang in a write when the process wants to end.
+        # A daemon thread, because it may be blocked in a write when the process exits.
         self._thread = Thread(target=self._run, name="log writer", daemon=True)
         self._thread.start()
 
     def put(self, piece: bytes, count: int) -> bool:
-        """Queue a piece; False if too many wait already."""
+        """Queue a piece that holds `count` lines. Return False if the queue is full."""
         try:
             self._queue.put_nowait((piece, count))
         except Full:
@@ -185,9 +185,9 @@ class _Writer:
         return True
 
     def end(self, wait: float) -> None:
-        """End the thread after what is queued, but wait for it no longer than this."""
+        """Stop the thread once its queue is empty, waiting at most `wait` seconds."""
         self._ending = True
-        self.put(b"", 0)  # Wakes it; where there is no room it is awake.
+        self.put(b"", 0)  # Wake the thread. If the queue is full, it is already awake.
         self._thread.join(wait)
 
     def _run(self) -> None:
@@ -207,14 +207,14 @@ class _Writer:
         while piece:
             try:
                 piece = piece[os.write(self._descriptor, piece) :]
-            except BlockingIOError:  # Somebody else made it non-blocking.
+            except BlockingIOError:  # Another process made the descriptor non-blocking.
                 poll = select.poll()
                 poll.register(self._descriptor, select.POLLOUT)
                 poll.poll()
 
 
 def pack(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
-    """Yield as few pieces as hold these lines, no longer than PIPE_BUF, and their counts."""
+    """Pack lines into (piece, line count) pairs. Only an overlong line exceeds PIPE_BUF."""
     piece: list[bytes] = []
     size = 0
     for line in lines:
@@ -228,14 +228,14 @@ def pack(lines: Iterable[bytes]) -> Iterator[tuple[bytes, int]]:
 
 
 def _open_path(path: str) -> int:
-    """Open for appending. A FIFO without a reader is an error: waiting for one is for nobody."""
+    """Open for appending. A FIFO without a reader raises OSError instead of blocking."""
     descriptor = os.open(path, OPENING, FILE_MODE)
-    os.set_blocking(descriptor, True)  # We opened it: nobody shares it.
+    os.set_blocking(descriptor, True)  # This is safe, as no other process shares it.
     return descriptor
 
 
 def why_closed(path: str) -> str:
-    """Say why a log cannot be opened, and what to do; nothing if it can. Makes no file."""
+    """Return why a log file cannot be opened, with a hint, or "" if it can. Create no file."""
     folder = os.path.dirname(os.path.realpath(path))
     try:
         try:

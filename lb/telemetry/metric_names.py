@@ -1,8 +1,9 @@
-"""Every metric that Accord can show: its name, type, labels and meaning, in one table.
+"""
+The table of all metrics, with their names, types, labels and help texts.
 
-What is not in the table cannot be counted; what nobody has counted yet is absent from the
-exposition. Units are base units (seconds, bytes) and labels are bounded by the
-configuration: names of routes, upstreams and backends, never a path or a client.
+Only metrics in this table can be recorded, and a metric is not exported until it has a series.
+Units are base units (seconds, bytes). The configuration bounds label cardinality: values are names
+of routes, upstreams and backends, never a path or a client.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import NamedTuple
 
 
 class MetricType(StrEnum):
-    """How values of a metric are kept and added up."""
+    """The Prometheus metric type, which determines how values are stored and summed."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
@@ -21,8 +22,10 @@ class MetricType(StrEnum):
 
 class Family(NamedTuple):
     """
-    One metric. `scale` turns the whole number in shared memory into the unit shown:
-    seconds are kept in microseconds, everything else as it is.
+    A metric family.
+
+    `scale` converts the integer in shared memory to the exported unit. For example, durations are
+    stored in microseconds and exported in seconds.
     """
 
     kind: MetricType
@@ -33,7 +36,7 @@ class Family(NamedTuple):
 
 MICRO = 1e-6
 
-# Methods of RFC 9110 and PATCH; a client can make up any number of others.
+# The methods of RFC 9110, plus PATCH. Others share one label, since clients can invent any.
 METHODS: dict[bytes, str] = {
     name.encode(): name
     for name in ("GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")
@@ -42,7 +45,7 @@ OTHER_METHOD = "other"
 
 
 def method_label(method: bytes) -> str:
-    """Return the `method` label: `other` for what is not a standard method."""
+    """Return the value for the `method` label, which is `other` for a non-standard method."""
     return METHODS.get(method, OTHER_METHOD)
 
 
@@ -131,7 +134,7 @@ FAMILIES: dict[str, Family] = {
         "1 while the upstream is in panic mode: so few backends are healthy that health is "
         "ignored.",
     ),
-    # Kept answers.
+    # The cache.
     "lb_cache_requests_total": _counter(
         "route result",
         "Requests on routes with caching, by result: hit, collapsed (shared another request's "
@@ -183,7 +186,7 @@ FAMILIES: dict[str, Family] = {
     "lb_plugin_off": _gauge(
         "plugin", "Uses of a plugin that are disabled after repeated failures."
     ),
-    # The group.
+    # The cluster.
     "lb_cluster_role": _gauge(
         "role",
         "1 for this member's role: leader, follower, candidate, learner, forming, removed or "

@@ -1,22 +1,23 @@
-"""Counters in shared memory, and their merging.
+"""
+Metrics in shared memory: written by the workers, and aggregated by the controller.
 
-Each worker slot has one block of memory (a memfd that the supervisor makes and keeps). Its
-worker writes: `view[slot] += 1` is all that counting costs on the path of a request. The
-controller maps the same blocks, adds them up and shows them; neither ever waits for the
-other. One process at a time may write to a block; a successor takes over where it ended.
+Each worker slot has one block of memory, a memfd that the supervisor creates and keeps. The worker
+writes to it, so counting costs a request only `view[slot] += 1`. The controller maps the same
+blocks and sums them. Neither side waits for the other. A block has one writer at a time, and a
+replacement worker continues from its predecessor's values.
 
-A block is a header and then records, one a series, each holding its values and its name:
+A block is a header followed by one record per series, in 64-bit words:
 
-    word 0              mark 16 bits, state 8, number of values 16, size of the record 24
-    word 1              crc32 32 bits, length of the text 16
-    values              one word for a counter or gauge, `HISTOGRAM_SLOTS` for a histogram
-    text                name, label, value, label, value: UTF-8, a zero byte between two
+    word 0    marker (16 bits), state (8), number of values (16), record size (24)
+    word 1    CRC-32 (32 bits), text length (16)
+    values    one word for a counter or gauge, `HISTOGRAM_SLOTS` for a histogram
+    text      name, label, value, label, value: UTF-8, separated by NUL bytes
 
-The header's `EDITS` word is odd while the directory changes, and different afterwards: a
-reader copies the block and copies again if the word moved meanwhile. Every field that it
-reads is checked against the copy's bounds, so garbage shows as missing series and no more.
+The header's `EDITS` word is a seqlock: it is odd while records are added or removed, and has a new
+value afterwards. A reader copies the block, and retries if the word changed meanwhile. Every field
+is checked against the bounds of the copy, so corruption results only in missing series.
 
-Not here: the text of a scrape, which is `exposition`'s; exemplars, summaries.
+`exposition` renders the scrape text. Exemplars and summaries are not supported.
 """
 
 from __future__ import annotations
@@ -37,47 +38,48 @@ from lb.telemetry.metric_names import FAMILIES, MICRO, MetricType
 if TYPE_CHECKING:
     from lb.telemetry.tally import Tally
 
-# Not a tuple of so many: compiled, that would be taken apart and put together for each search.
+# Histogram bucket bounds, in seconds. This is not typed as a fixed-length tuple, which mypyc would
+# unbox and box again for each search.
 BOUNDS: Sequence[float] = (
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0,
 )  # fmt: skip
-SUM = len(BOUNDS) + 1  # After the buckets, of which the last has no bound: the sum in us.
+SUM = len(BOUNDS) + 1  # index of the sum (in microseconds), after the +Inf bucket
 HISTOGRAM_SLOTS = SUM + 1
 
 SLOTS_MAX = 262_144
-MEMORY_BYTES = 32 * 1024 * 1024  # Sparse: a page costs nothing until something is in it.
-TEXT_BYTES_MAX = 2_048  # Of one series' name and labels.
-GONE_SECONDS = 600.0  # What left keeps its series so long at most, then they are reused.
-SWEPT_MAX = 512  # At a time: the worker has requests waiting.
+MEMORY_BYTES = 32 * 1024 * 1024  # sparse, so untouched pages cost nothing
+TEXT_BYTES_MAX = 2_048  # for one series' name and labels
+GONE_SECONDS = 600.0  # maximum time to keep a removed object's series before reuse
+SWEPT_MAX = 512  # per sweep, so that requests are not delayed
 COPY_TRIES_MAX = 5
 
 FORMAT = 1
 MAGIC = int.from_bytes(b"LBMETR\0" + bytes([FORMAT]), "little")
 MAGIC_AT, EDITS, END, HEADER_WORDS = 0, 1, 2, 8
 RECORD_HEAD = 2
-RECORD_STEP = 4  # Records are this many words or a multiple: few sizes, so a hole fits again.
+RECORD_STEP = 4  # Record sizes are multiples of this many words, so holes are easy to reuse.
 MARK = 0x4C42
 LIVE, FREE = 1, 2
 LOW_63 = (1 << 62) - 1
 
 DROPPED = "lb_metrics_dropped_total"
-# Where counts go that found no room; nobody sees it but through `DROPPED`.
+# Receives the histogram and gauge writes that found no space. Only `DROPPED` exposes them.
 OVERFLOW = "lb_metrics_overflow"
 OVERFLOW_SLOTS = HISTOGRAM_SLOTS + 1
 
 Labels = tuple[tuple[str, str], ...]
-# What comes and goes with the config: a label and its value; of a backend its upstream's name, too.
+# Identifies a configured object: (label, value), or ("backend", upstream, backend).
 Name = tuple[str, ...]
 NAMED = frozenset({"listener", "route", "upstream", "plugin"})
-# Plain tuples of numbers and texts, where there are tens of thousands: the garbage collector
-# forgets them after one look, and every other kind of object it goes through again and again.
+# Plain tuples, because there are tens of thousands. The garbage collector untracks a tuple of
+# numbers and strings after one pass, but traverses other objects on every collection.
 Values = tuple[int, ...]
-Place = tuple[str, Labels, int, int]  # A `Series`.
+Place = tuple[str, Labels, int, int]  # the fields of a `Series`
 Memory = int | mmap.mmap
 
 
 class Series(NamedTuple):
-    """One series in one block: where its values begin, and how many there are."""
+    """A series in one block: the word index of its first value, and the number of values."""
 
     name: str
     labels: Labels
@@ -86,38 +88,37 @@ class Series(NamedTuple):
 
 
 def create_memory() -> int:
-    """Make the block of one worker slot; returns the descriptor, which the caller owns."""
+    """Create the block for one worker slot. The caller owns the returned file descriptor."""
     descriptor = memory_file("lb-metrics")
     os.ftruncate(descriptor, MEMORY_BYTES)
-    # Or somebody might shorten it under a reader, which would die of SIGBUS.
+    # Truncating the file under a reader would kill the reader with SIGBUS.
     seal(descriptor)
     return descriptor
 
 
 class Meters:
     """
-    A worker's side of its block: gives out slots, and keeps the directory.
+    The worker's side of a block: allocates slots and maintains the records.
 
-    Ask for a slot once and keep it: `counter`, `gauge` and `histogram` cost a few
-    microseconds, `view[slot] += 1` next to nothing. Where there is no room left they give
-    out a slot whose counts appear as `lb_metrics_dropped_total`; callers need not know.
-    The values are signed, so that a miscounted gauge shows as a negative number and never
-    raises in the middle of a request.
+    Look up a slot once and keep it: `counter`, `gauge` and `histogram` cost a few microseconds,
+    while `view[slot] += 1` is almost free. If the block is full they return a slot that counts
+    towards `lb_metrics_dropped_total`, so callers need no check. Values are signed, so a miscounted
+    gauge goes negative instead of raising in the middle of a request.
 
-    A descriptor is mapped and stays the caller's to close. Taking over a predecessor's block
-    keeps its counts and sets its gauges to zero.
+    If `memory` is a file descriptor, the caller still has to close it. Taking over a predecessor's
+    block keeps its counters and zeroes its gauges.
     """
 
     def __init__(self, memory: Memory) -> None:
         self._memory = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self.view = memoryview(self._memory).cast("q")
-        self.risen: list[Tally[Any]] = []  # since the last `show`; at most all that there are
+        self.risen: list[Tally[Any]] = []  # tallies with counts since the last `show`, each once
         self._bases: dict[tuple[str, Labels], int] = {}
         self._slots_used = 0
-        self._holes: dict[int, list[int]] = {}  # Size in words -> records free for reuse.
+        self._holes: dict[int, list[int]] = {}  # reusable records, by size in words
         self._by_names: dict[tuple[Name, ...], list[Series]] = {}
         self._present: set[Name] | None = None
-        self._gone: dict[tuple[Name, ...], float] = {}  # Since when one of the names is.
+        self._gone: dict[tuple[Name, ...], float] = {}  # when one of the names was removed
         self._take_over()
         overflow = self._base(OVERFLOW, (), OVERFLOW_SLOTS)
         self._lost_histogram = overflow
@@ -129,7 +130,7 @@ class Meters:
         return self._base(name, _check(name, MetricType.COUNTER, labels), 1)
 
     def gauge(self, name: str, **labels: str) -> int:
-        """Return the slot of a gauge: `view[slot] = n`. Seconds are kept in microseconds."""
+        """Return the slot of a gauge: `view[slot] = n`. Durations are stored in microseconds."""
         return self._base(name, _check(name, MetricType.GAUGE, labels), 1)
 
     def histogram(self, name: str, **labels: str) -> int:
@@ -140,23 +141,24 @@ class Meters:
         return self._base(name, _check(name, MetricType.HISTOGRAM, labels), HISTOGRAM_SLOTS)
 
     def observe(self, base: int, seconds: float) -> None:
-        """Count one observation. For where a call does not hurt; else write it out."""
+        """Record one observation. Hot paths should inline this instead."""
         self.view[base + bisect_left(BOUNDS, seconds)] += 1
         self.view[base + SUM] += int(seconds * 1e6)
 
     def show(self) -> None:
-        """Take in what is counted for each request: at a tick, and at the end."""
+        """Flush the tallies to shared memory. Call this on each tick and before exiting."""
         for tally in self.risen:
             tally.show()
         self.risen.clear()
 
     def keep(self, present: set[Name], now: float) -> None:
         """
-        Say what exists now; see `Name`.
+        Declare which configured objects exist (see `Name`). `now` is on the clock that `sweep`
+        uses.
 
-        The series of all else are given up some time later, and whoever still holds one of their
-        slots would then count for somebody else: what has left but still works on requests
-        belongs in the set too.
+        The series of all other objects are freed later, after which a retained slot would count for
+        a different series. So `present` must include removed objects that still have requests in
+        flight.
         """
         if present != self._present:
             self._present = present
@@ -168,13 +170,13 @@ class Meters:
 
     def sweep(self, now: float) -> bool:
         """
-        Give up the series of what left long ago; return whether to go on soon.
+        Free the series of objects removed `GONE_SECONDS` ago. Return whether to call again soon.
 
-        And of what left lately, where that is more than all that there is: who takes the counts
-        away has seen them by then, or has far too much to look at.
+        Series are freed sooner if removed ones outnumber live ones. By then a scraper has either
+        seen them or has far too many series to process.
         """
         gone = sum(len(self._by_names[names]) for names in self._gone)
-        # The oldest stand first: `keep` only adds at the end.
+        # The oldest come first, because `keep` only appends.
         for names, left in tuple(islice(self._gone.items(), SWEPT_MAX)):
             if now - left < GONE_SECONDS and 2 * gone <= len(self._bases):
                 return False
@@ -183,7 +185,7 @@ class Meters:
         return bool(self._gone)
 
     def close(self) -> None:
-        """Let go of the memory, and of the descriptor that a mapping has; nobody may count now."""
+        """Unmap the memory, which closes the mapping's descriptor. No slot may be used after."""
         self.view.release()
         self._memory.close()
 
@@ -194,7 +196,7 @@ class Meters:
 
     def _base(self, name: str, labels: Labels, slots: int) -> int:
         names = _names_in(labels)
-        self._gone.pop(names, None)  # It may be back, and `keep` has not heard of it.
+        self._gone.pop(names, None)  # It may have been re-added since the last `keep`.
         base = self._bases.get((name, labels))
         if base is not None:
             return base
@@ -205,25 +207,26 @@ class Meters:
         while (at := self._find_room(size, slots)) is None:
             if not self._gone:
                 return self._lost_slots(name)
-            self._give_up(next(iter(self._gone)))  # What is there now goes first.
+            self._give_up(next(iter(self._gone)))  # Live series take priority.
         self._write_record(at, size, slots, text)
         entry = Series(name, labels, at + RECORD_HEAD, slots)
         self._remember(entry)
         return entry.base
 
     def _lost_slots(self, name: str) -> int:
-        """Return where counts go that found no room: they add up to `DROPPED`."""
+        """Return the fallback slot for a series that does not fit. It counts towards `DROPPED`."""
         match FAMILIES[name].kind:
             case MetricType.COUNTER:
                 return self._lost
             case MetricType.HISTOGRAM:
                 return self._lost_histogram
             case MetricType.GAUGE:
-                self.view[self._lost] += 1  # What it is set to says nothing about how often.
+                # A gauge's value is not a count, so count the drop here.
+                self.view[self._lost] += 1
                 return self._lost_gauge
 
     def _find_room(self, size: int, slots: int) -> int | None:
-        """Return where a record of `size` words may lie: the first hole that is not too big."""
+        """Return a word index for a record of `size` words, reusing a hole if possible, or None."""
         if self._slots_used + slots > SLOTS_MAX:
             return None
         for hole_size in range(size, 2 * size + 1, RECORD_STEP):
@@ -236,7 +239,7 @@ class Meters:
     def _write_record(self, at: int, size: int, slots: int, text: bytes) -> None:
         view = self.view
         if at < view[END]:
-            size = _unpack_head(view[at]).size  # A hole keeps its size, or the walk loses its way.
+            size = _unpack_head(view[at]).size  # Keep the hole's size, which `_walk` depends on.
         text_at = (at + RECORD_HEAD + slots) * 8
         view[EDITS] += 1
         for slot in range(at + RECORD_HEAD, at + RECORD_HEAD + slots):
@@ -265,9 +268,9 @@ class Meters:
         self._holes.setdefault(head.size, []).append(at)
 
     def _take_over(self) -> None:
-        """Read back what a predecessor left; start anew where nobody or somebody else was."""
+        """Load a predecessor's records, or initialise a new or unrecognised block."""
         view = self.view
-        view[EDITS] = ((view[EDITS] | 1) & LOW_63) + 2  # Odd, and unlike any that a reader saw.
+        view[EDITS] = ((view[EDITS] | 1) & LOW_63) + 2  # odd, and new to every reader
         if view[MAGIC_AT] != MAGIC or not HEADER_WORDS <= view[END] <= len(view):
             view[END] = HEADER_WORDS
             view[MAGIC_AT] = MAGIC
@@ -282,12 +285,12 @@ class Meters:
                 view[at] = _pack_head(FREE, 0, size)
                 self._holes.setdefault(size, []).append(at)
             end = at + size
-        view[END] = end  # Past it nothing can be told apart any more.
+        view[END] = end  # Nothing after this point can be parsed.
         view[EDITS] += 1
 
 
 class Histogram(NamedTuple):
-    """How many observations fell into each bucket (not cumulated), and their sum."""
+    """The observations per bucket (not cumulative), and their sum in seconds."""
 
     buckets: tuple[int, ...]
     seconds: float
@@ -297,7 +300,7 @@ class Histogram(NamedTuple):
         return sum(self.buckets)
 
     def minus(self, earlier: Histogram) -> Histogram:
-        """Return what was observed since `earlier`."""
+        """Return the observations made since `earlier`."""
         pairs = zip(self.buckets, earlier.buckets, strict=True)
         return Histogram(
             tuple(max(0, now - before) for now, before in pairs),
@@ -306,10 +309,10 @@ class Histogram(NamedTuple):
 
     def quantile(self, share: float) -> float | None:
         """
-        Return the seconds that `share` of the observations took at most; None without any.
+        Estimate the `share` quantile (0 to 1) in seconds, or return None without observations.
 
-        Within a bucket they are taken to be spread evenly. What is over the last bound
-        counts as the last bound: more is not known.
+        The estimate is interpolated linearly within a bucket. A quantile in the +Inf bucket is
+        reported as the highest finite bound.
         """
         rank = share * self.observations
         if not self.observations:
@@ -327,13 +330,14 @@ NO_OBSERVATIONS = Histogram((0,) * SUM, 0.0)
 
 class Reading:
     """
-    What all workers have counted, added up at one moment: the last `refresh`, or the beginning.
+    A snapshot of all workers' metrics, summed at construction or at the last `refresh`.
 
-    `former` are the memories of a program before ours, where nobody takes out what has gone: it
-    is shown as long as a worker counts it, or `exists` has its names.
+    `former` holds the blocks from before an upgrade, from which no worker removes obsolete series.
+    Such a series is included only while a current worker also has it, or `exists` returns its
+    names.
 
-    Labels that a question leaves out are added up over; the first such question of a
-    reading sorts all series of that name, the following are one look-up.
+    A query sums over the labels that it omits. The first query for a name and set of labels groups
+    all series of that name; later ones are a single lookup.
     """
 
     def __init__(
@@ -354,7 +358,7 @@ class Reading:
             self.refresh()
 
     def refresh(self) -> Reading:
-        """Look again. Returns itself."""
+        """Read the blocks again, and return self."""
         sums: dict[str, dict[Labels, Values]] = {DROPPED: {(): (0,)}}
         for block in self._blocks:
             for name, labels, values in block.read():
@@ -372,7 +376,7 @@ class Reading:
         return self
 
     def anew(self) -> Reading:
-        """Return a second picture of the same memories, taken now: this one stays as it is."""
+        """Return a new snapshot of the same blocks, leaving this one unchanged."""
         made = Reading((), exists=self._exists, look=False)
         made._blocks, made._former = list(self._blocks), list(self._former)
         return made.refresh()
@@ -396,7 +400,7 @@ class Reading:
             nested = {}
             for (inner, *outer), value in self.by(name, label, *labels).items():
                 nested.setdefault(tuple(outer), {})[inner] = value
-            self._nested[key] = nested  # Whole: several threads may ask the same reading.
+            self._nested[key] = nested  # Publish only when complete: threads share a reading.
         return nested.get(tuple(labels.values()), {})
 
     def histogram(self, name: str, **labels: str) -> Histogram:
@@ -411,7 +415,7 @@ class Reading:
         return self._sums.get(name, {})
 
     def close(self) -> None:
-        """Let go of the memory; the last picture stays."""
+        """Unmap the blocks. The last snapshot remains usable."""
         for block in (*self._blocks, *self._former):
             block.close()
         self._blocks.clear()
@@ -429,7 +433,7 @@ class Reading:
                 key = tuple(lookup.get(label, "") for label in labels)
                 before = groups.get(key)
                 groups[key] = values if before is None else tuple(map(add, before, values))
-            self._groups[name, labels] = groups  # Whole, as above.
+            self._groups[name, labels] = groups  # Publish only when complete, as above.
         return groups
 
 
@@ -443,7 +447,7 @@ def _add(sums: dict[str, dict[Labels, Values]], name: str, labels: Labels, more:
 
 
 class _Block:
-    """One worker's memory as the reader sees it. Trusts nothing in it."""
+    """A reader's view of one worker's block. It validates everything that it reads."""
 
     def __init__(self, memory: Memory) -> None:
         self._memory: mmap.mmap | None
@@ -453,8 +457,8 @@ class _Block:
             self._memory = mmap.mmap(memory, 0, prot=mmap.PROT_READ)
         else:
             self._memory = None
-        # And the value of `EDITS` that they are of: at first one that no block can have. Always
-        # replaced together, since several threads may read.
+        # The parsed records and the `EDITS` value they belong to, initially an impossible one. They
+        # are replaced as a pair, because several threads may read.
         self._entries: tuple[list[Place], int] = ([], -1)
 
     def read(self) -> Iterator[tuple[str, Labels, Values]]:
@@ -482,7 +486,7 @@ class _Block:
 
 
 def _copy(memory: mmap.mmap) -> tuple[bytes, int | None]:
-    """Return header and records as they were at one moment, and `EDITS`; None: it kept moving."""
+    """Return a copy of the block and its `EDITS` value, which is None if every copy was torn."""
     raw = b""
     for _ in range(COPY_TRIES_MAX):
         before, end = (int.from_bytes(memory[at * 8 : at * 8 + 8], "little") for at in (EDITS, END))
@@ -516,7 +520,7 @@ def _record_size(slots: int, text: bytes) -> int:
 def _walk(
     raw: mmap.mmap | bytes, words: memoryview, end: int
 ) -> Iterator[tuple[int, Series | None]]:
-    """Yield where each record lies, and what it holds; None for a hole or what we cannot use."""
+    """Yield each record's word index and series, with None for a hole or an unusable record."""
     at = HEADER_WORDS
     while at + RECORD_HEAD <= end:
         head = _unpack_head(words[at])
@@ -541,7 +545,7 @@ def _read_record(raw: mmap.mmap | bytes, words: memoryview, at: int, head: _Head
     elif name in FAMILIES and FAMILIES[name].labels == tuple(label for label, _ in labels):
         slots_due = HISTOGRAM_SLOTS if FAMILIES[name].kind is MetricType.HISTOGRAM else 1
     else:
-        return None  # Of another version of Accord.
+        return None  # It was written by another version of Accord.
     return Series(name, labels, at + RECORD_HEAD, head.slots) if head.slots == slots_due else None
 
 
@@ -555,7 +559,7 @@ def _encode(name: str, labels: Labels) -> bytes:
 
 
 def _check(name: str, kind: MetricType, labels: dict[str, str]) -> Labels:
-    """Return the labels in the table's order; asking for what is not in it is our mistake."""
+    """Return the labels in the order of `FAMILIES`. Raise OurError for an undeclared metric."""
     found = FAMILIES.get(name)
     if found is None or found.kind is not kind or len(found.labels) != len(labels):
         raise OurError(
@@ -568,13 +572,13 @@ def _check(name: str, kind: MetricType, labels: dict[str, str]) -> Labels:
 
 
 def _names_in(labels: Labels) -> tuple[Name, ...]:
-    """Return whose a series is: it goes with the first of them that does."""
-    # Its upstream's name is before it. What no backend had a part in is the upstream's.
+    """Return the objects that own a series. It is removed when any of them is removed."""
+    # The upstream label precedes the backend. With an empty backend, the upstream is the owner.
     if len(labels) > 1 and labels[1][0] == "backend" and labels[1][1]:
         return (("backend", labels[0][1], labels[1][1]),)
     return tuple([pair for pair in labels if pair[1] and pair[0] in NAMED])
 
 
 def scaled(value: int, scale: float) -> float:
-    """Return a stored whole number in its unit; whole where it is one."""
+    """Convert a stored integer to its unit. It stays an integer if `scale` is 1."""
     return value if scale == 1.0 else value * scale

@@ -1,8 +1,8 @@
 """
-The access log's JSON lines of ordinary requests: written for each request, so written out.
+The fast path for JSON access log lines, hand-optimised because it runs for every request.
 
-Pieces that many lines share are laid out once. Numbers go by tables, and times as whole
-microseconds: formatting a float costs as much as ten other fields.
+Fragments that many lines share are serialised once. Numbers come from lookup tables, and times are
+handled as integer microseconds, because formatting a float costs as much as ten other fields.
 """
 
 from __future__ import annotations
@@ -18,18 +18,20 @@ from lb.telemetry.record import Record
 VERSIONS: Final = (b"HTTP/1.0", b"HTTP/1.1", b"HTTP/2")
 _PROTOS: Final = [b'","proto":"%b","status":' % version for version in VERSIONS]
 HIDDEN: Final = b"***"
-FRAGMENTS_MAX: Final = 16_384  # Remembered pieces of lines: clients, and names in the config.
+FRAGMENTS_MAX: Final = 16_384  # cached fragments of each kind: clients, and names from the config
 _THOUSAND: Final = [b"%03d" % number for number in range(1000)]
 _UNITS: Final = [b"%d." % number for number in range(1000)]
-# What JSON takes as it is: printable ASCII, but for `"` and `\`.
+# Bytes that JSON does not escape: printable ASCII except `"` and `\`.
 PLAIN: Final = bytes({*range(0x20, 0x7F)} - {*b'"\\'})
 
-# Route, upstream, backend, who was tried, where, how that ended; reused, end, what a cache did.
+# Route, upstream, backend; the attempt's backend, endpoint and outcome; reused, outcome, cache.
 _Names = tuple[str, str, str, str, str, str, bool, str, str]
 
 
 class Place:
-    """Where requests went and how they ended, laid out: what stands around the one try's time."""
+    """
+    The serialised routing and outcome fields that come before and after the attempt's duration.
+    """
 
     __slots__ = (
         "after", "before", "cache", "end", "endpoint", "reused", "route", "tried", "tried_end",
@@ -53,7 +55,7 @@ class Place:
 
 
 class QuickLines:
-    """Lays out records of one try at most, in which nothing that a client sent needs an escape."""
+    """Formats records that have at most one attempt and no client data that needs escaping."""
 
     __slots__ = ("_clients", "_hides_query", "_last", "_listeners", "_node", "_places", "_worker")
 
@@ -64,10 +66,10 @@ class QuickLines:
         self._listeners: dict[str, bytes] = {}
         self._clients: dict[str, bytes] = {}
         self._places: dict[_Names, Place] = {}
-        self._last: dict[str, Place] = {}  # by backend: most requests to it end as the last did
+        self._last: dict[str, Place] = {}  # by backend; most requests end like the previous one
 
     def lines(self, records: Sequence[Record]) -> list[bytes]:
-        """Return a line for each record, b"" for those that need more care."""
+        """Return a line for each record, or b"" for a record that needs the slow path."""
         if needs_escapes(records):
             return [b""] * len(records)
         for remembered in (self._listeners, self._clients, self._places, self._last):
@@ -79,7 +81,7 @@ class QuickLines:
         if len(record.tries) != 1 or record.plugin:
             if record.plugin or record.tries:
                 return b""
-            tried, tried_seconds, tried_end, endpoint = "", -1.0, "", ""  # It was answered here.
+            tried, tried_seconds, tried_end, endpoint = "", -1.0, "", ""  # a local response
         else:
             tried, tried_seconds, tried_end, endpoint = record.tries[0]
         second = int(record.ended)
@@ -138,7 +140,7 @@ class QuickLines:
 
 
 def needs_escapes(records: Sequence[Record]) -> bool:
-    """Tell whether anything that a client sent is more than plain text: asked for all at once."""
+    """Whether any client-supplied field in the whole batch needs escaping."""
     sent: list[bytes] = []
     for record in records:
         sent += (record.request_id, record.method, record.host, record.target)
@@ -146,7 +148,7 @@ def needs_escapes(records: Sequence[Record]) -> bool:
 
 
 class Second:
-    """The last second that was written out: most records are of the same."""
+    """A cache of the last formatted second, which most records share."""
 
     __slots__ = ("number", "text")
 
@@ -159,7 +161,7 @@ _LAST: Final = Second()
 
 
 def iso_second(second: int) -> bytes:
-    """Return a time in UTC up to its milliseconds, which are to follow."""
+    """Format Unix time as ISO 8601 in UTC, up to and including the decimal point."""
     if second != _LAST.number:
         _LAST.text = time.strftime("%Y-%m-%dT%H:%M:%S.", time.gmtime(second)).encode()
         _LAST.number = second
@@ -167,7 +169,7 @@ def iso_second(second: int) -> bytes:
 
 
 def millis(seconds: float | None) -> bytes:
-    """Return milliseconds with three digits after the point, as JSON has them."""
+    """Format seconds as JSON milliseconds with three decimals, or `null` for None."""
     if seconds is None:
         return b"null"
     micros = int(seconds * 1e6 + 0.5)

@@ -1,4 +1,4 @@
-"""What is known of a request once it has ended: for the access log, and for who asks later."""
+"""The record of a completed request, for the access log and for later queries."""
 
 from __future__ import annotations
 
@@ -102,42 +102,42 @@ CACHE_DESCRIPTIONS: Final = {
 
 
 class Record:
-    """One request. An exchange is its own record: to log it costs the data path one `append`."""
+    """One request. An exchange is its own record, so logging costs the data path one `append`."""
 
     __slots__ = RECORD_FIELDS
 
-    ended: float  # seconds since 1970
-    seconds: float  # that it took
-    end: str  # how it ended, in the access log's words
-    # What was asked, and by whom.
+    ended: float  # Unix time, in seconds
+    seconds: float  # duration
+    end: str  # the access log's `outcome`
+    # The request and its client.
     request_id: bytes
     client_address: str
     scheme: bytes  # http or https
     method: bytes
     host: bytes
     target: bytes
-    minor: int  # the protocol's place in VERSIONS
-    octets: bytes  # the client's head, or nothing
+    minor: int  # the HTTP version, as an index into VERSIONS
+    octets: bytes  # the raw request line and headers, or b""
     bytes_in: int
-    # Where it went.
+    # Routing.
     listener_name: str
     route_name: str
     upstream_name: str
     backend_key: str
-    # Backend, seconds, end; and its endpoint, where that is not the backend's name.
+    # For each attempt: backend, seconds, outcome, and endpoint if it differs from the backend.
     tries: list[tuple[str, float, str, str]]
-    reused: bool  # the connection was there already
+    reused: bool  # whether an existing backend connection was used
     connect_s: float | None
     first_byte_s: float | None
-    # What was answered.
+    # The response.
     status: int
-    plugin: str  # that answered
-    cache: str  # what it did, "" where the route has none
+    plugin: str  # the plugin that produced the response, if any
+    cache: str  # the cache status, or "" if the route has no cache
     bytes_out: int
-    body_out: int  # of that, the body itself
+    body_out: int  # the body's part of `bytes_out`
 
     def copy(self) -> Record:
-        """Return a record that may be changed."""
+        """Return a shallow copy that the caller may modify."""
         record = Record()
         for name in RECORD_FIELDS:
             setattr(record, name, getattr(self, name))

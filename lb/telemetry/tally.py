@@ -1,7 +1,7 @@
 """
-What each request adds to counters: in plain numbers, until a tick takes them to shared memory.
+Per-request counts, accumulated in plain integers and flushed to shared memory on each tick.
 
-An addition there costs ten of these, and whoever reads it does so a few times a second at most.
+An increment in shared memory costs ten times as much, and it is read only a few times per second.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ if TYPE_CHECKING:
     from lb.telemetry.metrics import Meters
 
 _NO_TIMES: Final = [0] * SUM
-_EDGES: Final = [-inf, *BOUNDS, inf]  # of the buckets
+_EDGES: Final = [-inf, *BOUNDS, inf]  # bucket boundaries
 
 K = TypeVar("K", bound=Hashable)
 
 
 class Slots(dict[K, int], Generic[K]):
     """
-    Places of counters that differ by one label, found or made when first needed.
+    Maps a label value to its counter's slot, creating the counter on first use.
 
-    Those `at_once` count from 0 on, so that a first burst shows as a rise and not as a beginning.
+    The counters in `at_once` are created immediately, at 0, so that their first burst appears as an
+    increase and not as the start of a series.
     """
 
     __slots__ = ("_make",)
@@ -43,9 +44,9 @@ class Slots(dict[K, int], Generic[K]):
 
 class Tally(Generic[K]):
     """
-    Answers since the last tick: how many of each kind, and how long they took.
+    The responses since the last tick: counts by kind, and a histogram of durations.
 
-    Most are as the one before: of its kind, and within the same two bounds.
+    It is optimised for the common case of the same kind and bucket as the previous response.
     """
 
     __slots__ = (
@@ -54,21 +55,21 @@ class Tally(Generic[K]):
     )  # fmt: skip
 
     def __init__(self, meters: Meters, slots: Slots[K], seconds: int) -> None:
-        """`slots` has the counters by kind, `seconds` is the base of a histogram."""
+        """`slots` has the counter for each kind, and `seconds` is the histogram's base slot."""
         self.slots = slots
         self.view = meters.view
         self._seconds = seconds
         self._risen: list[Tally[Any]] = meters.risen
-        self._kinds: dict[K, int] = {}  # without the present one
+        self._kinds: dict[K, int] = {}  # excludes the current run
         self._kind: K | None = None
-        self._count = 0  # of that kind, in a row
+        self._count = 0  # length of the current run of `_kind`
         self._times = _NO_TIMES.copy()
-        self._bucket = 0  # of the last answer: over `_shortest`, up to `_longest`
+        self._bucket = 0  # the last bucket used, which covers (`_shortest`, `_longest`]
         self._shortest = self._longest = 0.0
         self._sum = 0.0
 
     def add(self, kind: K, seconds: float) -> None:
-        """Count one answer."""
+        """Count one response."""
         if not self._count or kind != self._kind:
             self._turn_to(kind)
         self._count += 1
@@ -95,7 +96,7 @@ class Tally(Generic[K]):
         self._bucket, self._shortest, self._longest = at, _EDGES[at], _EDGES[at + 1]
 
     def show(self) -> None:
-        """Take what was counted to where others see it."""
+        """Add the counts to shared memory, and reset them."""
         self._put_away()
         view, base = self.view, self._seconds
         for kind, count in self._kinds.items():

@@ -1,1 +1,1 @@
-"""What bodies pass through on their way: held for another try, on disk, or moved by the kernel."""
+"""Request and response bodies in transit: buffering, replay for retries, splicing and tunnels."""

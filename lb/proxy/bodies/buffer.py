@@ -1,9 +1,9 @@
 """
-What slow clients are spared their backends: `upstream.buffer`.
+Request and response buffering (`upstream.buffer`), which shields backends from slow clients.
 
-A request goes to a backend once its body is whole, or once there is no room for more of it. A
-response is read as fast as its backend sends it, and its client has it at its own pace: no octet
-waits that the client would take now.
+A request is sent to a backend once its body is complete or the buffer is full. A response is read
+as fast as the backend sends it and delivered at the client's pace; bytes that the client can accept
+now are never delayed. Compare nginx's proxy_request_buffering and proxy_buffering.
 """
 
 from __future__ import annotations
@@ -32,7 +32,12 @@ if TYPE_CHECKING:
 def buffered(
     exchange: RunningExchange, body: RequestBody, head: RequestHead, limits: Buffer
 ) -> RequestBody:
-    """Return the body as it is to be sent on; one with trailers has to be in chunks."""
+    """
+    Return a buffered replacement for `body`, or `body` itself if buffering does not apply.
+
+    Complete bodies, upgrades and streaming gRPC calls are not buffered. Neither is a body with
+    trailers, which has to stay chunked.
+    """
     passes = (
         body.whole or exchange.upgrade or head.fields.trailer or grpc.converses(head.fields.block)
     )
@@ -41,7 +46,7 @@ def buffered(
     store = open_store(exchange, limits, limits.request, exchange.buffer_moved, kept=True)
     held = BufferedBody(exchange, head, store)
     held.add(body.begin(), whole=False)
-    body.forget()  # What came early took room of the worker's.
+    body.forget()  # Return the early bytes to the worker's memory budget.
     return held
 
 
@@ -53,7 +58,7 @@ def open_store(
     *,
     kept: bool,
 ) -> BufferStore:
-    """Return room for one body."""
+    """Return a store for one body. `go_on` is called whenever a disk operation completes."""
 
     def lost() -> None:
         detail = "cannot read the buffered data (upstream.buffer) back from disk"
@@ -63,7 +68,7 @@ def open_store(
 
 
 class BufferedBody(RequestBody):
-    """A request's body that is held until it is whole, or there is no room for more of it."""
+    """A request body that is buffered until it is complete or the buffer is full."""
 
     __slots__ = ("_exchange", "_store")
 
@@ -76,7 +81,7 @@ class BufferedBody(RequestBody):
         self._store = store
 
     def add(self, payload: Octets, *, whole: bool) -> None:
-        """Take more of it; `whole`: that is the last."""
+        """Append body bytes. `whole` means that the body is now complete."""
         self.whole = whole
         self.size += len(payload)
         if payload:
@@ -85,21 +90,21 @@ class BufferedBody(RequestBody):
             self._exchange.hold_request()
 
     def is_gathered(self, started: float) -> bool:
-        """Whether it is all there, or no more of it can be held."""
+        """Whether the body is complete or the buffer is full."""
         return self.whole or self._store.full
 
     @property
     def stays(self) -> bool:
-        """Whether what has come of it will still be here once a backend has it."""
+        """Whether the bytes received so far can be replayed after being sent to a backend."""
         return self.replayable
 
     def begin(self) -> bytes:
-        """Return what is to be sent with the head; the rest follows by `go_on`."""
+        """Return the bytes to send with the headers. `go_on` sends the rest."""
         store = self._store
         if store.kept:
             store.rewind()
         if not self.whole:
-            store.forget()  # From here on it passes through.
+            store.forget()  # The rest is streamed, so the body cannot be replayed.
         pieces, size = [], 0
         while size < WRITE_HIGH and (data := store.take()):
             pieces.append(data)
@@ -115,14 +120,14 @@ class BufferedBody(RequestBody):
         self._store.close()
 
     def send_on(self, payload: Octets, backend: Backend) -> None:
-        """Give octets that were just added to the backend, after those before them."""
-        self._exchange.release_request()  # By `go_on`; `add` may have had the client held.
+        """Send newly added bytes to the backend, after those that are already buffered."""
+        self._exchange.release_request()  # This calls `go_on`. `add` may have paused the client.
         if self.whole and not self.last and not self._store.left:
             self.last = True
-            backend.send(b"", self)  # The end came by itself.
+            backend.send(b"", self)  # The end of the body arrived without data.
 
     def go_on(self, backend: Backend) -> bool:
-        """Give a backend that has caught up what is held for it; say whether that was all."""
+        """Send buffered bytes to the backend. Return whether it has taken all and can take more."""
         store = self._store
         while not backend.clogged and (data := store.take()):
             self.replayable = store.kept
@@ -132,7 +137,7 @@ class BufferedBody(RequestBody):
 
 
 class BufferedResponse(ResponseStage):
-    """A response's body: what its client does not take at once waits here, not at its backend."""
+    """A response stage that buffers what the client cannot accept yet, to free the backend."""
 
     __slots__ = ("_client", "_ended", "_exchange", "_limits", "_paused", "_store")
 
@@ -141,13 +146,13 @@ class BufferedResponse(ResponseStage):
         self._client = client
         self._limits = limits
         self._store: BufferStore | None = None
-        self._ended = False  # The backend has sent all of it.
-        self._paused = True  # The backend may be: a plugin that waited has it so.
+        self._ended = False  # The backend has sent the whole body.
+        self._paused = True  # A plugin that waited may have left the backend paused.
 
     def send_head(
         self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
     ) -> None:
-        """Hold what the client does not read in time, if that may be."""
+        """Forward the headers, and start buffering unless the response has to be streamed."""
         exchange, limits = self._exchange, self._limits
         if body is not None and exchange.is_whole and not brings_messages(head):
             self._store = open_store(exchange, limits, limits.response, self._go_on, kept=False)
@@ -183,7 +188,7 @@ class BufferedResponse(ResponseStage):
         return True
 
     def _go_on(self) -> None:
-        """Send on what the client takes, and read on where there is room again."""
+        """Send what the client accepts, and resume the backend if the buffer has space again."""
         store, client = self._store, self._client
         assert store is not None, "it calls, or has been looked for"
         while not client.clogged and (data := store.take()):
@@ -197,7 +202,7 @@ class BufferedResponse(ResponseStage):
                 self._exchange.resume_backend()
 
     def _before(self) -> list[ResponseStage]:
-        """Return who stands nearer to the backend, and may have room for more."""
+        """Return the stages between this one and the backend, nearest first."""
         stages = self._exchange.stages
         return [*reversed(stages[: stages.index(self)])]
 

@@ -1,8 +1,8 @@
 """
-Octets that wait for somebody slow: in memory, and beyond that in a file without a name.
+Storage for buffered bodies: in memory, overflowing to an unlinked temporary file.
 
-The loop never touches the disk: a thread does, one job a file at a time. What finds no room is
-not taken: its sender is paused, as without a buffer.
+The event loop never touches the disk. A thread does, with at most one job per file at a time. When
+the limits are reached the sender is paused, as it would be without buffering.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from lb.proxy.files.disk import DiskThreads
 
 log = logging.getLogger(__name__)
 
-# Of an instance, in equal shares for its workers.
+# Limits per instance, divided equally among its workers.
 MEMORY_BYTES_MAX: Final = 256 * 1024**2
 DISK_BYTES_MAX: Final = 4 * 1024**3
-FILES_MAX: Final = 64  # open in one worker; each has one job for the thread, and its closing
-BEHIND_BYTES_MAX: Final = 1024**2  # of one message, on their way to the disk
-READ_BYTES: Final = 256 * 1024  # from the disk at a time
-SPARED_BYTES: Final = 512 * 1024**2  # that we leave free on the disk, for others
-FOLDER: Final = "/var/tmp"  # Unlike /tmp it is on a disk; $TMPDIR comes first.
+FILES_MAX: Final = 64  # per worker; each file queues at most one job, plus its close
+BEHIND_BYTES_MAX: Final = 1024**2  # bytes per message that are waiting to be written to disk
+READ_BYTES: Final = 256 * 1024  # size of one disk read
+SPARED_BYTES: Final = 512 * 1024**2  # disk space to leave free for other programs
+FOLDER: Final = "/var/tmp"  # used if $TMPDIR is unset; /tmp may be in memory
 
 
 class Medium(Enum):
-    """Where the next octets go."""
+    """Where the next bytes are stored."""
 
     MEMORY = "memory"
     DISK = "disk"
@@ -42,7 +42,7 @@ class Medium(Enum):
 
 @dataclass(slots=True)
 class Amount:
-    """Octets in either place: held, or allowed."""
+    """Byte counts for memory and disk, either used or allowed."""
 
     memory: int
     disk: int
@@ -52,9 +52,11 @@ def place_of_next(
     held: Amount, allowed: Amount, all_held: Amount, all_allowed: Amount, *, on_disk: bool
 ) -> Medium:
     """
-    Say where the next octets of a message go, by what it holds and what its worker does.
+    Decide where to store a message's next bytes.
 
-    `on_disk`: those before them are there, and order has to be kept.
+    `held` and `allowed` are the message's usage and limits; `all_held` and `all_allowed` are the
+    worker's. `on_disk` means that earlier bytes are on disk, so these must follow them there to
+    preserve the order.
     """
     if not on_disk and held.memory < allowed.memory and all_held.memory < all_allowed.memory:
         return Medium.MEMORY
@@ -64,7 +66,7 @@ def place_of_next(
 
 
 class _File:
-    """A file without a name. All of it is called by the thread."""
+    """An unlinked temporary file. All methods run in the disk thread."""
 
     def __init__(self) -> None:
         self._file: IO[bytes] | None = None
@@ -97,18 +99,18 @@ class _File:
 
 
 class BufferSpace:
-    """What one worker may hold for slow clients, and the thread that goes to the disk for it."""
+    """One worker's buffering budget, and the thread that does its disk I/O."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, workers: int) -> None:
         self.allowed = Amount(MEMORY_BYTES_MAX // workers, DISK_BYTES_MAX // workers)
         self.held = Amount(0, 0)
         self.files = 0
-        self._thread = DiskThreads(loop, "buffers", 1)  # See FILES_MAX.
+        self._thread = DiskThreads(loop, "buffers", 1)  # FILES_MAX bounds its queue.
         self.do, self.close = self._thread.do, self._thread.close
         self._told = False
 
     def failed(self, error: OSError) -> None:
-        """Say once that the disk does not take what should be held there."""
+        """Log the first disk failure."""
         if not self._told:
             self._told = True
             log.warning(
@@ -120,13 +122,13 @@ class BufferSpace:
 
 class BufferStore:
     """
-    Octets of one message, first in, first out.
+    A FIFO queue for the bytes of one message.
 
-    `wake` is called when the disk has moved some, `lost` when it does not give back what it has.
+    `wake` is called when a disk operation completes, and `lost` when a disk read fails.
 
-    In order: `_taken` and `_pieces` in memory, what the file has from `_read` on, and `_behind`,
-    which is on its way there. While it is `kept`, nothing is forgotten, so that `rewind` can
-    begin anew.
+    The bytes are in this order: `_taken` and `_pieces` in memory, the file from offset `_read`, and
+    `_behind`, which waits to be written. While `kept` is set, consumed bytes are retained so that
+    `rewind` can replay them.
     """
 
     __slots__ = (
@@ -153,18 +155,18 @@ class BufferStore:
         self._taken: list[bytes] = []
         self._behind: list[bytes] = []
         self._behind_size = 0
-        self._loaded = b""  # from the file, and not taken yet
+        self._loaded = b""  # read from the file, but not yet consumed
         self._file: _File | None = None
         self._read = self._written = 0
-        self._busy = False  # The thread has a job of ours.
-        self._wanted = False  # Somebody waits for what the file has.
+        self._busy = False  # A disk job is in progress.
+        self._wanted = False  # The consumer is waiting for a disk read.
         self.kept = kept
-        self.left = 0  # octets to be taken
+        self.left = 0  # bytes not yet consumed
         self.total = 0
 
     @property
     def full(self) -> bool:
-        """Whether there is no place for more."""
+        """Whether neither memory nor disk can take more."""
         space, allowed = self._space, self._allowed
         if self._file is None and space.files >= FILES_MAX:
             allowed = Amount(allowed.memory, 0)
@@ -175,11 +177,11 @@ class BufferStore:
 
     @property
     def has_room(self) -> bool:
-        """Whether more may come now: there is a place, and the disk keeps up."""
+        """Whether the sender may continue: the store is not full, and the disk is keeping up."""
         return self._behind_size < BEHIND_BYTES_MAX and not self.full
 
     def add(self, data: bytes) -> None:
-        """Take octets, also where there is no room: of what had been read before that was known."""
+        """Append bytes, even if the store is full: they were read before the sender was paused."""
         size = len(data)
         self.left += size
         self.total += size
@@ -198,7 +200,7 @@ class BufferStore:
         self._work()
 
     def take(self) -> bytes:
-        """Return the next octets; none while they are on their way from the disk."""
+        """Return the next bytes, or b"" if there are none or the disk has yet to deliver them."""
         piece = b""
         if not self._pieces and not self._loaded and self._file is not None:
             self._turn_to_file()
@@ -215,7 +217,7 @@ class BufferStore:
         return piece
 
     def rewind(self) -> None:
-        """Begin anew; only while it is kept."""
+        """Restart from the first byte. This is valid only while `kept` is set."""
         self._pieces.extendleft(reversed(self._taken))
         self._taken.clear()
         self._count(-len(self._loaded), 0)
@@ -225,14 +227,14 @@ class BufferStore:
         self.left = self.total
 
     def forget(self) -> None:
-        """Keep no longer what has been taken."""
+        """Release the consumed bytes, which rules out `rewind`."""
         self.kept = False
         self._count(-sum(map(len, self._taken)), 0)
         self._taken.clear()
 
     def close(self) -> None:
-        """Hold nothing any more, and call nobody."""
-        del self._wake, self._lost  # Who is called names us.
+        """Release all storage and stop calling the callbacks."""
+        del self._wake, self._lost  # Break the reference cycle.
         self.left = 0
         self._pieces.clear()
         self._taken.clear()
@@ -247,13 +249,13 @@ class BufferStore:
             amount.disk += disk
 
     def _turn_to_file(self) -> None:
-        """Go on with what the file has, or with what has not got there."""
+        """Continue with the file's content, or with the bytes that could not be written to it."""
         if self._read < self._written:
             self._wanted = True
             self._work()
         elif self._busy:
-            self._wanted = True  # More is just being written.
-        elif self._behind:  # The disk does not take it.
+            self._wanted = True  # A write is in progress.
+        elif self._behind:  # Writing to disk has failed.
             self.forget()
             self._pieces.extend(self._behind)
             self._behind.clear()
@@ -263,7 +265,7 @@ class BufferStore:
             self._drop_file()
 
     def _drop_file(self) -> None:
-        """Have the file closed; its place counts as taken until then."""
+        """Close the file in the disk thread. Its space counts as used until that is done."""
         file, self._file = self._file, None
         if file is None:
             return
@@ -279,7 +281,7 @@ class BufferStore:
         space.do(file.close, closed)
 
     def _work(self) -> None:
-        """Give the thread its next job, if it has none of ours: to read goes first."""
+        """Submit the next disk job, unless one is in progress. Reads take priority over writes."""
         file = self._file
         if self._busy or file is None:
             return
@@ -300,13 +302,13 @@ class BufferStore:
 
     def _loads(self, file: _File, got: bytes | OSError, offset: int) -> None:
         if file is not self._file:
-            return  # It has been closed.
+            return  # The file has been closed.
         self._busy = False
         if isinstance(got, OSError):
             self._space.failed(got)
             self._lost()
             return
-        if self._wanted and offset == self._read:  # Else it was rewound meanwhile.
+        if self._wanted and offset == self._read:  # Otherwise `rewind` was called meanwhile.
             self._wanted = False
             self._loaded = got
             self._read += len(got)
@@ -320,7 +322,7 @@ class BufferStore:
         self._busy = False
         if isinstance(got, OSError):
             self._space.failed(got)
-            self._allowed.disk = 0  # It stays in memory, and nothing more goes to the disk.
+            self._allowed.disk = 0  # Keep the data in memory, and stop using the disk.
             self._behind.insert(0, data)
         else:
             self._written += len(data)

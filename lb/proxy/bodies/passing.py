@@ -1,12 +1,12 @@
 """
-What is there already of a long upload, moved from socket to socket within the kernel.
+Zero-copy forwarding, with splice(2), of upload bytes that are already in the socket buffer.
 
-Copying it in and out costs more than two calls of splice(2). But the first read of a request takes
-everything that has come, so that nothing is left to move: a client that sends a long body is from
-then on read as far as a head may go first.
+Copying through user space costs more than two splice calls. But the first read of a request takes
+everything that has arrived, leaving nothing to splice. So once a client has sent a large body, the
+first read of its later requests is limited to the size of typical headers (see `head_first`).
 
-Nobody waits here. What has not come yet is read as ever, and what the backend does not take at once
-is given back. For downloads see `splice`.
+Nothing here waits. Bytes that arrive later are read normally, and bytes that the backend does not
+accept immediately are returned to the caller. For downloads, see `splice`.
 """
 
 from __future__ import annotations
@@ -17,18 +17,23 @@ from collections.abc import Iterable
 from fcntl import F_SETPIPE_SZ, fcntl
 from typing import Final
 
-PASSED_MIN: Final = 32 * 1024  # octets that are yet to come: below that, copying is quicker
-PIPE_BYTES: Final = 512 * 1024  # that a pipe holds
+PASSED_MIN: Final = 32 * 1024  # with fewer body bytes remaining, copying is faster
+PIPE_BYTES: Final = 512 * 1024  # pipe capacity
 FLAGS: Final = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
 
-_idle: Final[list[tuple[int, int]]] = []  # The pipe, empty, unless it is in use.
+_idle: Final[list[tuple[int, int]]] = []  # the reusable empty pipe, while it is not in use
 
 
 def pass_on(source: asyncio.Transport, sink: asyncio.Transport, most: int) -> tuple[int, bytes]:
     """
-    Move at most so many octets; return how many the source gave, and what the sink left of them.
+    Splice up to `most` bytes from `source` to `sink`.
 
-    OSError if the source can't be read so. An end of it is none: whoever reads next finds it.
+    Returns:
+        The number of bytes read from `source`, and the bytes that `sink` did not accept. EOF counts
+            as zero bytes; the next ordinary read detects it.
+
+    Raises:
+        OSError: No pipe is available, or `source` cannot be spliced.
     """
     out, into = pipe = _idle.pop() if _idle else make_pipe()
     held = 0
@@ -41,26 +46,26 @@ def pass_on(source: asyncio.Transport, sink: asyncio.Transport, most: int) -> tu
         try:
             while held:
                 held -= os.splice(out, to, held, flags=FLAGS)
-        except OSError:  # It is full, or gone, which its transport will see.
+        except OSError:  # The sink is full, or closed, which its transport will notice.
             untaken = os.read(out, held)
             held -= len(untaken)
             return taken, untaken
         return taken, b""
     finally:
-        if held:  # Nothing of one body may ever meet another.
+        if held:  # Never reuse a non-empty pipe: its bytes would leak into another body.
             close_all(pipe)
         else:
             _idle.append(pipe)
 
 
 def descriptor_of(transport: asyncio.Transport) -> int:
-    """Return its socket's."""
+    """Return the file descriptor of the transport's socket."""
     descriptor: int = transport.get_extra_info("socket").fileno()
     return descriptor
 
 
 def make_pipe() -> tuple[int, int]:
-    """Return both ends of a pipe that holds `PIPE_BYTES`. OSError if none is to be had."""
+    """Return (read end, write end) of a new pipe that holds `PIPE_BYTES`, or raise OSError."""
     pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         fcntl(pipe[0], F_SETPIPE_SZ, PIPE_BYTES)
@@ -71,6 +76,6 @@ def make_pipe() -> tuple[int, int]:
 
 
 def close_all(descriptors: Iterable[int]) -> None:
-    """Close them."""
+    """Close the file descriptors."""
     for descriptor in descriptors:
         os.close(descriptor)

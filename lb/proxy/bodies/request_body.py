@@ -1,4 +1,4 @@
-"""A request's body on its way to a backend: gathered, held, and sent again."""
+"""A request body on its way to a backend, retained while it is small so that it can be retried."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ if TYPE_CHECKING:
     from lb.proxy.backends.backend import Backend
     from lb.proxy.route_stats import WorkerState
 
-GATHER_S: Final = 5.0  # at most, for the whole of a body in chunks to come
-# Octets of one that are held where a worker has no more room: a form, and no file.
+GATHER_S: Final = 5.0  # maximum wait for a chunked body to complete
+# Bytes retained per body once the worker's memory budget is used up: a form, but not a file.
 SCARCE_BYTES_MAX: Final = 4 * 1024
 
 
 class RequestBody:
     """
-    What has come of a body, as long as it is small: a backend to come needs it, or another try.
+    The part of a request body received so far, retained for the first attempt and for retries.
 
-    Many an application reads as much as Content-Length says: of a body in chunks nothing. So one
-    that is in chunks and small, and comes without a pause, is gathered, and goes on with its
-    length.
+    Many applications read only as many bytes as Content-Length specifies, so they see a chunked
+    body as empty. A small chunked body that arrives without a pause is therefore collected
+    ("gathered") and forwarded with a Content-Length.
     """
 
     __slots__ = (
@@ -33,21 +33,21 @@ class RequestBody:
         "whole",
     )  # fmt: skip
 
-    until_whole = False  # Whether a client that pauses is waited for while it is gathered.
+    until_whole = False  # whether gathering continues when the client pauses
 
     def __init__(self, fields: RequestFields, worker: WorkerState) -> None:
-        self._worker = worker  # whose room it takes
-        self._held = 0  # octets of that
+        self._worker = worker  # owns the memory budget
+        self._held = 0  # bytes charged to that budget
         self._pieces: list[Octets] = []
         self.size = 0
-        self.whole = False  # its end has come
-        self.last = False  # so has what a backend is given
-        self.replayable = True  # all of it is here still
-        self.gathering = fields.chunked and not fields.trailer  # Which only chunks can have.
-        self.trailers = b""  # that go on with it
+        self.whole = False  # The end of the body has been received.
+        self.last = False  # The data being sent to the backend ends the body.
+        self.replayable = True  # Every byte received is still retained.
+        self.gathering = fields.chunked and not fields.trailer  # Trailers require chunking.
+        self.trailers = b""  # to forward with the body
 
     def add(self, payload: Octets, *, whole: bool) -> None:
-        """Take more of it; `whole`: that is the last."""
+        """Append body bytes. `whole` means that the body is now complete."""
         self.whole = self.last = whole
         self.size += len(payload)
         if self.replayable:
@@ -61,52 +61,52 @@ class RequestBody:
         return self._held + OBJECT_BYTES * len(self._pieces)
 
     def passed(self, octets: int, *, whole: bool) -> None:
-        """Learn of more of it that went past us."""
+        """Account for bytes that were spliced to the backend and so cannot be replayed."""
         self.whole = self.last = whole
         self.size += octets
         self.forget()
 
     def is_gathered(self, started: float) -> bool:
-        """Whether it is all there, or no more of it is to be waited for."""
+        """Whether to stop gathering. `started` is the request's start, in monotonic time."""
         return self.whole or self.is_much or monotonic() > started + GATHER_S
 
     @property
     def is_much(self) -> bool:
-        """Whether no more of it is to be held: it is big, or all that waits is."""
+        """Whether the body is too large to retain. The limit is lower when memory is short."""
         return self.size > (REPLAY_BYTES_MAX if self._worker.room > 0 else SCARCE_BYTES_MAX)
 
     @property
     def stays(self) -> bool:
-        """Whether what has come of it will still be here once a backend has it."""
+        """Whether the bytes received so far can be replayed after being sent to a backend."""
         return self.replayable and not self.is_much
 
     def begin(self) -> Octets:
-        """Return what is to be sent with the head."""
+        """Return the bytes to send with the headers."""
         pieces = self._pieces
         data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         self.forget_if_big()
         return data
 
     def send_on(self, payload: Octets, backend: Backend) -> None:
-        """Give octets that were just added to the backend that has those before them."""
+        """Send newly added bytes to the backend that received the earlier ones."""
         self.forget_if_big()
         backend.send(payload, self)
 
     def go_on(self, backend: Backend) -> bool:
-        """Give a backend that has caught up what is held for it; say whether that was all."""
+        """Send buffered bytes to the backend. Return whether it has taken all of them."""
         return True
 
     def forget_if_big(self) -> None:
-        """Hold no more of a big one that a backend has."""
+        """Stop retaining a body that has become too large, once it is being sent to a backend."""
         if self.is_much:
             self.forget()
 
     def close(self) -> None:
-        """Learn that nobody wants it any more."""
+        """Release the body at the end of the request."""
         self.forget()
 
     def forget(self) -> None:
-        """Keep nothing of what a backend has: there is no other try."""
+        """Discard the retained bytes, which rules out a retry."""
         self.replayable = False
         self._pieces.clear()
         self._worker.room += self._held

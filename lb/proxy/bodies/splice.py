@@ -1,10 +1,10 @@
 """
-A large body's way from a backend's socket to a client's, within the kernel.
+Zero-copy forwarding of a large response body from the backend's socket to the client's.
 
-Copying is most of what such a body costs. So once nobody here needs to see its octets they go
-through a pipe, by splice(2). uvloop's transports stay whose the sockets are: the backend's reads
-nothing meanwhile, the client's writes nothing, and its protocol is told of a slow client just as
-the transport would tell it.
+Copying is most of the cost of such a body, so once nothing needs to inspect it, it goes through a
+pipe with splice(2). The uvloop transports still own the sockets, but meanwhile the backend's does
+not read and the client's does not write. The client's protocol gets the same pause_writing() and
+resume_writing() calls that its transport would make.
 """
 
 from __future__ import annotations
@@ -16,23 +16,24 @@ from typing import Final
 
 from lb.proxy.bodies.passing import FLAGS, PIPE_BYTES, close_all, descriptor_of, make_pipe
 
-SPLICED_MIN: Final = PIPE_BYTES  # octets of a body that are yet to come
-SPLICES_MAX: Final = 64  # in this process, each with four descriptors; other bodies are copied
-ROUNDS_MAX: Final = 2  # in one turn of the loop: others want theirs
+SPLICED_MIN: Final = PIPE_BYTES  # minimum number of body bytes remaining
+SPLICES_MAX: Final = 64  # per process, at four file descriptors each; other bodies are copied
+ROUNDS_MAX: Final = 2  # per event loop iteration, for fairness to other connections
 
 
 class Splice:
     """
-    One body on its way.
+    One body being spliced.
 
-    `moved` hears how many octets were taken from the backend. `ended` hears None once the client's
-    socket has all, else what the backend's said: OSError, or EOFError at its end.
+    `moved` is called with the number of bytes read from the backend. `ended` is called with None
+    once the whole body is in the client's socket, with an OSError if reading from the backend
+    fails, or with an EOFError if the backend closes early.
     """
 
     __slots__ = ("_client", "_ended", "_from", "_held", "_in", "_left", "_loop", "_moved", "_out",
                  "_to", "_waits", "_yields")  # fmt: skip
 
-    running = 0  # in this process
+    running = 0  # active splices in this process
 
     def __init__(
         self,
@@ -42,17 +43,17 @@ class Splice:
         moved: Callable[[int], None],
         ended: Callable[[Exception | None], None],
     ) -> None:
-        """Begin; `left`: octets of the body. OSError if no pipe is to be had."""
+        """Start splicing `left` bytes. Raise OSError if no pipe or descriptor is available."""
         self._loop = asyncio.get_running_loop()
         self._client = client
-        self._left = left  # in the backend's socket, or yet to come there
-        self._held = 0  # in the pipe
+        self._left = left  # bytes not yet read from the backend's socket
+        self._held = 0  # bytes in the pipe
         self._moved, self._ended = moved, ended
-        self._waits = False  # for the client
-        self._yields = False  # to others, until the loop's next turn
+        self._waits = False  # waiting for the client's socket to become writable
+        self._yields = False  # yielding until the next event loop iteration
         fds = [*make_pipe()]
         try:
-            # uvloop watches no descriptor that one of its transports has, but a copy.
+            # uvloop refuses to watch a descriptor that a transport owns, so watch duplicates.
             fds.extend(os.dup(descriptor_of(each)) for each in (backend, client))
         except OSError:
             close_all(fds)
@@ -62,7 +63,7 @@ class Splice:
         self._loop.add_reader(self._from, self._pull)
 
     def close(self) -> None:
-        """Move nothing any more, what is in the pipe included."""
+        """Stop splicing, and discard the content of the pipe."""
         if self._from < 0:
             return
         Splice.running -= 1
@@ -73,9 +74,10 @@ class Splice:
 
     def _pull(self) -> None:
         """
-        Take what the backend has sent, and pass it on.
+        Splice from the backend into the pipe, and on to the client.
 
-        Until there is nothing more: after an error the loop watches a descriptor no longer.
+        This continues until the socket is drained, because the event loop stops watching a
+        descriptor after an error on it.
         """
         if self._yields:
             return
@@ -104,7 +106,7 @@ class Splice:
         self._pull()
 
     def _push(self) -> None:
-        """Give the client what is in the pipe, as far as it reads."""
+        """Splice from the pipe to the client, as much as its socket accepts."""
         before = self._held
         try:
             while self._held:
@@ -116,7 +118,8 @@ class Splice:
                 self._loop.add_writer(self._to, self._push)
             elif self._held == before:
                 return
-            self._client.get_protocol().pause_writing()  # Also when it has read some: it lives.
+            # Repeated on progress, to restart the timeout.
+            self._client.get_protocol().pause_writing()
             return
         except OSError:
             self.close()

@@ -1,13 +1,12 @@
 """
-What a response passes on its way to the client: a row of stages, which is mostly empty.
+The response pipeline: a chain of stages between backend and client, which is usually empty.
 
-They stand in this order: who keeps a copy for others, plugins, who holds it for a slow client. A
-tunnel has the row to itself. What a backend tells the exchange goes to the first stage, which hands
-it on to the one `after` it, changed or not, now or later; after the last stands the exchange, which
-sends it.
+The order is cache, plugins, response buffering. A tunnel is the only stage in its chain. Backend
+events go to the first stage. Each stage passes them to the one `after` it, possibly modified or
+delayed, and the last passes them to the exchange, which sends them to the client.
 
-Nobody else asks who wants to see a body. Where the row is empty the kernel may move it, so a stage
-that has seen enough leaves: `RunningExchange.leave`.
+The chain is the only record of what needs to inspect a body. If it is empty, the body can be
+spliced, so a stage that is finished removes itself with `RunningExchange.leave`.
 """
 
 from __future__ import annotations
@@ -24,58 +23,58 @@ if TYPE_CHECKING:
 
 
 class ResponseStage:
-    """One of the row; as it stands here, it passes everything on."""
+    """The base class for stages. By default it passes everything on unchanged."""
 
     __slots__ = ("after",)
 
     after: (
         ResponseStage | RunningExchange
-    )  # nearer to the client; said by `RunningExchange.arrange`
+    )  # the next stage towards the client, set by `RunningExchange.arrange`
 
-    # From the backend on.
+    # Events from the backend.
 
     def send_head(
         self, head: ResponseHead, body: BodyReader | None, payload: Octets, now: float
     ) -> None:
-        """Take a final response's head, and what came of its body with it."""
+        """Handle the final response's headers and the body bytes that arrived with them."""
         self.after.send_head(head, body, payload, now)
 
     def send_data(self, payload: Octets) -> None:
-        """Take more of the body."""
+        """Handle more of the body."""
         self.after.send_data(payload)
 
     def send_end(self, now: float) -> None:
-        """Learn that it is whole; the backend has been let go."""
+        """Handle the end of the body. The backend has already been released."""
         self.after.send_end(now)
 
     def send_reply(self, reply: Reply) -> None:
-        """Take an answer of our own, which comes instead of a response."""
+        """Handle a response that the proxy generated in place of the backend's."""
         self.after.send_reply(reply)
 
     def fail_try(self, failure: Failure, detail: str) -> None:
-        """Learn that the backend has failed: another try may follow, if no head has passed."""
+        """Handle a failed attempt. A retry may follow if no headers have been passed on."""
         self.after.fail_try(failure, detail)
 
-    # From the client on: what it sends goes to the exchange's `inlet` first, if there is one.
+    # Events from the client. Its data goes first to the exchange's `inlet`, if there is one.
 
     def request_data(self, payload: bytes, *, whole: bool) -> None:
-        """Take octets of the request's body, or of a tunnel."""
+        """Handle request body bytes or tunnel data."""
 
     def client_ended(self) -> None:
-        """Learn that the client says no more into a tunnel."""
+        """Handle the client's half-close of a tunnel."""
 
     def say_goodbye(self) -> None:
-        """Tell a backend that a tunnel is over."""
+        """Notify the backend that a tunnel is being closed."""
 
-    # From the client back: the last stage is asked first.
+    # Backpressure from the client. The last stage is called first.
 
     def pause(self) -> bool:
-        """Learn that the client is slow; say whether what comes meanwhile finds room here."""
+        """Handle a slow client. Return True if this stage buffers the data that keeps arriving."""
         return False
 
     def resume(self) -> bool:
-        """Learn that the client has caught up; say whether the backend goes on by our word."""
+        """Handle the client catching up. Return True if this stage will resume the backend."""
         return False
 
     def close(self) -> None:
-        """Learn that the exchange is over, whole or not: hold nothing any more."""
+        """Release all resources at the end of the exchange, whether or not it completed."""

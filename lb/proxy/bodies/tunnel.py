@@ -1,10 +1,10 @@
 """
-What a connection becomes after a 101: octets both ways, until one side ends or none speak.
+A tunnel after 101 Switching Protocols: relays bytes until one side closes or both are idle.
 
-The two connections carry the octets as bodies without end, so pausing, counting and closing
-work as for any body. What is special is here: the tunnel's own clock, keep-alive of TCP, and
-the goodbye that a WebSocket's backend gets when we have to end it. Its client gets none: many
-take a goodbye for a wish not to come back (docs/decisions/0051).
+Both connections treat the bytes as bodies of unlimited length, so backpressure, counting and
+closing work as for any body. This module adds the idle timeout, TCP keepalive, and the WebSocket
+close frame that the backend gets when the proxy ends the tunnel. The client gets no close frame,
+because many clients take one as a request not to reconnect (docs/decisions/0051).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WEBSOCKET: Final = b"websocket"
 
 
 class Tunnel(ResponseStage):
-    """One tunnel; it ends once both sides have been silent for `tunnel_s`."""
+    """One tunnel, which closes once both sides have been idle for `tunnel_s` seconds."""
 
     __slots__ = (
         "_backend", "_exchange", "_from_client", "_idle_s", "deadline",
@@ -46,29 +46,29 @@ class Tunnel(ResponseStage):
         exchange.worker.deadlines.watch(self)
 
     def on_deadline(self, now: float) -> None:
-        """End it: nobody speaks."""
+        """Close the tunnel on its idle timeout."""
         self.deadline = NEVER
         self._exchange.end_early(Reply(504, "tunnel_idle"))
 
     def request_data(self, payload: bytes, *, whole: bool) -> None:
-        """Follow what the client sends, and pass it on."""
+        """Relay client data to the backend, tracking WebSocket frame boundaries."""
         self.deadline = monotonic() + self._idle_s
         if self._from_client is not None:
             self._from_client.take(payload)
         self._backend.relay(payload)
 
     def send_data(self, payload: Octets) -> None:
-        """Pass on what the backend sends."""
+        """Relay backend data to the client."""
         self.deadline = monotonic() + self._idle_s
         self.after.send_data(payload)
 
     def client_ended(self) -> None:
-        """Have the backend know: nothing can be said to it any more, a goodbye included."""
+        """Half-close the backend connection. No close frame can be sent after this."""
         self._from_client = None
         self._backend.end_writing()
 
     def say_goodbye(self) -> None:
-        """Tell a WebSocket's backend that it is over, but where a frame is under way."""
+        """Send a WebSocket close frame to the backend, unless the client is in mid-frame."""
         if self._from_client is not None and self._from_client.between:
             self._backend.relay(GOING_AWAY)
 
@@ -79,7 +79,7 @@ class Tunnel(ResponseStage):
 
 
 def keep_alive(transport: asyncio.Transport) -> None:
-    """Let TCP notice a peer that vanished without a word."""
+    """Enable TCP keepalive, to detect a peer that disappears without closing."""
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family == socket.AF_UNIX:
         return

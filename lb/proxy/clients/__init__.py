@@ -1,1 +1,1 @@
-"""The clients' end of an exchange: connections, streams of HTTP/2, and who may have one."""
+"""The client side of the proxy: HTTP/1 connections, HTTP/2 streams and admission control."""

@@ -1,4 +1,4 @@
-"""Which clients are kept out now, on all listeners: `lb client block`."""
+"""Enforcement of client blocks (`lb client block`), which apply to all listeners."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from lb.http1.replies import Reply
 if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
 
-BLOCKED: Final = "denied"  # How the access log has it.
+BLOCKED: Final = "denied"  # the outcome in the access log
 SAID: Final = "this client address is temporarily blocked"
 
 
 class Client(Protocol):
-    """A client's connection, in HTTP/1 or HTTP/2."""
+    """An HTTP/1 or HTTP/2 client connection."""
 
     @property
     def peer(self) -> str:
-        """Whose it is."""
+        """The client's address."""
 
     @property
     def exchanges(self) -> Sequence[RunningExchange]:
-        """What runs there."""
+        """The in-flight requests on this connection."""
 
     def kill(self, end: str) -> None:
-        """Close it now."""
+        """Close the connection immediately, logging `end` as the outcome of its requests."""
 
 
 def is_blocked(client: Client, blocked: Networks, trust: Networks | None) -> bool:
-    """Whether a connection is a blocked client's; one of a trusted proxy carries many clients."""
+    """Whether the peer is blocked. Trusted proxies are exempt, because they carry many clients."""
     address = client.peer
     return address in blocked and not (trust and address in trust)
 
 
 def cut_blocked(client: Client, blocked: Networks, trust: Networks | None) -> None:
-    """End what runs for who has been blocked just now, or a flood would go on for hours."""
+    """Abort the in-flight requests of newly blocked clients, or a flood could last for hours."""
     if is_blocked(client, blocked, trust):
         client.kill(BLOCKED)
         return
@@ -48,22 +48,28 @@ def cut_blocked(client: Client, blocked: Networks, trust: Networks | None) -> No
 
 
 class Blocks:
-    """Until when each is; times are seconds since 1970, as the one who was asked had them."""
+    """
+    The active blocks and their expiry times.
+
+    Times are Unix time in seconds. An expiry time comes from the clock of the instance that
+    accepted the block.
+    """
 
     __slots__ = ("_next_end", "_until", "clients")
 
     def __init__(self) -> None:
-        self.clients: Networks | None = None  # None: nobody is, and requests need no look.
+        # None if there are no blocks, so requests skip the check
+        self.clients: Networks | None = None
         self._until: Mapping[str, float] = {}
         self._next_end = inf
 
     def adopt(self, until: Mapping[str, float], now: float) -> None:
-        """Keep out these, and nobody else."""
+        """Replace all blocks with `until`, which maps an address or network to its expiry time."""
         self._until = {client: end for client, end in until.items() if end > now}
         self._next_end = min(self._until.values(), default=inf)
         self.clients = Networks(self._until) if self._until else None
 
     def on_tick(self, now: float) -> None:
-        """Let in whose time is over."""
+        """Remove expired blocks."""
         if now >= self._next_end:
             self.adopt(self._until, now)

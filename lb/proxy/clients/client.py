@@ -1,4 +1,8 @@
-"""The client's end of an exchange: what each protocol that clients speak has to offer."""
+"""
+The interface between a request (exchange) and its client, shared by HTTP/1 and HTTP/2.
+
+`started` and `now` arguments are monotonic time, in seconds.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +29,12 @@ if TYPE_CHECKING:
     from lb.proxy.running import RunningExchange
     from lb.proxy.sockets.tls_contexts import ServerTls
 
-SILENCE_S = 0.2  # of a client that may be waiting for us, within a body
-RATE_GRACE_S = 5.0  # of `limits.body_rate` that a client may be behind with
+SILENCE_S = 0.2  # a pause this long in a request body suggests that the client is waiting for us
+RATE_GRACE_S = 5.0  # how far a client may fall behind `limits.body_rate`
 
 
 class Server(ABC):
-    """What clients know of who serves them."""
+    """The worker's server, as seen by client connections."""
 
     worker: WorkerState
     in_front: ProxiesInFront
@@ -38,24 +42,24 @@ class Server(ABC):
     @abstractmethod
     def is_unwanted(self, client: ClientConnection) -> bool:
         """
-        Whether a client is blocked, and may not even be told so, as it takes others' room.
+        Whether to close a blocked client's connection without a response, to save capacity.
 
-        With plenty of that it has an answer to each request.
+        While the listener has plenty of capacity, a blocked client gets a response to each request.
         """
 
     @abstractmethod
     def tls_of(self, listener: Listener) -> ServerTls | None:
-        """Return how a listener speaks TLS, None if it does not."""
+        """Return the listener's TLS state, or None for a plaintext listener."""
 
     @abstractmethod
     def speak_http2(
         self, client: ClientConnection, transport: asyncio.Transport, octets: bytes = b""
     ) -> None:
-        """Have a client's connection go on in HTTP/2; `octets` are what came of it."""
+        """Switch a client connection to HTTP/2. `octets` are the bytes already read from it."""
 
     @abstractmethod
     def open_exchange(self, client: Client, head: RequestHead, started: float) -> None:
-        """Find where a request goes, and begin. ClientError where it can go nowhere."""
+        """Route a request and start handling it. Raise ClientError if it cannot be routed."""
 
     @abstractmethod
     def answer(
@@ -66,137 +70,137 @@ class Server(ABC):
         reply: Reply,
         info: ClientInfo | None = None,
     ) -> None:
-        """Answer a request that needs no route; `info`: whose it is, if not the connection's."""
+        """Send a local response without routing. `info` overrides the connection's client info."""
 
     @abstractmethod
     def refuse(self, client: Client, reply: Reply, octets: bytes) -> None:
-        """Answer what is no request."""
+        """Respond to input that is not an acceptable request. `octets` is what was received."""
 
     @abstractmethod
     def closed(self, client: ClientConnection | Http2Connection) -> None:
-        """Learn that a client has gone."""
+        """Handle the closing of a client connection."""
 
 
 class Client(ABC):
     """
-    The client's end of an exchange: an HTTP/1.1 connection, or a stream of another protocol.
+    The client side of a request: an HTTP/1.x connection or an HTTP/2 stream.
 
-    Each method that sends something returns how many octets that took.
+    Each `send_*` method returns the number of bytes sent.
     """
 
     __slots__ = (
         "_awaits_silence", "_due", "clogged", "deadline", "exchange", "info", "listener", "logins",
     )  # fmt: skip
 
-    listener: Listener  # It may be replaced between two exchanges.
-    info: ClientInfo  # whom the connection itself comes from
+    listener: Listener  # A reload may replace it between two requests.
+    info: ClientInfo  # the connection's peer, regardless of forwarding headers
     exchange: RunningExchange | None
-    clogged: bool  # It reads slower than we send.
-    logins: Logins | None  # Backend connections over which it has logged in.
+    clogged: bool  # Writing is paused because the client reads too slowly.
+    logins: Logins | None  # backend connections on which this client has authenticated
     deadline: float
-    _awaits_silence: bool  # the exchange is to be told of one
-    _due: float  # when a body is too slow for `limits.body_rate`
+    _awaits_silence: bool  # Call the exchange's `client_silent` if the body pauses.
+    _due: float  # monotonic time at which the body falls below `limits.body_rate`
 
     @property
     @abstractmethod
     def trailers(self) -> bytes:
-        """What came after the request's body: lines, each with its CRLF."""
+        """The request's trailer section, as CRLF-terminated lines."""
 
     # The response.
 
     @abstractmethod
     def send_interim(self, head: ResponseHead) -> int:
-        """Send a 1xx response of the backend's."""
+        """Forward a 1xx response from the backend."""
 
     @abstractmethod
     def send_head(
         self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: Octets
     ) -> int:
-        """Send a final response's head, and what is there of its body."""
+        """Send the final response's headers and the part of its body received so far."""
 
     @abstractmethod
     def send_data(self, payload: Octets) -> int:
-        """Send more of the body, or octets of a tunnel."""
+        """Send more of the body, or tunnel data."""
 
     @abstractmethod
     def send_end(self) -> int:
-        """Send what the body's end needs, its trailers included."""
+        """Terminate the body, and send its trailers if it has any."""
 
     @abstractmethod
     def send_reply(self, reply: Reply, method: bytes) -> int:
-        """Send an answer of our own."""
+        """Send a response generated by the proxy."""
 
     @abstractmethod
     def send_switch(self, head: ResponseHead) -> int:
-        """Send a 101: what is sent from here on are octets of a tunnel."""
+        """Send 101 Switching Protocols. Everything sent afterwards is tunnel data."""
 
     @property
     def reads_ahead(self) -> bool:
-        """Whether there is memory for much more of the response than the client has read."""
+        """Whether there is memory to read the response far ahead of the client."""
         return True
 
     def bare_transport(self) -> asyncio.Transport | None:
-        """Return where more of a body may go as it is, past us; None where it may not now."""
+        """Return the transport for zero-copy writes of the body, or None if not possible now."""
         return None
 
     @abstractmethod
     def keep_alive(self) -> None:
-        """Let TCP notice a client that vanished without a word."""
+        """Enable TCP keepalive, to detect a client that disappears without closing."""
 
     @abstractmethod
     def end_after_this(self) -> None:
-        """Have the connection carry no request after this one."""
+        """Make this the connection's last request."""
 
     @abstractmethod
     def finished(self, now: float) -> None:
-        """Learn that the exchange has ended: next request, or close."""
+        """Handle the end of the exchange: continue with the next request, or close."""
 
     @abstractmethod
     def cut(self) -> None:
-        """Close at once, so that nobody takes a part of the response for the whole."""
+        """Abort, so that the client cannot mistake a truncated response for a complete one."""
 
-    # The request's body.
+    # The request body.
 
     @abstractmethod
     def give_early(self) -> None:
-        """Hand on now what came of it with its head, so that both leave together."""
+        """Deliver the body bytes that arrived with the headers, so both are sent together."""
 
     @abstractmethod
     def hold(self) -> None:
-        """Read no more of it."""
+        """Pause reading the request body."""
 
     @abstractmethod
     def release(self) -> None:
-        """Read on."""
+        """Resume reading the request body."""
 
     @abstractmethod
     def invite(self) -> None:
-        """Send a 100 of our own: the client may hold its body back until somebody asks for it."""
+        """Send our own 100 Continue, because the client may be waiting for one."""
 
     @abstractmethod
     def invited(self) -> None:
-        """Learn that the client has been asked for its body, which is due from now on."""
+        """Start the body timeouts, now that the client has been sent 100 Continue."""
 
     @abstractmethod
     def await_silence(self) -> None:
-        """Call `client_silent` once nothing more of it comes for a moment."""
+        """Call the exchange's `client_silent` if the body pauses for `SILENCE_S`."""
 
     @abstractmethod
     def switch(self) -> None:
-        """Take what comes from here on for octets of a tunnel."""
+        """Treat all further input as tunnel data."""
 
-    # Whom a backend is told of, and who is counted.
+    # Client identity and limit metrics.
 
     @abstractmethod
     def proxy_header(self, version: str, address: str) -> bytes:
-        """Return the PROXY header that tells a backend of whom this is: of `address`."""
+        """Return the PROXY header that reports the client `address` to a backend."""
 
     @abstractmethod
     def met_limit(self, limit: str) -> None:
-        """Count that the client met a limit, by its key."""
+        """Count a rejection by a limit. `limit` is its config key under `limits`."""
 
     def reply_to(self, error: ClientError) -> Reply:
-        """Return the answer to what cannot be passed on, and count the limit that it met."""
+        """Return the response for a rejected request, and count the limit it exceeded, if any."""
         end = "too_large" if error.status in (413, 414, 431) else "client_error"
         hint = f" ({error.hint})" if error.hint else ""
         if error.hint.startswith("limits."):
@@ -206,13 +210,13 @@ class Client(ABC):
 
     @abstractmethod
     def _may_stall(self) -> float:
-        """Return for how many seconds it may send nothing of a body."""
+        """Return how long the client may pause in a request body, in seconds."""
 
     def _stall_deadline(self) -> float:
         return monotonic() + (SILENCE_S if self._awaits_silence else self._may_stall())
 
     def _await_body(self) -> None:
-        """Set the clocks of a body that is due from now on."""
+        """Start the stall timeout and the minimum rate check for the request body."""
         self.deadline = self._stall_deadline()
         if self.listener.limits.body_rate and self.deadline != NEVER:
             self._due = monotonic() + RATE_GRACE_S
@@ -221,13 +225,13 @@ class Client(ABC):
             self._due = NEVER
 
     def _keep_pace(self, octets: int) -> None:
-        """Give time for what came: so much as it should have taken, and no credit beyond."""
+        """Extend the rate deadline for the bytes received, to at most `RATE_GRACE_S` from now."""
         earned = self._due + octets / self.listener.limits.body_rate
         self._due = min(earned, monotonic() + RATE_GRACE_S)
         self.deadline = min(self.deadline, self._due)
 
     def give_up_body(self, exchange: RunningExchange, now: float) -> None:
-        """End an exchange whose client is behind with its body: too slow, or silent."""
+        """Fail a request whose body has stalled or is slower than `limits.body_rate`."""
         if now >= self._due:
             self.met_limit("body_rate")
             detail = (
@@ -239,5 +243,5 @@ class Client(ABC):
             exchange.client_stalled("client_timeout", detail)
 
     def setting(self, key: str) -> str:
-        """Return a key of the client's listener, as the config has it."""
+        """Return the full config key for a setting of the client's listener."""
         return f"listener.{self.listener.name}.{key}"

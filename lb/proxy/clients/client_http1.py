@@ -1,9 +1,10 @@
 """
-One client's connection: reads requests, one at a time, and writes their answers in order.
+An HTTP/1.x client connection: reads requests one at a time and responds in order.
 
-A client may send requests ahead of the answers. Only the oldest is looked at; the rest waits
-as octets, read no further than one read may overshoot, until the exchange before has ended.
-Methods are grouped by who calls them: the loop, the exchange, the listener.
+With pipelining, only the oldest request is parsed. The rest stay unparsed in the buffer, with
+reading paused, until the previous request has ended, so the buffer overshoots by at most one read.
+
+Methods are grouped by caller: the event loop, the exchange and the listener.
 """
 
 from __future__ import annotations
@@ -78,11 +79,11 @@ from lb.proxy.sockets.progress import (
 )
 from lb.proxy.sockets.tls import TlsTransport
 
-JOIN_BYTES_MAX: Final = 8 * 1024  # up to here a copy beats a list of pieces
-REQUESTS_MAX: Final = 1000  # that one connection carries
-LINGER_S = 2.0  # of silence, until we read no further after the last answer
-LINGER_MAX_S = 30.0  # in all: many a client reads only once it has sent everything
-LOOK_S: Final = 0.5  # how often we ask whether a client is there that we don't read from
+JOIN_BYTES_MAX: Final = 8 * 1024  # up to this size, copying is faster than writelines()
+REQUESTS_MAX: Final = 1000  # per connection
+LINGER_S = 2.0  # a lingering close ends after this long without input
+LINGER_MAX_S = 30.0  # total limit; many clients read only after they have sent everything
+LOOK_S: Final = 0.5  # interval for polling for a disconnect while reading is paused
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
 _RESET: Final = struct.pack("ii", 1, 0)
 _NOTHING: Final[Octets] = b""
@@ -90,17 +91,17 @@ _UNKNOWN: Final = direct("")
 
 
 class RequestPhase(Enum):
-    """What the next octets from the client are."""
+    """How the next bytes from the client are interpreted."""
 
-    IDLE = "idle"  # the first of a request
-    HEAD = "head"  # more of a head
+    IDLE = "idle"  # the start of a request
+    HEAD = "head"  # more of the request headers
     BODY = "body"
-    AHEAD = "ahead"  # of requests whose turn has not come
-    LINGER = "linger"  # nothing that we look at
+    AHEAD = "ahead"  # pipelined requests, which must wait
+    LINGER = "linger"  # discarded during a lingering close
     CLOSED = "closed"
 
 
-# Looked up once: see `backend_http1`.
+# Aliases that avoid an enum attribute lookup on the hot path (see `backend_http1`).
 _IDLE: Final = RequestPhase.IDLE
 _HEAD: Final = RequestPhase.HEAD
 _BODY: Final = RequestPhase.BODY
@@ -110,7 +111,7 @@ _CLOSED: Final = RequestPhase.CLOSED
 
 
 class ClientConnection(Client):
-    """Stands between one client's socket and its exchanges. Nothing in it awaits."""
+    """The asyncio protocol for one client socket. It uses only callbacks and never awaits."""
 
     __slots__ = (
         "_body", "_buffer", "_carried", "_chunked", "_early", "_fields_max", "_half_closed",
@@ -125,39 +126,39 @@ class ClientConnection(Client):
     def __init__(self, server: Server, listener: Listener, address: str) -> None:
         self._server = server
         self._worker = server.worker
-        self.address = address  # that it came to, as in the config
+        self.address = address  # the listen address, as written in the config
         self.adopt(listener)
-        self._transport: asyncio.Transport = None  # type: ignore[assignment]  # until made
+        self._transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
         self._phase = _IDLE
         self._buffer = b""
-        self._scanned = 0  # octets of the buffer that hold no end of a head
+        self._scanned = 0  # buffer bytes already searched for the end of the headers
         self._head_started = 0.0
         self._body: BodyReader | None = None
-        self._early: Octets = b""  # what came of the body with its head
+        self._early: Octets = b""  # body bytes that arrived with the headers
         self._half_closed = False
-        self._passes = False  # It has sent a long body, and is read by `HeadFirst`.
-        self._held = False  # by the exchange: the backend is slow
+        self._passes = False  # The client has sent a large body, so `HeadFirst` reads from it.
+        self._held = False  # The exchange paused reading because the backend is slow.
         self._awaits_silence = False
         self._linger_until = NEVER
         self._due = NEVER
-        self._unread = UNKNOWN  # of what we wrote, when we last looked
+        self._unread = UNKNOWN  # unacknowledged bytes at the last progress check
         self.info = _UNKNOWN
         self._carried = 0  # requests so far
-        self._last = False  # no request follows the present one
-        self._chunked = False  # the response's body
-        self._response_body: BodyReader | None = None  # if its trailers pass
-        self.clogged = False  # an exchange that starts later looks here first
+        self._last = False  # No request follows the current one.
+        self._chunked = False  # The response body uses chunked encoding.
+        self._response_body: BodyReader | None = None  # set if its trailers are forwarded
+        self.clogged = False  # Writing is paused. A new exchange checks this first.
         self.draining = False
-        self.refusal: Reply | None = None  # over a limit: gets this, and is closed
-        self.ends: Ends | None = None  # as a PROXY header had them
-        self.network = ""  # what it counts under for `limits.connections_per_client`, if it does
+        self.refusal: Reply | None = None  # if over a limit, the response to send before closing
+        self.ends: Ends | None = None  # addresses from the PROXY header
+        self.network = ""  # the key for `limits.connections_per_client`, or "" if not counted
         self.exchange = None
         self.logins = None
         self.deadline = NEVER
 
     @property
     def peer(self) -> str:
-        """Whose connection it is: known before any handshake is through."""
+        """The client's address, which is available even before the TLS handshake completes."""
         if self.info is not _UNKNOWN:
             return self.info.address
         made = self._transport is not None and self._transport.get_extra_info("socket")
@@ -165,42 +166,43 @@ class ClientConnection(Client):
 
     @property
     def exchanges(self) -> tuple[RunningExchange, ...]:
-        """What runs for this client."""
+        """The in-flight request, if there is one."""
         return () if self.exchange is None else (self.exchange,)
 
     @property
     def keeps(self) -> bool:
-        """Whether another request may follow the present one."""
+        """Whether the connection can be kept alive after the current request."""
         return not (
-            self._last or self.draining or self._half_closed or self._phase is _BODY  # Unread yet.
+            self._last or self.draining or self._half_closed or self._phase is _BODY  # unread body
         )
 
     @property
     def idle(self) -> bool:
-        """Whether nothing has come of its next request."""
+        """Whether no part of the next request has arrived."""
         return self._phase is _IDLE
 
     @property
     def silent(self) -> bool:
-        """Whether there is nothing to do for it: not one whole request is here."""
+        """Whether the connection is only waiting for complete request headers."""
         return self._phase in (_IDLE, _HEAD) and not self.clogged
 
     @property
     def has_asked(self) -> bool:
-        """Whether it ever sent a request."""
+        """Whether the client has sent at least one request."""
         return self._carried > 0
 
     @property
     def trailers(self) -> bytes:
         return b"" if self._body is None else self._body.trailers
 
-    # Called by the loop.
+    # Called by the event loop.
 
     def connection_made(self, transport: asyncio.Transport) -> None:
-        # To ask a plain socket costs as much as ten fields: nobody has told us of it before.
+        # get_extra_info() costs as much as parsing ten headers, so skip it for a plain socket. For
+        # TLS, `approach` has already set the transport.
         tls = None if self._transport is None else transport.get_extra_info("tls")
         self._transport = transport
-        if self._phase is _CLOSED:  # `kill` came first.
+        if self._phase is _CLOSED:  # `kill` was called first.
             transport.abort()
             return
         self.info = info_of(transport, self.ends, tls)
@@ -225,7 +227,7 @@ class ClientConnection(Client):
         if phase is _BODY:
             self._take_body(data)
         elif phase is _LINGER:
-            if self._unread == UNKNOWN:  # Else it has been given time to read.
+            if self._unread == UNKNOWN:  # Otherwise the deadline is the client's time to read.
                 self.deadline = min(self._linger_until, monotonic() + LINGER_S)
         elif phase is not _CLOSED:
             self._buffer = self._buffer + data if self._buffer else data
@@ -237,13 +239,15 @@ class ClientConnection(Client):
     def eof_received(self) -> bool:
         phase = self._phase
         if phase is _AHEAD:
-            # Gone, or half-closed as `nc -N` does: then the answer is still wanted.
+            # The client has either disconnected, or half-closed (like `nc -N`) and still wants the
+            # response.
             self._half_closed = True
             if self._is_queued():
                 self._lose_exchange()
                 return False
             if not self.clogged:
-                self.deadline = monotonic() + LOOK_S  # By then most of the latter have it.
+                # Most half-closed clients have their response by then.
+                self.deadline = monotonic() + LOOK_S
             return True
         if phase is _BODY and self.exchange is not None and self.exchange.tunnels:
             self.exchange.client_ended()
@@ -285,7 +289,7 @@ class ClientConnection(Client):
             self.exchange.resume_response()
 
     def on_deadline(self, now: float) -> None:
-        """Give up waiting for the client: what for depends on the phase."""
+        """Handle an expired deadline. Which timeout it was depends on the phase."""
         phase = self._phase
         self.deadline = NEVER
         if self.clogged or phase in (_LINGER, _CLOSED):
@@ -303,7 +307,7 @@ class ClientConnection(Client):
         elif self.exchange is not None:
             self.give_up_body(self.exchange, now)
 
-    # Called by the exchange: its response.
+    # Called by the exchange: the response.
 
     def send_interim(self, head: ResponseHead) -> int:
         data = interim_head(head.text, head.fields)
@@ -329,7 +333,7 @@ class ClientConnection(Client):
                     self._response_body = body
                     framing += announced(fields.trailer)
             elif not framing:
-                self._last = True  # The end of the connection is the body's.
+                self._last = True  # Closing the connection marks the end of the body.
         close = self._last = not self.keeps
         if self._chunked and payload:
             payload = chunk(payload)
@@ -343,7 +347,7 @@ class ClientConnection(Client):
         return len(data)
 
     def _send_ready(self, head: bytes, payload: Octets) -> int:
-        """Send a whole head, and what is there of its body."""
+        """Send serialised response headers and the part of the body received so far."""
         if len(payload) > JOIN_BYTES_MAX:
             self.write_all([head, payload])
         else:
@@ -388,7 +392,7 @@ class ClientConnection(Client):
     def end_after_this(self) -> None:
         self._last = True
 
-    # Called by the exchange: its request, and its end.
+    # Called by the exchange: the request body, and the end of the exchange.
 
     def give_early(self) -> None:
         early, self._early = self._early, b""
@@ -401,7 +405,7 @@ class ClientConnection(Client):
     def hold(self) -> None:
         if not self._held and self._phase is _BODY:
             self._held = True
-            self._pause()  # now the backend's clock runs
+            self._pause()  # The backend's timeout applies while reading is paused.
 
     def release(self) -> None:
         if self._held:
@@ -417,18 +421,19 @@ class ClientConnection(Client):
         if self._held:
             self._held = False
             self._transport.resume_reading()
-        if self._last or self._half_closed or phase is _BODY:  # Else it was told that it may go on.
+        # Otherwise the response promised keep-alive.
+        if self._last or self._half_closed or phase is _BODY:
             self._part(gently=phase is _BODY or bool(self._buffer))
-            if isinstance(self._body, CloseBody):  # A tunnel's: nobody has what still comes of it.
+            if isinstance(self._body, CloseBody):  # Further tunnel data has no receiver.
                 self._linger_until = self.deadline
             return
         self._phase = _IDLE
         if self.clogged:
             self.deadline = now + self.listener.timeouts.stall
-            return  # What it sent ahead waits until it has read.
+            return  # Pipelined requests wait until the client has read the response.
         self.deadline = now + self._idle_s
         if self._buffer:
-            # Not a plain call: a thousand queued requests would be a thousand frames.
+            # A direct call would recurse once per pipelined request.
             self._worker.loop.call_soon(self._go_on)
 
     def invited(self) -> None:
@@ -451,15 +456,15 @@ class ClientConnection(Client):
         self._body = CloseBody()
         self.keep_alive()
         if self._buffer:
-            # By then the loop may have read more, which comes behind this.
+            # Data that the event loop reads in the meantime is appended to the buffer.
             self._worker.loop.call_soon(self._open_up)
         else:
             self._open_up()
 
     def _open_up(self) -> None:
-        """Pass on what the client says into a tunnel, what it has said already first."""
+        """Start relaying client data into the tunnel, beginning with the buffered bytes."""
         if self._phase is not _AHEAD:
-            return  # It has gone.
+            return  # The client has disconnected.
         self._phase = _BODY
         self.deadline = NEVER
         self._transport.resume_reading()
@@ -471,45 +476,46 @@ class ClientConnection(Client):
         self.exchange = None
         if self._phase is not _CLOSED:
             self._phase = _CLOSED
-            self._abort(reset=True)  # Not everybody counts what came: an end would look whole.
+            # Send RST: some clients would take a FIN for a complete response.
+            self._abort(reset=True)
 
-    # Called by the listener, and by what stands at the socket before this.
+    # Called by the listener, and by the protocols that handle the socket before this one.
 
     def approach(self, transport: asyncio.Transport) -> None:
-        """Learn of the socket before it is ours, so that `kill` finds it."""
+        """Record the transport before the PROXY header or TLS handshake, so `kill` can close it."""
         self._transport = transport
 
     def watch(self, other: Watched) -> None:
-        """Have a deadline looked at that is about this client."""
+        """Register another object's deadline on behalf of this connection."""
         self._worker.deadlines.watch(other)
 
     def unwatch(self, other: Watched) -> None:
         self._worker.deadlines.forget(other)
 
     def adopt(self, listener: Listener) -> None:
-        """Go by this from the next request on: also in what is remembered of the last one."""
+        """Apply new listener settings from the next request on, and drop the cached headers."""
         self.listener = listener
         self._idle_s = listener.timeouts.idle
         limits = listener.limits
         self._header_bytes, self._line_max = limits.header_size, limits.request_line
         self._fields_max = limits.headers
-        self._head: RequestHead | None = None  # of the request before, to compare with
+        self._head: RequestHead | None = None  # the previous request's headers, for reuse
 
     def drain(self) -> None:
-        """Carry no request after the next one, or the one that runs."""
+        """Close the connection after the current request or, if it is idle, after the next one."""
         self.draining = True
 
     def leave(self) -> None:
-        """Close, unless a request has come, though we have not read it yet."""
+        """Close an idle connection, unless a request is already waiting in the socket buffer."""
         ready = self._phase is _IDLE and not self._buffer and self._transport is not None
         if ready and not self.clogged and not self._poll(select.POLLIN):
-            if not self._is_sealed():  # At once: the transport closes a turn of the loop later.
+            if not self._is_sealed():  # Send FIN now; close() takes another loop iteration.
                 with suppress(OSError), self._twin() as twin:
                     twin.shutdown(socket.SHUT_WR)
             self._close()
 
     def kill(self, end: str) -> None:
-        """Close now, whatever runs."""
+        """Close immediately, logging `end` as the outcome of any in-flight request."""
         self._phase = _CLOSED
         exchange, self.exchange = self.exchange, None
         if exchange is not None:
@@ -523,7 +529,7 @@ class ClientConnection(Client):
     # Reading.
 
     def _go_on(self) -> None:
-        """Turn to what the client sent ahead."""
+        """Continue with the next pipelined request."""
         if self._phase is _IDLE and not self.clogged:
             self._transport.resume_reading()
             self._take_head()
@@ -555,7 +561,12 @@ class ClientConnection(Client):
                 self._refuse(self.reply_to(error), octets)
 
     def _read_plain(self, buffer: bytes) -> RequestHead | None:
-        """Read a head that is plain; mostly it repeats the last one, or how others began here."""
+        """
+        Parse request headers by the fast path, or return None if it does not apply.
+
+        Headers usually repeat those of the previous request, or of another connection's first
+        request on this listener.
+        """
         before = self._head
         if before is not None:
             return begun_request(buffer, before, self._line_max, self._fields_max)
@@ -564,14 +575,14 @@ class ClientConnection(Client):
             before = None
         head = begun_request(buffer, before, self._line_max, self._fields_max)
         if head is not None and before is not None and head.fields is before.fields:
-            head.fields = head.fields.copy()  # What was made of them is for that client's requests.
+            head.fields = head.fields.copy()  # Values derived from them belong to the other client.
             head.fields.names = before.fields.names
         return head
 
     def _find_head(self) -> int:
-        """Return how long the head is that the buffer begins with, 0 while it is not whole."""
+        """Return the length of the header section in the buffer, or 0 if it is incomplete."""
         buffer = self._buffer
-        if buffer.startswith(b"\r\n"):  # RFC 9112 2.2 asks for one to be ignored.
+        if buffer.startswith(b"\r\n"):  # RFC 9112 2.2: ignore empty lines before the request line.
             empty = _EMPTY_LINES.match(buffer)
             assert empty is not None, "it starts with one"
             buffer = self._buffer = buffer[empty.end() :]
@@ -583,7 +594,7 @@ class ClientConnection(Client):
         return end + 4
 
     def _speaks_http2(self, octets: bytes) -> bool:
-        """Go on in HTTP/2 if that is how the connection begins (RFC 9113 3.4)."""
+        """Switch to HTTP/2 if the connection starts with its preface (RFC 9113 3.4)."""
         begins = PREFACE.startswith(octets[: len(PREFACE)]) and not self._carried
         if not begins or not self.listener.http2:
             return False
@@ -609,28 +620,30 @@ class ClientConnection(Client):
                 acknowledge(self._transport)
             if fields.length >= PASSED_MIN and not self._passes and not self._is_sealed():
                 self._passes = True
-                self._transport.set_protocol(HeadFirst(self))  # type: ignore[arg-type]  # By name.
-            if fields.chunked or len(rest) < fields.length:  # Else nobody waits for any of it.
+                # duck-typed
+                self._transport.set_protocol(HeadFirst(self))  # type: ignore[arg-type]
+            if fields.chunked or len(rest) < fields.length:  # Otherwise the body is complete.
                 self._await_body()
             if fields.expects_continue and head.minor:
-                self.deadline = NEVER  # It waits for the backend, whose clock runs meanwhile.
+                self.deadline = NEVER  # The client waits for the backend, whose timeout applies.
         self._server.open_exchange(self, head, started)
         if self._early:
             self.give_early()
-        elif self._buffer and self._phase is not _IDLE:  # If it is, `_go_on` has been called.
+        elif self._buffer and self._phase is not _IDLE:  # If idle, `_go_on` is already scheduled.
             data, self._buffer = self._buffer, b""
             self.data_received(data)
 
     def _remember(self, head: RequestHead) -> None:
-        """Have the next head compared with this one, and how the next connection begins."""
-        if not self._carried and head.fields.plain:  # In others is what only some may say.
+        """Cache the headers for comparison with the next request and the next connection."""
+        # Other headers may be allowed only for some clients.
+        if not self._carried and head.fields.plain:
             self._worker.begun = self.listener, head
         self._head = head if len(head.octets) <= HEAD_REMEMBERED_MAX else None
         if self._server.in_front.due:
             self._server.in_front.look(self.listener.name, self.info, head.octets)
 
     def _bound_head(self, buffer: bytes) -> None:
-        """See to it that a head cannot grow or take time without bound."""
+        """Enforce the size limits and the timeout on incomplete request headers."""
         limits = self.listener.limits
         if len(buffer) > limits.request_line and buffer.find(b"\r\n", 0, limits.request_line) < 0:
             setting = self.setting("limits.request_line")
@@ -647,7 +660,7 @@ class ClientConnection(Client):
                 self.deadline = self._head_started + self.listener.timeouts.header
             try:
                 judge_request_begun(buffer, self._scanned)
-            except ClientError as error:  # Who waits for more would wait in vain.
+            except ClientError as error:  # Reject now: more input cannot make the request valid.
                 if error.status != 505 or not self._speaks_http2(buffer):
                     self._refuse(Reply(error.status, "client_error", error.message), buffer)
         self._scanned = max(0, len(buffer) - 3)
@@ -668,7 +681,7 @@ class ClientConnection(Client):
         exchange.request_data(payload, whole=rest is not None)
 
     def pass_on(self) -> None:
-        """Have the kernel move what has come of a long body already, if nobody is to see it."""
+        """Splice the part of a large body that is in the socket buffer, if nothing inspects it."""
         body, exchange = self._body, self.exchange
         if exchange is None or self._phase is not _BODY or self._held:
             return
@@ -680,18 +693,18 @@ class ClientConnection(Client):
         try:
             octets, untaken = pass_on(self._transport, backend, body.left)
         except OSError:
-            return  # It has gone, which the transport will see, or its body is copied.
+            return  # The transport will notice a disconnect; otherwise the body is copied.
         if octets:
             body.left -= octets
             self._body_came(octets, whole=not body.left)
             exchange.request_passed(octets, untaken, whole=not body.left)
 
     def _body_came(self, octets: int, *, whole: bool) -> None:
-        """Set the clocks by what has come of a body; `whole`: that was the last."""
+        """Update the deadlines after receiving body bytes. `whole` means the body is complete."""
         if whole:
             self._phase = _AHEAD
             self._awaits_silence = False
-            if not self.clogged:  # Else it is still to read.
+            if not self.clogged:  # Otherwise the send timeout still applies.
                 self.deadline = NEVER
         elif not self._held and not self.clogged:
             self.deadline = self._stall_deadline()
@@ -699,20 +712,21 @@ class ClientConnection(Client):
                 self._keep_pace(octets)
 
     def _pause(self) -> None:
-        """Read no further; who goes meanwhile is found by `_look`, not by the loop."""
+        """Pause reading. The event loop then cannot see a disconnect, so `_look` polls for it."""
         self._transport.pause_reading()
         if not self.clogged:
             self.deadline = monotonic() + LOOK_S
 
     def _look(self, now: float) -> None:
-        """Give up a client that has gone while we don't read from it."""
+        """Poll for a disconnect or half-close while reading is paused."""
         events = self._poll(select.POLLRDHUP)
         gone = events and events[0][1] & ~select.POLLRDHUP
-        speaks = isinstance(self._body, CloseBody)  # Into a tunnel, where an end is no going.
+        speaks = isinstance(self._body, CloseBody)  # In a tunnel, a half-close is not a disconnect.
         if not gone and not self._half_closed and (speaks or not events):
             self.deadline = now + LOOK_S
         elif not gone and self._phase is _BODY and self._is_sealed():
-            # What is sealed tells its end only as it is read; no more can come than is there.
+            # With TLS, only reading shows whether the body is complete. The client has sent FIN, so
+            # this reads no more than the socket buffer holds.
             self._transport.resume_reading()
             self.deadline = now + self.listener.timeouts.stall
         elif gone or self._is_queued() or not self._has_sent_all():
@@ -723,24 +737,24 @@ class ClientConnection(Client):
             self.deadline = now + LOOK_S
 
     def _twin(self) -> socket.socket:
-        """Return the client's socket once more: the transport's own may only be looked at."""
+        """Return a duplicate of the socket, because the transport's own socket forbids I/O."""
         return socket.socket(fileno=os.dup(self._transport.get_extra_info("socket").fileno()))
 
     def _poll(self, kind: int) -> list[tuple[int, int]]:
-        """Ask the kernel what there is of it by now."""
+        """Poll the socket for the `kind` events without blocking."""
         poll = select.poll()
         poll.register(self._transport.get_extra_info("socket").fileno(), kind)
         return poll.poll(0)
 
     def _is_queued(self) -> bool:
-        """Whether nobody works on the client's request yet."""
+        """Whether the request is still queued, so that no backend is working on it."""
         return self.exchange is not None and self.exchange.queued
 
     def _is_sealed(self) -> bool:
         return isinstance(self._transport, TlsTransport)
 
     def _has_sent_all(self) -> bool:
-        """Whether a client that has ended its side left a whole request for us to read."""
+        """Whether a half-closed client left the rest of its request in the socket buffer."""
         if self._phase is not _BODY:
             return True
         with self._twin() as twin:
@@ -752,20 +766,21 @@ class ClientConnection(Client):
             return False
 
     def _refuse(self, reply: Reply, octets: bytes = b"") -> None:
-        """Answer what is no request of ours to pass on, and part."""
+        """Send an error response for input that cannot be forwarded, then close."""
         self._last = True
-        self._phase = _BODY  # Whatever else comes is read, and dropped.
+        self._phase = _BODY  # This forces a lingering close, which discards further input.
         self._server.refuse(self, reply, octets)
 
     # Closing.
 
     def _part(self, *, gently: bool) -> None:
         """
-        Close after what is written has left.
+        Close the connection after flushing the write buffer.
 
-        `gently`: octets from the client may be unread or on their way; closing on them would
-        send a RST, and that can overtake the answer (RFC 9112 9.6). So we only end our side
-        and read on for a while.
+        `gently` requests a lingering close, for when client data may be unread or in transit.
+        Closing would then send a RST, which can destroy the response before the client reads it
+        (RFC 9112 9.6). So only the sending side is shut down, and input is discarded for a limited
+        time.
         """
         self._buffer = b""
         if not gently:
@@ -787,17 +802,17 @@ class ClientConnection(Client):
         self._transport.close()
 
     def _cut_unless_it_reads(self, now: float) -> None:
-        """Go on waiting for a client that takes what we wrote, however slowly."""
+        """Abort the connection unless the client is still reading, however slowly."""
         unread = unacknowledged(self._transport)
         if unread and moves(self._unread, unread):
             self._unread = unread
             self.deadline = now + self.listener.timeouts.stall
         else:
-            # connection_lost tells the exchange.
+            # connection_lost() notifies the exchange.
             self._abort(reset=self.exchange is not None or unread > 0)
 
     def _abort(self, *, reset: bool) -> None:
-        """Close at once; `reset`: so that nobody takes what has arrived for all there is."""
+        """Close immediately. `reset` sends RST, so a truncated response cannot look complete."""
         if reset and not self._transport.is_closing():
             sock = self._transport.get_extra_info("socket")
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
@@ -811,5 +826,5 @@ class ClientConnection(Client):
 
     def _may_stall(self) -> float:
         if self.exchange is not None and self.exchange.tunnels and not self.clogged:
-            return NEVER  # the tunnel has a clock of its own
+            return NEVER  # The tunnel has its own idle timeout.
         return self.listener.timeouts.stall

@@ -1,4 +1,4 @@
-"""How many clients of one listener there are, in all and from one address, and who is refused."""
+"""Connection counts per listener and per client, for connection limits and their metrics."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from lb.telemetry.tally import Slots
 
 log = logging.getLogger(__name__)
 
-LOG_AGAIN_S: Final = 60.0  # of connections refused for the same cause
-# Reasons of a GOAWAY that speak against the client.
+LOG_AGAIN_S: Final = 60.0  # minimum interval between log lines for one refusal reason
+# GOAWAY reasons that are the client's fault.
 BLAMED: Final = frozenset(
     {"enhance_your_calm", "protocol_error", "flow_control_error", "frame_size_error",
      "compression_error", "stream_closed"}
 )  # fmt: skip
-TURNED_AWAY_MAX: Final = 1024  # clients over a limit that are told so; more are just closed
+TURNED_AWAY_MAX: Final = 1024  # over-limit clients that get a response; the rest are just closed
 
 
 class ConnectionLimits:
     """
-    Counts one listener's clients, in one worker.
+    Counts one listener's connections in one worker.
 
-    The table by network has an entry only for those that have clients, so `limits.connections`
-    is its bound too.
+    The per-network table holds only networks with open connections, so `limits.connections` also
+    bounds its size.
     """
 
     __slots__ = (
@@ -48,8 +48,8 @@ class ConnectionLimits:
 
     def __init__(self, meters: Meters, listener: str) -> None:
         self.open = 0
-        self.turned_away = 0  # over a limit, and not gone yet
-        self._came = 0  # since the last tick
+        self.turned_away = 0  # connections over a limit that are still open
+        self._came = 0  # connections accepted since the last tick
         self._gauge = meters.gauge("lb_connections", listener=listener)
         self._accepted = meters.counter("lb_connections_total", listener=listener)
         self._view = meters.view
@@ -77,28 +77,28 @@ class ConnectionLimits:
         )
 
     def admit(self) -> None:
-        """Count a client."""
+        """Count an accepted connection."""
         self.open += 1
         self._came += 1
 
     def show(self) -> None:
-        """Take what was counted to where others see it."""
+        """Publish the counts to the shared metrics."""
         self._view[self._gauge] = self.open
         self._view[self._accepted] += self._came
         self._came = 0
 
     def turn_away(self, limit: str) -> None:
-        """Count somebody who is refused, and may stay to be told so."""
+        """Count a refused connection that stays open to receive an error response."""
         self.turned_away += 1
         self._view[self._refused["limit" if limit == "connections" else limit]] += 1
         self.met(limit)
 
     def met(self, limit: str) -> None:
-        """Count that a limit, by its key, was met."""
+        """Count a rejection by a limit. `limit` is its config key under `limits`."""
         self._view[self.limits[limit]] += 1
 
     def enter(self, network: str, most: int) -> bool:
-        """Count a client of a network; False if it has `most` already."""
+        """Count a connection from `network`, or return False if it already has `most`."""
         count = self._by_network.get(network, 0)
         if count >= most:
             return False
@@ -106,7 +106,7 @@ class ConnectionLimits:
         return True
 
     def leave(self, network: str) -> None:
-        """Count one less."""
+        """Count the closing of a connection from `network`."""
         left = self._by_network[network] - 1
         if left:
             self._by_network[network] = left
@@ -115,21 +115,21 @@ class ConnectionLimits:
 
     @property
     def networks(self) -> int:
-        """How many networks have clients, where that is counted."""
+        """The number of networks with open connections, if a per-client limit is set."""
         return len(self._by_network)
 
     def count_reset(self, reason: str) -> None:
-        """Count a stream that ended before its time, whoever ended it."""
+        """Count an HTTP/2 stream that either side reset."""
         self._view[self._resets[reason]] += 1
 
     def count_goaway(self, reason: str, address: str) -> None:
-        """Count an HTTP/2 connection that we ended; log it where the client is to blame."""
+        """Count an HTTP/2 connection that we ended, and log it if the client is at fault."""
         self._view[self._goaways[reason]] += 1
         if reason in BLAMED:
             self._complain(reason, address, f"HTTP/2: {reason.replace('_', ' ')}", monotonic())
 
     def refuse(self, reason: str, address: str, detail: str, now: float) -> None:
-        """Count a connection that is closed without a word, and log why, once a minute."""
+        """Count a connection closed without a response, and log each reason once a minute."""
         self._view[self._refused[reason]] += 1
         self._complain(reason, address, detail, now)
 

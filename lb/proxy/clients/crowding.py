@@ -1,10 +1,11 @@
 """
-Where silent connections hold a listener, and others wait: whose time is up.
+Eviction of idle connections from a full listener.
 
-A connection that asks for nothing costs its client next to nothing, and takes a place from whoever
-comes. So where a listener has been full for a while, as many go as wait for a place: first who
-never asked, then who idles in a crowd from one network, the oldest of those that hold most; see
-`admission`. Nobody who asks for something is cut.
+An idle connection costs its client almost nothing, but occupies a slot that a new client needs.
+Once a listener has been full for some time, up to one connection is closed for each connection in
+the accept queue. Connections that never sent a request go first, then keep-alive connections from a
+network that holds many. In both groups the victim is the oldest connection of the network that
+holds the most (see `admission`). A connection with a request in flight is never closed.
 """
 
 from __future__ import annotations
@@ -23,26 +24,26 @@ from lb.proxy.clients.client_http2 import Http2Connection
 from lb.proxy.sockets.deadlines import Watched
 from lb.proxy.sockets.tls import TlsTransport
 
-CROWD_MIN: Final = 16  # Fewer idle connections of one network are no crowd,
-CROWD_SHARE: Final = 4  # nor is less than one of so many that are silent.
+CROWD_MIN: Final = 16  # A network loses keep-alive connections only if it holds this many,
+CROWD_SHARE: Final = 4  # and at least 1/CROWD_SHARE of all idle connections.
 GO_A_TICK_MAX: Final = 256
 _TCP_INFO_BYTES: Final = 28
-_QUEUED_AT: Final = 24  # Of a listening socket `tcpi_unacked` is how many stand in its queue.
+_QUEUED_AT: Final = 24  # offset of `tcpi_unacked`: a listening socket's accept queue length
 
 Silent = ClientConnection | Http2Connection | TlsTransport
 Found = tuple[bool, str, Silent]
 
 
 def waiting(sock: socket.socket) -> int:
-    """Return how many wait to be accepted."""
+    """Return the length of a listening socket's accept queue."""
     if sock.family == socket.AF_UNIX:
-        return 0  # Whoever may open the file is no stranger.
+        return 0  # Clients with access to the socket file are trusted.
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
     return int(struct.unpack_from("I", info, _QUEUED_AT)[0])
 
 
 def make_room(watched: Iterable[Watched], listener: str, wanted: int) -> bool:
-    """Have so many silent ones go at most; return whether anybody does."""
+    """Evict up to `wanted` idle connections, and return whether any was evicted."""
     found = _silent_in(watched, listener)
     strangers, idle = _by_network(found, asked=False), _by_network(found, asked=True)
     crowd = max(CROWD_MIN, len(found) // CROWD_SHARE)
@@ -53,12 +54,16 @@ def make_room(watched: Iterable[Watched], listener: str, wanted: int) -> bool:
             one = idle.pop()
         else:
             return number > 0
-        one.on_deadline(inf)  # As if it had been silent for too long.
+        one.on_deadline(inf)  # Act as if its timeout had expired.
     return True
 
 
 def _silent_in(watched: Iterable[Watched], listener: str) -> list[Found]:
-    """Return who is silent there, the longest first; whether it ever asked, and its address."""
+    """
+    Return the listener's connections without a complete request, earliest deadline first.
+
+    Each entry is (whether it ever sent a request, client address, connection).
+    """
     found: list[Found] = []
     for each in watched:
         if isinstance(each, TlsTransport):

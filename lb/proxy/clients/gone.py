@@ -1,8 +1,9 @@
 """
-Whom an exchange has for a client once it has ended.
+A null client, which replaces the real one when an exchange ends.
 
-It is remembered for longer than its client may live, so it lets go of that. But its end may come
-in the midst of a call, such as a write that fails: what the call still has to say goes here.
+An exchange may stay referenced for longer than its client, so it drops its reference to the client.
+But it can end in the middle of a call, for example when a write fails. The rest of that call then
+talks to this object.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from lb.proxy.clients.client import Client
 
 
 class _Gone(Client):
-    """Nobody: takes everything, and gives nothing."""
+    """A client that discards all output and produces no input."""
 
     __slots__ = ()
 

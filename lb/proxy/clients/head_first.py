@@ -1,7 +1,7 @@
 """
-Reads a client that sends long bodies so that the kernel may pass them on: see `passing`.
+A read strategy that lets splice(2) forward large uploads (see `passing`).
 
-The first read of a request takes everything that has come, so that nothing would be left to move.
+An ordinary first read takes everything in the socket buffer, which leaves nothing to splice.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from lb.proxy.clients.client_http1 import ClientConnection
 
-# What such clients are read into: its content is taken out before anybody reads again.
+# The read buffer shared by all such clients. Its content is copied out before the next read.
 READ: Final = memoryview(bytearray(256 * 1024))
 HEAD: Final = READ[: 4 * 1024]
 
 
 class HeadFirst:
-    """Stands between a client's transport and its connection: asks for a head, then for more."""
+    """A buffered protocol that limits the first read of each request to the size of `HEAD`."""
 
     __slots__ = ("_client", "connection_lost", "eof_received", "pause_writing", "resume_writing")
 
@@ -34,5 +34,5 @@ class HeadFirst:
 
     def buffer_updated(self, octets: int) -> None:
         self._client.data_received(bytes(READ[:octets]))
-        if octets == len(HEAD):  # There is more.
+        if octets == len(HEAD):  # The read filled the buffer, so more is probably waiting.
             self._client.pass_on()

@@ -1,9 +1,9 @@
 """
-How clients leave a worker that is to end: with their next answer, and else one after the other.
+Draining of client connections when a worker shuts down gracefully.
 
-Who has sent a request learns from its answer that the next one belongs elsewhere, and loses
-nothing. Who idles, or holds a tunnel open, is told in the second half of the time that there is,
-spread over it: thousands that all came back in one moment would be too much for who serves on.
+A client that sends a request learns from the response that it must reconnect, and loses nothing.
+Idle connections and tunnels are closed gradually during the second half of the drain period,
+because thousands of simultaneous reconnects could overload whatever serves them next.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ if TYPE_CHECKING:
 
     AnyClient: TypeAlias = ClientConnection | Http2Connection
 
-STAY: Final = 0.5  # of the time, in which nobody is sent away
-LEFT: Final = 0.9  # of it, by which all are; the rest is for their goodbyes
+STAY: Final = 0.5  # fraction of the drain period before the first connection is closed
+LEFT: Final = 0.9  # fraction by which all are closed; the rest is for closing handshakes
 
 
 def may_stay(most: int, share: float) -> int:
-    """Return how many of so many may still be there after that share of the time."""
+    """Return how many of `most` connections may remain after `share` of the drain period."""
     return int(most * min(1.0, max(0.0, (LEFT - share) / (LEFT - STAY))))
 
 
 class Parting:
-    """Sends clients away within so many seconds: those who idle, and those in tunnels."""
+    """Closes idle connections within `idle` seconds, and tunnels within `tunnels` seconds."""
 
     def __init__(self, now: float, idle: float, tunnels: float) -> None:
         self._began = now
         self._idle, self._tunnels = idle, tunnels
-        self._most_idle = self._most_tunnels = 0  # at once, so far
+        self._most_idle = self._most_tunnels = 0  # peak counts so far
 
     def go_on(self, clients: Collection[AnyClient], now: float) -> None:
-        """See who has to go by now."""
+        """Close the connections that are due at `now` (monotonic time)."""
         idle: list[AnyClient] = []
         tunnels: list[AnyClient] = []
         for client in clients:
@@ -49,7 +49,8 @@ class Parting:
         self._most_tunnels = max(self._most_tunnels, len(tunnels))
         passed = now - self._began
         surplus = len(idle) - may_stay(self._most_idle, passed / self._idle)
-        # Who asked last is likely to ask again, and to hear it then.
+        # Close the longest idle first. A recently active client is likely to send another request,
+        # and can then be told to reconnect in the response.
         for client in nsmallest(surplus, idle, key=lambda each: each.deadline):
             client.leave()
         surplus = len(tunnels) - may_stay(self._most_tunnels, passed / self._tunnels)

@@ -1,9 +1,9 @@
 """
-Finds proxies in front of us that `trusted_proxies` lacks.
+Detection of downstream proxies that are missing from `trusted_proxies`.
 
-What they say of their clients is passed over, as it must be, and then applications and `redirect`
-take https for http: browsers go in circles, and nobody is told why. One head a second is enough to
-see it, and costs requests nothing.
+The forwarding headers of such a proxy are rightly ignored. But applications and `redirect` then
+mistake HTTPS for HTTP, which causes redirect loops with no explanation. Sampling one request per
+second is enough to detect this, and adds no cost to other requests.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ log = logging.getLogger(__name__)
 
 
 class ProxiesInFront:
-    """Looks at a head where `due`."""
+    """Samples request headers. Connections call `look` when `due` is set."""
 
     def __init__(self, meters: Meters, trust: Callable[[str], Networks | None]) -> None:
         self.due = True
-        self._trust = trust  # of a listener
+        self._trust = trust  # returns a listener's trusted proxies
         self._meters = meters
         self._now = 0.0
-        self._said: dict[str, float] = {}  # By listener: when.
+        self._said: dict[str, float] = {}  # time of the last warning, by listener
 
     def on_tick(self, now: float) -> None:
-        """Have the next head looked at, if the last one was a second ago."""
+        """Request a new sample once per second."""
         if now - self._now >= 1.0:
             self.due, self._now = True, now
 
     def look(self, listener: str, client: ClientInfo, head: bytes) -> None:
-        """Count a head by whether an unknown proxy says in it that its client came by https."""
+        """Count and log whether an untrusted plaintext client sent `X-Forwarded-Proto: https`."""
         self.due = False
         trust, meters = self._trust(listener), self._meters
         if client.proto != b"http" or (trust and client.address in trust):

@@ -1,9 +1,9 @@
 """
-What comes before a client's first octet, on listeners that want to know whom they have.
+The first stage of a connection on listeners that use the PROXY protocol or a per-client limit.
 
-Here a PROXY header is read, and clients of one address are counted. It stands at the socket
-only so long: then the connection's own protocol takes its place, TLS or not, and gets the
-octets that came behind the header. So whoever follows never learns of it.
+This protocol reads the PROXY header and counts the connections per client. It then hands the
+socket, and any bytes after the header, to the connection's real protocol (TLS or HTTP), which needs
+no knowledge of this stage.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NOBODY: Final = Networks(())
 
 
 class ProxyHeaderReader:
-    """One connection until we know whom it is from."""
+    """Handles a connection until the client's address is known."""
 
     __slots__ = ("_address", "_buffer", "_client", "_follow", "_share", "_transport", "_trust",
                  "deadline")  # fmt: skip
@@ -38,27 +38,28 @@ class ProxyHeaderReader:
         share: int,
         follow: Callable[[ClientConnection], ClientConnection | TlsTransport],
     ) -> None:
-        """`share`: how many from one address this worker takes, 0 for any number."""
+        """`share` is this worker's connection limit per client, or 0 for no limit."""
         self._client = client
         self._trust = trust or NOBODY
         self._share = share
         self._follow = follow
-        self._transport: asyncio.Transport = None  # type: ignore[assignment]  # until made
-        self._address = ""  # of who connected
+        self._transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
+        self._address = ""  # the socket's peer
         self._buffer = b""
         self.deadline = NEVER
 
-    # Called by the loop.
+    # Called by the event loop.
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
         client = self._client
         client.approach(transport)
         address = self._address = address_of(transport)
-        if address == GONE:  # It only looked whether the port is open.
+        if address == GONE:  # The peer only probed whether the port is open.
             transport.abort()
         elif not client.listener.proxy_protocol:
-            # A proxy's connections are many clients', and it says of each request whose.
+            # A trusted proxy carries many clients and identifies them per request, so it is exempt
+            # from the per-client limit.
             self._pass(None, UNIX if address in self._trust else address)
         elif address not in self._trust:
             self._refuse("proxy_untrusted", "the address is not in trusted_proxies")
@@ -79,7 +80,7 @@ class ProxyHeaderReader:
             self._pass(ends, self._address if ends is None else ends.source[0])
 
     def eof_received(self) -> bool:
-        return False  # The transport closes itself, connection_lost follows.
+        return False  # The transport closes itself and then calls connection_lost().
 
     def connection_lost(self, error: Exception | None) -> None:
         if self._buffer and self.deadline != NEVER:
@@ -87,20 +88,20 @@ class ProxyHeaderReader:
                 "proxy_truncated", "the connection closed before the PROXY header was complete"
             )
         elif self.deadline != NEVER:
-            self._settle()  # Who said nothing only looked whether the port is open.
+            self._settle()  # A peer that sent nothing only probed whether the port is open.
         self._client.connection_lost(error)
 
     def pause_writing(self) -> None:
-        """Nothing is written from here."""
+        """Do nothing, because this protocol never writes."""
 
     def resume_writing(self) -> None:
-        """Nothing is written from here."""
+        """Do nothing, because this protocol never writes."""
 
     def on_deadline(self, now: float) -> None:
         key = f"listener.{self._client.listener.name}.timeouts.header"
         self._refuse("proxy_timeout", f"{key} expired while waiting for the PROXY header")
 
-    # Within.
+    # Internals.
 
     def _refuse(self, reason: str, detail: str) -> None:
         self._settle()
@@ -108,14 +109,14 @@ class ProxyHeaderReader:
         self._transport.abort()
 
     def _pass(self, ends: Ends | None, address: str) -> None:
-        """Let who follows take over the socket."""
+        """Apply the per-client limit, and hand the socket to the next protocol."""
         self._settle()
         client, transport = self._client, self._transport
         client.ends = ends
         if self._share and client.refusal is None and address != UNIX:
             self._count(address)
         follower = self._follow(client)
-        transport.set_protocol(follower)  # type: ignore[arg-type]  # A protocol but by name.
+        transport.set_protocol(follower)  # type: ignore[arg-type]  # duck-typed
         follower.connection_made(transport)
         if self._buffer and not transport.is_closing():
             follower.data_received(self._buffer)
@@ -134,6 +135,6 @@ class ProxyHeaderReader:
         client.refusal = Reply(429, "client_limited", detail)
 
     def _settle(self) -> None:
-        """Stop waiting."""
+        """Cancel the PROXY header timeout."""
         self.deadline = NEVER
         self._client.unwatch(self)

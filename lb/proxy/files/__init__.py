@@ -1,1 +1,1 @@
-"""An origin inside us: folders of files, which routes serve."""
+"""Static file serving: a built-in origin for routes that serve a directory."""

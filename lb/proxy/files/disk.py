@@ -1,4 +1,4 @@
-"""Threads that go to a disk, so that the loop never waits for one."""
+"""Thread pools for disk I/O, so that the event loop never blocks on a disk."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-WAITING_MAX: Final = 1_000  # jobs; whoever asks looks at `pending`, or has one for each client
+WAITING_MAX: Final = 1_000  # queued jobs; callers check `pending`, or queue one job per client
 
 
 class DiskThreads:
     """
-    Does jobs beside the loop, which hears what came of each: a value, or the OSError.
+    Runs jobs in up to `most` threads, which are started on demand.
 
-    At most `most` at a time, begun as they are needed. Whoever asks bounds how many wait.
+    Each job's return value or OSError is delivered on the event loop. Callers must limit the number
+    of queued jobs.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, most: int) -> None:
@@ -36,12 +37,12 @@ class DiskThreads:
         self.pending = 0
 
     def do(self, job: Callable[[], T], then: Callable[[T | OSError], None]) -> None:
-        """Have a thread do it; `then` is called on the loop."""
+        """Run `job` in a thread, then call `then` on the event loop with its result."""
         if len(self._threads) < min(self.pending + 1, self._most):
             thread = threading.Thread(target=self._work, name=self._name, daemon=True)
             try:
                 thread.start()
-            except RuntimeError as error:  # The machine has none left; those that run go on.
+            except RuntimeError as error:  # No more threads can start; use the existing ones.
                 if not self._threads:
                     self.pending += 1
                     self.loop.call_soon(self._done, then, OSError(errno.EAGAIN, str(error)))
@@ -52,7 +53,7 @@ class DiskThreads:
         self._jobs.put((job, then))
 
     def close(self) -> None:
-        """End the threads once nothing waits: who still reads a file may ask for more of it."""
+        """Stop the threads once no job is pending. In-flight responses may still submit jobs."""
         self._closed = True
         if not self.pending:
             self._end()
@@ -70,15 +71,15 @@ class DiskThreads:
                 result = job()
             except OSError as error:
                 result = error
-            except Exception:  # Ours: whoever waits has to hear of it, and so has the log.
+            except Exception:  # This is a bug: log it, and still notify the caller.
                 log.exception("thread %r failed", self._name)
                 result = OSError(errno.EIO, "a file I/O thread failed")
             try:
                 self.loop.call_soon_threadsafe(self._done, then, result)
-            except RuntimeError:  # The loop has ended.
+            except RuntimeError:  # The event loop is closed.
                 self._end()
                 return
-            del item, job, then, result  # Else they stay until the next one comes.
+            del item, job, then, result  # Do not keep these alive until the next job.
 
     def _done(self, then: Callable[[Any], None], result: Any) -> None:
         self.pending -= 1
@@ -91,19 +92,20 @@ class DiskThreads:
 
 class OpenFile:
     """
-    A descriptor, closed once nobody has it any more.
+    A file descriptor that is closed when the last reference to this object is dropped.
 
-    Compiled, that may be right after the last word of this object: so it is asked to read.
+    In compiled code, that can happen right after the object's last use, so call `read` instead of
+    passing `fd` around.
     """
 
     __slots__ = ("fd", "warm")
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
-        self.warm: dict[int, float] = {}  # until when what lies at an offset is in memory, likely
+        self.warm: dict[int, float] = {}  # by offset: until when to assume it is in the page cache
 
     def read(self, size: int, offset: int) -> bytes:
-        """Read so much, or up to the file's end."""
+        """Read `size` bytes at `offset`, or fewer at the end of the file."""
         return os.pread(self.fd, size, offset)
 
     def __del__(self) -> None:
@@ -111,10 +113,10 @@ class OpenFile:
 
 
 def read_at_once(fd: int, size: int, offset: int) -> bytes | None:
-    """Return octets of a file that are in memory; None if they, or some, are on the disk alone."""
+    """Read from the page cache (RWF_NOWAIT). Return None unless all `size` bytes are there."""
     buffer = bytearray(size)
     try:
         got = os.preadv(fd, [buffer], offset, os.RWF_NOWAIT)
-    except OSError:  # BlockingIOError, or a file system that can't say.
+    except OSError:  # The read would block, or the file system does not support RWF_NOWAIT.
         return None
     return bytes(buffer) if got == size else None

@@ -1,9 +1,9 @@
 """
-A large file on its way to a client.
+Streaming of a large static file to a client.
 
-Over plain HTTP/1.1, where nobody is to see it, the kernel sends it (sendfile(2)); else it goes in
-pieces, the next one once the client has taken the last. What is not in memory yet is read by a
-thread first, so that no disk keeps the loop waiting.
+Over plaintext HTTP/1.1, if nothing inspects the body, the file is sent with sendfile(2). Otherwise
+it is copied in pieces, at the client's pace. Data that is not in the page cache is first read by a
+thread, so that the event loop never blocks on a disk.
 """
 
 from __future__ import annotations
@@ -26,16 +26,17 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.running import RunningExchange
 
-PIECE_BYTES: Final = 128 * 1024  # that we hold of it
-SENT_BYTES: Final = 1024**2  # that the kernel sends at a time
-PROBED_BYTES: Final = 128 * 1024  # Disks are read ahead by as much: one octet speaks for it.
-WARM_S: Final = 1.0  # for which what was in memory is taken to be there still
-_NOT_SO: Final = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)  # of a file system, to sendfile(2)
-ROUNDS_MAX: Final = 2  # in one turn of the loop: others want theirs
+PIECE_BYTES: Final = 128 * 1024  # size of one copied piece
+SENT_BYTES: Final = 1024**2  # maximum for one sendfile(2) call
+# the kernel's readahead size, so one probed byte covers this range
+PROBED_BYTES: Final = 128 * 1024
+WARM_S: Final = 1.0  # how long data found in the page cache is assumed to stay there
+_NOT_SO: Final = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)  # sendfile(2) is not supported
+ROUNDS_MAX: Final = 2  # per event loop iteration, for fairness to other connections
 
 
 class FileOrigin(LocalOrigin):
-    """One file, or a part of it, for one exchange."""
+    """Sends bytes `start` to `end` (exclusive) of a file as the response to one request."""
 
     __slots__ = (
         "_at", "_busy", "_disk", "_end", "_exchange", "_file", "_head", "_loop", "_paused",
@@ -53,8 +54,8 @@ class FileOrigin(LocalOrigin):
         self._loop = disk.loop
         self._exchange: RunningExchange | None = None
         self._paused = False
-        self._busy = False  # A thread, or the loop, calls us back.
-        self._socket = -1  # the client's, once more, while the loop watches it
+        self._busy = False  # A callback from a thread or the event loop is pending.
+        self._socket = -1  # a duplicate of the client's socket, while waiting for writability
 
     def begin(
         self,
@@ -84,7 +85,7 @@ class FileOrigin(LocalOrigin):
         self._stop_waiting()
 
     def _go_on(self) -> None:
-        """Send as much as goes now; each time it is looked anew which way is open."""
+        """Send as much as possible, choosing between sendfile(2) and copying each time."""
         exchange = self._exchange
         if exchange is None or self._paused or self._busy or self._at == self._end:
             return
@@ -95,7 +96,7 @@ class FileOrigin(LocalOrigin):
             self._send_by_kernel(exchange, client)
 
     def _later(self) -> None:
-        """Go on in the loop's next turn."""
+        """Continue in the next event loop iteration."""
         self._busy = True
         self._loop.call_soon(self._free)
 
@@ -103,7 +104,7 @@ class FileOrigin(LocalOrigin):
         self._busy = False
         self._go_on()
 
-    # In pieces.
+    # Copying.
 
     def _send_piece(self, exchange: RunningExchange) -> None:
         size, at, fd = min(PIECE_BYTES, self._end - self._at), self._at, self._file.fd
@@ -131,7 +132,7 @@ class FileOrigin(LocalOrigin):
         else:
             self._later()
 
-    # By the kernel.
+    # sendfile(2).
 
     def _send_by_kernel(self, exchange: RunningExchange, client: asyncio.Transport) -> None:
         for _ in range(ROUNDS_MAX):
@@ -151,7 +152,7 @@ class FileOrigin(LocalOrigin):
         self._later()
 
     def _push(self, exchange: RunningExchange, client: asyncio.Transport, size: int) -> int:
-        """Send as much as the client's socket takes; less than 0 if that has ended it all."""
+        """Call sendfile(2). Return the bytes sent, or -1 after a failure or fallback to copying."""
         try:
             sent = os.sendfile(descriptor_of(client), self._file.fd, self._at, size)
         except BlockingIOError:
@@ -182,7 +183,7 @@ class FileOrigin(LocalOrigin):
         return True
 
     def _read_ahead(self, size: int) -> None:
-        """Have the disk give what the kernel is to send next."""
+        """Read the next `size` bytes into the page cache in a thread."""
         fd, at = self._file.fd, self._at
 
         def read() -> bytes:
@@ -193,13 +194,13 @@ class FileOrigin(LocalOrigin):
         def then(_: bytes | OSError) -> None:
             self._busy = False
             if self._exchange is not None:
-                self._send_piece(self._exchange)  # Which fails where the disk does.
+                self._send_piece(self._exchange)  # This reports any disk error.
 
         self._busy = True
         self._disk.do(read, then)
 
     def _await_room(self, exchange: RunningExchange, client: asyncio.Transport) -> None:
-        """Send on as the client reads, whose protocol is told of it as by its transport."""
+        """Send whenever the socket is writable, pausing the protocol as its transport would."""
         protocol = client.get_protocol()
 
         def has_room() -> None:
@@ -210,17 +211,17 @@ class FileOrigin(LocalOrigin):
             if ready and self._push(exchange, client, size) < 0:
                 return
             if ready and self._at < self._end:
-                protocol.pause_writing()  # Again: it lives.
+                protocol.pause_writing()  # Repeated on progress, to restart the timeout.
                 return
             self._stop_waiting()
-            protocol.resume_writing()  # By which we go on, if there is more.
+            protocol.resume_writing()  # This resumes sending, if there is more.
             if self._at == self._end:
                 self._finish()
 
-        # uvloop watches no descriptor that one of its transports has, but a copy.
+        # uvloop refuses to watch a descriptor that a transport owns, so watch a duplicate.
         try:
             self._socket = os.dup(descriptor_of(client))
-        except OSError:  # None is left: the transport waits with a piece, by its own.
+        except OSError:  # No descriptor is available, so let the transport buffer a piece.
             self._send_piece(exchange)
             return
         self._loop.add_writer(self._socket, has_room)
@@ -232,11 +233,11 @@ class FileOrigin(LocalOrigin):
             os.close(self._socket)
             self._socket = -1
 
-    # Its end.
+    # Completion.
 
     def _finish(self) -> None:
         exchange = self._exchange
-        if exchange is not None:  # Else it ended while it took the last octets.
+        if exchange is not None:  # Otherwise the exchange ended during the last write.
             exchange.response_ended(monotonic(), reusable=True)
 
     def _fail(self, exchange: RunningExchange) -> None:

@@ -1,9 +1,9 @@
 """
-What a worker knows of a folder's files: their octets, or where they are, and what to call them.
+A worker's cache of one directory's files: contents or open descriptors, and response headers.
 
-A file is looked at on the disk by a thread. What was found is good for as long as the file has not
-changed, which costs one `stat` of a name that the kernel remembers, at most one in `SAME_S`: a file
-that was replaced, or a folder that is another one since a deploy, is seen at once.
+Files are opened in a thread. A cache entry is valid until the file changes. Checking that costs one
+`stat`, answered from the kernel's dentry cache, at most once per `SAME_S`. So a replaced file, or a
+directory swapped by a deployment, is noticed immediately. Compare nginx's open_file_cache.
 """
 
 from __future__ import annotations
@@ -29,35 +29,36 @@ from lb.proxy.files.disk import WAITING_MAX, DiskThreads, OpenFile
 
 log = logging.getLogger(__name__)
 
-HASHES_MAX: Final = 16  # large files that wait for a tag; more go out without
-THREADS_MAX: Final = 4  # of one folder: another one's disk may be quicker
-KNOWN_MAX: Final = 4_096  # names of one folder, and as many that are not there,
-NAME_KEPT_MAX: Final = 256  # if these have no more letters
-# Of a worker, in equal shares for its folders.
+HASHES_MAX: Final = 16  # large files queued for hashing; any more are served without an ETag
+THREADS_MAX: Final = 4  # per directory, because another directory's disk may be faster
+KNOWN_MAX: Final = 4_096  # cache entries per directory, and as many for missing files
+NAME_KEPT_MAX: Final = 256  # longest missing name that is cached, in characters
+# Limits per worker, divided equally among its directories.
 MEMORY_BYTES_MAX: Final = 32 * 1024**2
-OPEN_MAX: Final = 256  # files
+OPEN_MAX: Final = 256  # open files
 
-KEPT_BYTES_MAX: Final = 64 * 1024  # of one file that is in our memory
-HASHED_AT_ONCE: Final = 8 * 1024**2  # octets that the first request of a file waits for
-HASHED_BYTES: Final = 1024**2  # at a time
-_LOOK_AGAIN_S: Final = 1.0  # whether there is a smaller form by now; and for all of a network's
-_WARM_S: Final = 60.0  # for so long the kernel remembers a name that was asked for
-SAME_S: Final = 0.01  # a file that was looked at is taken to be the same; no deploy ends so soon
-_YOUNG_NS: Final = 100_000_000  # a change so soon after the last one may leave no trace
-_BEHIND_S: Final = 600.0  # that a smaller form may be older, as deploys copy in any order
-_DATELESS: Final = 315_619_200  # 1980: up to then a date means "none", in images and archives
-_DATES_END: Final = 253_402_300_800  # the year 10000, which no header can say
+KEPT_BYTES_MAX: Final = 64 * 1024  # largest file whose content is cached in memory
+HASHED_AT_ONCE: Final = 8 * 1024**2  # up to this size, the first request waits for the ETag
+HASHED_BYTES: Final = 1024**2  # read size for hashing
+_LOOK_AGAIN_S: Final = 1.0  # recheck interval for precompressed variants and remote files
+_WARM_S: Final = 60.0  # how long a name is assumed to stay in the kernel's dentry cache
+SAME_S: Final = 0.01  # minimum interval between `stat` calls; no deployment finishes sooner
+_YOUNG_NS: Final = 100_000_000  # a change this soon after another may leave the timestamps the same
+_BEHIND_S: Final = 600.0  # a variant may be this much older, as deployments copy in any order
+_DATELESS: Final = 315_619_200  # 1980: images and archives use dates up to this for "no date"
+_DATES_END: Final = 253_402_300_800  # the year 10000, which an HTTP date cannot express
 _TAG_BYTES: Final = 12
 _NO_NAMES: Final = (errno.ENAMETOOLONG, errno.ELOOP, errno.EINVAL)
-_NO_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENXIO, *_NO_NAMES)  # A socket.
+# ENXIO: socket
+_NO_FILE: Final = (errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.ENXIO, *_NO_NAMES)
 _REMOTE: Final = ("nfs", "cifs", "smb", "ceph", "9p", "afs", "fuse", "gluster", "lustre", "ocfs",
                   "gfs", "virtiofs", "beegfs", "autofs", "ncpfs", "coda", "orangefs")  # fmt: skip
 
-Mark = tuple[int, int, int, int, int]  # device, inode, size, and when it changed last, twice
+Mark = tuple[int, int, int, int, int]  # device, inode, size, mtime and ctime (both in ns)
 
 
 class Form:
-    """A file as it may be sent: itself, or what lies beside it in a coding."""
+    """One representation of a file: the original, or a precompressed variant next to it."""
 
     __slots__ = (
         "body", "etag", "file", "head", "head_unchanged", "lines", "looked_at", "mark", "modified",
@@ -71,16 +72,16 @@ class Form:
         self.mark = mark
         self.looked_at = 0.0
         self.size = mark[2]
-        self.lines = lines  # of its head, but for the tag
+        self.lines = lines  # response header lines, except ETag
         self.modified = modified
-        self.placed = mark[4] // 10**9  # when it came here: deploys keep a file's date
+        self.placed = mark[4] // 10**9  # ctime in seconds, because deployments preserve the mtime
         self.status = WHOLE
-        self.body = b""  # if it is small; else it is open
+        self.body = b""  # the content of a small file; a large one is kept open in `file`
         self.file: OpenFile | None = None
         self.name(b"")
 
     def name(self, etag: bytes) -> None:
-        """Have it go out with this tag."""
+        """Set the ETag, and rebuild the response headers."""
         self.etag = etag
         tag = b"\r\nETag: " + etag if etag else b""
         text = b"%d %b" % (self.status, REASONS[self.status])
@@ -90,55 +91,55 @@ class Form:
 
     @property
     def is_current(self) -> bool:
-        """Whether the file is still the same."""
+        """Whether the file on disk is unchanged."""
         return mark_at(self.path) == self.mark
 
 
 class Known:
-    """What a name has led to: forms of one file by coding, "" first."""
+    """A cache entry: the variants of one file by content coding, with "" for the original."""
 
     __slots__ = ("absent", "asked_at", "forms", "looked_at", "plain", "remote", "spared")
 
     def __init__(self, forms: dict[str, Form], absent: tuple[str, ...], *, remote: bool) -> None:
         self.forms = forms
         self.plain = forms[""]
-        self.absent = absent  # where other forms would be
-        self.remote = remote  # no `stat` is sure to come back
+        self.absent = absent  # paths that invalidate this entry if they appear
+        self.remote = remote  # on a file system where `stat` may hang
         self.looked_at = self.asked_at = monotonic()
         self.spared = False
 
     @property
     def size(self) -> int:
-        """Octets that it holds in memory."""
+        """The number of bytes held in memory."""
         return sum(len(form.body) for form in self.forms.values())
 
     @property
     def open(self) -> int:
-        """Files that it holds open."""
+        """The number of open files."""
         return sum(form.file is not None for form in self.forms.values())
 
 
 class Missing:
-    """Nothing is there: `place` is the folder that lacks what was asked for, with its mark."""
+    """A negative cache entry, valid while the directory `place` still has the same `mark`."""
 
     __slots__ = ("asked_at", "mark", "name", "place")
 
     def __init__(self, name: str, place: str, mark: Mark | None) -> None:
-        self.name = name  # the first part that is missing, with those before it
+        self.name = name  # the path up to and including its first missing component
         self.place = place
         self.mark = mark
         self.asked_at = monotonic()
 
 
 class Unslashed:
-    """It is a folder, whose name wants a slash."""
+    """The name is a directory, so the URL needs a trailing slash."""
 
 
 Found = Known | Missing | Unslashed
 
 
 def mark_at(path: str) -> Mark | None:
-    """Return what tells a file from itself as it was before; None where there is none."""
+    """Return the `stat` fields that reveal a change to a file, or None if `stat` fails."""
     try:
         return mark_of(os.stat(path))
     except OSError:
@@ -146,20 +147,20 @@ def mark_at(path: str) -> Mark | None:
 
 
 def mark_of(found: os.stat_result) -> Mark:
-    """Likewise, of what is known of it."""
+    """Return the fields of a `stat` result that reveal a change to the file."""
     return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
 class Folder:
-    """One folder, by one route's settings. All but what threads do is called on the loop."""
+    """One directory with one set of settings. Methods run on the event loop unless noted."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, plan: Files, barred: tuple[str, ...]
     ) -> None:
         self.plan = plan
         self.barred = barred
-        self.memory_max, self.open_max = MEMORY_BYTES_MAX, OPEN_MAX  # its share of them
-        self.answers = [0] * 6  # by class of status, since the last tick
+        self.memory_max, self.open_max = MEMORY_BYTES_MAX, OPEN_MAX  # its share of the limits
+        self.answers = [0] * 6  # responses by status class since the last tick
         self._types = dict(plan.types)
         self._known: dict[str, Known] = {}
         self._missing: dict[str, Missing] = {}
@@ -172,14 +173,14 @@ class Folder:
         self._closed_at = 0.0
 
     def close(self) -> None:
-        """End its threads."""
+        """Stop the disk threads."""
         self.disk.close()
         self._hashing.close()
 
-    # What is known.
+    # Cache lookups.
 
     def known(self, name: str, now: float) -> Found | None:
-        """Return what a name leads to, if it takes no disk to say so."""
+        """Return the cache entry for `name`, or None if a disk lookup is needed."""
         known = self._known.get(name)
         if known is None:
             return self._known_missing(name, now) if self._missing else None
@@ -195,7 +196,7 @@ class Folder:
         return known
 
     def is_current(self, known: Known, form: Form, now: float) -> bool:
-        """Whether a form may be sent as it is known."""
+        """Whether a cached variant is still valid. `now` is monotonic time."""
         if known.remote or now - form.looked_at < SAME_S:
             return True
         current = form.is_current
@@ -204,7 +205,7 @@ class Folder:
         return current
 
     def close_idle(self) -> None:
-        """Close large files that nobody asks for: a deleted one would keep its room on the disk."""
+        """Close large files that are not being requested, so deleted ones free their disk space."""
         now = monotonic()
         if not self._open or now < self._closed_at + _WARM_S:
             return
@@ -216,7 +217,7 @@ class Folder:
         ]
         for name, _ in idle:
             self._forget(name)
-        if idle:  # By a thread: the last one to close a large file that is gone frees all of it.
+        if idle:  # Use a thread, because the last close of a large deleted file frees its blocks.
             self.disk.do(idle.clear, lambda _: None)
 
     def _known_missing(self, name: str, now: float) -> Missing | None:
@@ -233,10 +234,10 @@ class Folder:
                 return None
             at = name.find("/", at + 1)
 
-    # Looking.
+    # Disk lookups.
 
     def look(self, name: str, then: Callable[[Found | OSError], None]) -> bool:
-        """Have a thread look at the disk; False if too many wait for that already."""
+        """Look up `name` in a thread and call `then`. Return False if the queue is full."""
         if self.disk.pending >= WAITING_MAX:
             return False
 
@@ -258,7 +259,7 @@ class Folder:
         return True
 
     def _name_later(self, form: Form, file: OpenFile) -> None:
-        """Have a large file's tag worked out; until then it goes out without one."""
+        """Compute a large file's ETag in the background. It is served without one until then."""
 
         def named(etag: bytes | OSError) -> None:
             if not isinstance(etag, OSError):
@@ -268,7 +269,7 @@ class Folder:
             self._hashing.do(lambda: self._hash(file, form.mark), named)
 
     def _tell(self, name: str, error: OSError) -> None:
-        """Say what stands in the way, and not more than once a minute."""
+        """Log a file error, at most once a minute."""
         if monotonic() - self._told_at >= 60:
             self._told_at = monotonic()
             log.warning("files: %r in %s: %s", name, self.plan.folder, excuse(error))
@@ -288,7 +289,7 @@ class Folder:
             first = next(iter(self._known))
             oldest = self._known[first]
             if oldest.asked_at > oldest.looked_at and not oldest.spared:
-                oldest.spared = True  # It was asked for again: the next time around it goes.
+                oldest.spared = True  # It was requested again, so it gets a second chance.
                 self._known[first] = self._known.pop(first)
             else:
                 self._forget(first)
@@ -299,7 +300,7 @@ class Folder:
             self._held -= known.size
             self._open -= known.open
 
-    # What a thread does.
+    # The following methods run in disk threads.
 
     def _look(self, name: str) -> Found:
         found = self._resolve(name)
@@ -330,7 +331,7 @@ class Folder:
             raise
 
     def _with_codings(self, full: str, first: Form) -> Known:
-        """Return a file with what lies beside it."""
+        """Return a cache entry for a file and its precompressed variants."""
         forms, absent = {"": first}, []
         for coding, ending in CODINGS:
             try:
@@ -374,7 +375,7 @@ class Folder:
             form.status = 404
         if mark[2] <= KEPT_BYTES_MAX:
             form.body = file.read(mark[2] + 1, 0)
-            if len(form.body) != mark[2]:  # It is being written: what came is as good as any.
+            if len(form.body) != mark[2]:  # The file is being written, so serve what was read.
                 form.size = len(form.body)
             form.name(_tag(blake2b(form.body, digest_size=_TAG_BYTES).hexdigest()))
             return form
@@ -384,12 +385,12 @@ class Folder:
         return form
 
     def _is_page(self, name: str) -> bool:
-        """Whether any release may change it: a page, whatever is said of what it refers to."""
+        """Whether the file is a page that any release may change, even if assets are immutable."""
         plan = self.plan
         return name == plan.missing or ("immutable" in plan.cache_control and name.endswith(PAGE))
 
     def _hash(self, file: OpenFile, mark: Mark) -> bytes:
-        """Return a file's tag, by its content: a date may be all files' of an image."""
+        """Return an ETag from the content, because all files in an image may have one mtime."""
         if (known := self._hashes.get(mark)) is not None:
             return known
         digest, at = blake2b(digest_size=_TAG_BYTES), 0
@@ -403,7 +404,7 @@ class Folder:
         return etag
 
     def _first_missing(self, name: str) -> Missing:
-        """Say which folder lacks what was asked for: by that all below it is missing, too."""
+        """Find the first missing path component. Everything below it is missing too."""
         parts = name.split("/")
         for at in range(len(parts)):
             place = self._path("/".join(parts[:at]))
@@ -415,13 +416,13 @@ class Folder:
             part = "/".join(parts[: at + 1])
             if not os.path.lexists(self._path(part)):
                 young = mark[4] + _YOUNG_NS > time.time_ns() or self._is_remote(mark[0])
-                # A page of this name is there, if nothing is below it.
+                # If NAME.html exists, only the paths below NAME are missing, so do not cache.
                 unsure = young or os.path.lexists(self._path(part + PAGE))
                 return Missing(part, place, None if unsure else mark)
-        return Missing(name, "", None)  # It is there, and not for strangers.
+        return Missing(name, "", None)  # The file exists, but must not be served.
 
     def _is_remote(self, device: int) -> bool:
-        """Whether a file system is another machine's, or a program's: either may be gone."""
+        """Whether the device is a network or FUSE file system, either of which may hang."""
         if device not in self._devices:
             self._devices[device] = _lies_elsewhere(device)
         return self._devices[device]
@@ -438,7 +439,7 @@ def _lies_elsewhere(device: int) -> bool:
 
 
 def formatted(modified: float) -> str:
-    """Return a file's date as headers say it; "" if it is none."""
+    """Return an mtime as an HTTP date, or "" if it is a placeholder or out of range."""
     if _DATELESS < modified < _DATES_END:
         return formatdate(int(modified), usegmt=True)
     return ""

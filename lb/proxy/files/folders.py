@@ -1,4 +1,4 @@
-"""The folders that a worker serves, kept over editions with what is known of their files."""
+"""The directories that a worker serves. Their file caches survive config reloads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FORMER_PRIVATE_MAX: Final = 64  # paths that only earlier configs listed; each c
 
 
 class Folders:
-    """One for each way in which routes serve a folder."""
+    """Holds one `Folder` for each distinct `files` setting among the routes."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, meters: Meters) -> None:
         self._loop = loop
@@ -29,7 +29,7 @@ class Folders:
         self._private: tuple[str, ...] = ()
 
     def install(self, config: WorkerConfig, listeners: Sequence[Listener]) -> None:
-        """Serve by these from now on; `listeners` includes those that are being removed."""
+        """Apply a new config. `listeners` includes those that are being removed."""
         before, self._folders = self._folders, {}
         # A reload does not make the previous release's config, or a log that is still open, public.
         current = set(config.private)
@@ -51,7 +51,7 @@ class Folders:
     def files_of(
         self, listener: str, route: Route | None
     ) -> Callable[[RunningExchange, bytes], bool] | None:
-        """Return what answers for a route's files on a listener, if it has any."""
+        """Return the static file handler for a route on a listener, or None if it has no files."""
         if route is None or route.files is None or self._guards is None:
             return None
         guards = self._guards.for_route(listener, route)
@@ -59,11 +59,11 @@ class Folders:
 
     @property
     def places(self) -> set[str]:
-        """The folders, as metrics name them in a backend's place."""
+        """The directory paths, which metrics use as the `backend` label."""
         return {files.folder for files in self._folders}
 
     def on_tick(self) -> None:
-        """Show how many answers there were, and close what nobody asks for."""
+        """Publish the response counts, and close idle files."""
         for files, folder in self._folders.items():
             folder.close_idle()
             for kind, count in enumerate(folder.answers):
@@ -74,6 +74,6 @@ class Folders:
                     self._meters.view[place] += count
 
     def close(self) -> None:
-        """End all threads."""
+        """Stop all disk threads."""
         for folder in self._folders.values():
             folder.close()

@@ -1,8 +1,8 @@
 """
-What a route serves from a folder: an answer to each request, at once where nothing is to be read.
+The request handler for a route's static files. Cached files are served without waiting.
 
-It passes the same stages as a backend's. What is not there is the route's upstream's, or gets the
-page that stands for all others, or a 404.
+Responses pass through the same stages as a backend's. If a file does not exist, the request goes to
+the route's upstream, or gets the fallback page, or gets a 404.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ _NOT_THERE: Final = Reply(404, "ok", headers=(("Cache-Control", "no-store"),))
 _BUSY: Final = Reply(
     503, "resource_limited", "too many requests are waiting for disk I/O in this directory"
 )
-TARGET_KEPT_MAX: Final = 256  # octets of one whose name is remembered
-_GIVEN: Final = LengthBody(0)  # all of it comes with its head
+TARGET_KEPT_MAX: Final = 256  # longest request target that is cached, in bytes
+_GIVEN: Final = LengthBody(0)  # used when the whole body is passed with the headers
 
 
 class _ReadHeaders:
@@ -59,7 +59,7 @@ class _ReadHeaders:
 
 
 class ServedFiles:
-    """The files of one route."""
+    """Serves the files of one route."""
 
     __slots__ = ("_allowed", "_folder", "_guards", "_missing", "_names", "_prefix")
 
@@ -69,10 +69,10 @@ class ServedFiles:
         self._folder = folder
         self._prefix = prefix_of(route.path)
         self._missing = folder.plan.missing
-        self._names: dict[bytes, str] = {}  # by target: most are asked for again and again
+        self._names: dict[bytes, str] = {}  # file names cached by request target
 
     def answer(self, exchange: RunningExchange, target: bytes) -> bool:
-        """Answer, now or later; False where it is the upstream's."""
+        """Respond now or later. Return False if the request should go to the upstream."""
         if exchange.method not in (b"GET", b"HEAD"):
             if exchange.goes_out:
                 return False
@@ -93,7 +93,7 @@ class ServedFiles:
         return self._find(exchange, target, name, page=False)
 
     def _answer(self, exchange: RunningExchange, reply: Reply) -> None:
-        """Answer without a file."""
+        """Send a response that has no file."""
         self._folder.answers[reply.status // 100] += 1
         exchange.answer(reply)
 
@@ -108,7 +108,7 @@ class ServedFiles:
         return True
 
     def _look(self, exchange: RunningExchange, target: bytes, name: str, *, page: bool) -> None:
-        """Answer once the disk has been looked at."""
+        """Look up the file in a disk thread, then respond."""
 
         def then(what: Found | OSError) -> None:
             if exchange.unanswered and not self._go_on(exchange, target, what, page=page):
@@ -120,7 +120,7 @@ class ServedFiles:
     def _go_on(
         self, exchange: RunningExchange, target: bytes, what: Found | OSError, *, page: bool
     ) -> bool:
-        """Answer by what has been found on the disk; False where it is the upstream's."""
+        """Respond with the result of a disk lookup. Return False to use the upstream."""
         match what:
             case Known():
                 self._send(exchange, what, monotonic(), sure=True)
@@ -136,7 +136,7 @@ class ServedFiles:
                     ),
                 )
             case FileNotFoundError() if exchange.goes_out:
-                return False  # A deploy makes the folder anew: pages go on meanwhile.
+                return False  # Use the upstream while a deployment recreates the directory.
             case OSError():
                 self._answer(
                     exchange, Reply(503, "our_error", "cannot read the directory or its disk")
@@ -148,7 +148,7 @@ class ServedFiles:
         return True
 
     def _lacks(self, exchange: RunningExchange) -> bool:
-        """Answer for what is not there; False where it is the upstream's."""
+        """Respond for a missing file. Return False if the request should go to the upstream."""
         if exchange.goes_out:
             return False
         accept = field_values(exchange.head.fields.block, b"accept") if self._missing else []
@@ -159,7 +159,11 @@ class ServedFiles:
     def _send(
         self, exchange: RunningExchange, known: Known, now: float, *, sure: bool = False
     ) -> bool:
-        """Send the form that the client takes best; False if the file has changed since."""
+        """
+        Send the best variant for Accept-Encoding. Return False if the cache entry is stale.
+
+        `sure` skips that check, for an entry that has just been read from disk.
+        """
         fields = exchange.head.fields
         form = known.plain
         if len(known.forms) > 1:
@@ -191,7 +195,7 @@ class ServedFiles:
         return True
 
     def _may(self, guards: FileGuards, exchange: RunningExchange, form: Form) -> bool:
-        """Whether this request may have the file, which another route may guard."""
+        """Whether this request may access the file, which another route may protect."""
         head = exchange.head
         path, host = head.target.partition(b"?")[0], head.fields.host
         key = (path, host, head.method, form.path, form.real)
@@ -214,7 +218,7 @@ class ServedFiles:
     def _send_chosen(
         self, exchange: RunningExchange, form: Form, chosen: Selection, now: float
     ) -> None:
-        """Send what conditions and a range have left of a file."""
+        """Send the response selected by the request's preconditions and Range header."""
         status, head, body = chosen.status, form.head, form.body
         if status == NOT_MODIFIED:
             head = form.head_unchanged

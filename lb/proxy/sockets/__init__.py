@@ -1,1 +1,1 @@
-"""Sockets below both ends: TLS, deadlines, and what a transport does not say."""
+"""Socket code shared by the client and backend sides: TLS, timeouts and kernel socket state."""

@@ -1,9 +1,9 @@
 """
-One coarse timer for every wait of the data path.
+One coarse timer for all timeouts on the data path.
 
-A timer object a request would cost more than parsing it. So whatever waits keeps a plain
-`deadline` (seconds on the monotonic clock, `NEVER` for none), moving it is an assignment,
-and this looks at all of them four times a second: a wait is at most `TICK_S` late.
+A timer object per request would cost more than parsing the request. Instead, each waiting object
+has a `deadline` attribute (monotonic time in seconds, or `NEVER`), so resetting a timeout is an
+assignment. All deadlines are scanned every `TICK_S`, so a timeout fires at most that much late.
 """
 
 from __future__ import annotations
@@ -19,41 +19,41 @@ NEVER: Final = inf
 
 
 class Watched(Protocol):
-    """Something that waits; `on_deadline` must move or remove its deadline."""
+    """An object with a deadline. `on_deadline` must move or clear the deadline."""
 
     deadline: float
 
     def on_deadline(self, now: float) -> None:
-        """Act on the deadline having passed."""
+        """Handle the expired deadline. `now` is monotonic time."""
         ...
 
 
 class Deadlines:
-    """Holds what waits in this worker; bounded by the connections that there may be."""
+    """The watched objects of one worker. The connection limits bound their number."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._watched: set[Watched] = set()
         self._tasks: list[Callable[[float], None]] = []
         self._next: asyncio.TimerHandle | None = None
-        # Called by what waits, in the hot path: bound methods looked up once.
+        # These are called on the hot path, so look up the bound methods once.
         self.watch = self._watched.add
         self.forget = self._watched.discard
 
     @property
     def watched(self) -> Collection[Watched]:
-        """All that waits for something."""
+        """All watched objects."""
         return self._watched
 
     def every_tick(self, task: Callable[[float], None]) -> None:
-        """Call `task(now)` at each tick; one that raises is logged, and keeps nobody waiting."""
+        """Call `task(now)` on every tick. An exception is logged and affects no other task."""
         self._tasks.append(task)
 
     def start(self) -> None:
         self._next = self._loop.call_later(TICK_S, self._tick)
 
     def stop(self) -> None:
-        """End ticking; deadlines pass unnoticed from here on."""
+        """Stop ticking. No deadline fires afterwards."""
         if self._next is not None:
             self._next.cancel()
 
@@ -63,9 +63,10 @@ class Deadlines:
         for task in self._tasks:
             self._loop.call_soon(task, now)
         for waiting in [each for each in self._watched if each.deadline <= now]:
-            # Each in a turn of its own: one that raises is logged, and keeps no other waiting.
+            # Use one callback each, so that an exception is logged and affects no other object.
             self._loop.call_soon(self._pass, waiting, now)
 
     def _pass(self, waiting: Watched, now: float) -> None:
-        if waiting in self._watched and waiting.deadline <= now:  # One before it may have moved it.
+        # An earlier callback may have moved it.
+        if waiting in self._watched and waiting.deadline <= now:
             waiting.on_deadline(now)

@@ -1,4 +1,4 @@
-"""What both ends of HTTP/2 share: an engine's octets on a socket, one write a turn of the loop."""
+"""Socket I/O shared by client and backend HTTP/2 connections, with one write per loop iteration."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from lb.http2.connection import Connection
 from lb.http2.events import Event, SettingsAcknowledged
 from lb.http2.windows import window_for
 
-WRITTEN_AT_ONCE: Final = 256 * 1024  # octets, before we see whether the other end still reads
+WRITTEN_AT_ONCE: Final = 256 * 1024  # bytes written between checks for backpressure
 # Bytes of unwritten frames at which we stop reading from a peer that does not read. Stopping as
 # soon as writing is paused would deadlock two peers that both do so while both send bodies.
 BACKLOG_MAX: Final = 256 * 1024
 QUEUE_LOW: Final = 16 * 1024
-QUIET_CALL_S: Final = 3600.0  # that a call of gRPC's may say nothing
-BRIEF_S: Final = 0.25  # of a pause: who reads on by then is not slow, and windows may grow
-ANSWER_S: Final = 20.0  # that the other end has to answer a PING
+QUIET_CALL_S: Final = 3600.0  # how long a gRPC call may be idle
+BRIEF_S: Final = 0.25  # a shorter pause does not count as slow reading, so windows may grow
+ANSWER_S: Final = 20.0  # timeout for a PING acknowledgement
 
 HttpFields = tuple[tuple[bytes, bytes], ...]
 
 
 class Http2Socket(ABC):
-    """One connection; what its events mean is for those who derive from it."""
+    """Connects the HTTP/2 state machine (`engine`) to a socket. Subclasses handle its events."""
 
     __slots__ = (
         "_began", "_looks", "_loop", "_transport", "_write_size", "_writes",
@@ -33,24 +33,24 @@ class Http2Socket(ABC):
 
     def __init__(self, engine: Connection, loop: asyncio.AbstractEventLoop) -> None:
         self.engine = engine
-        self._began = 0.0  # when the other end was sent our SETTINGS
-        self.clogged = False  # The other end does not read.
+        self._began = 0.0  # monotonic time at which our SETTINGS were sent
+        self.clogged = False  # Writing is paused because the peer is not reading.
         self._write_size = WRITTEN_AT_ONCE
-        self.end_reason = ""  # why no frame is looked at any more
+        self.end_reason = ""  # once set, the reason why no more frames are processed
         self._loop = loop
-        self._transport: asyncio.Transport = None  # type: ignore[assignment]  # until made
-        self._writes = False  # in this turn of the loop
-        self._looks = False  # It sees who may go on now.
+        self._transport: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
+        self._writes = False  # A write is scheduled.
+        self._looks = False  # `_written` is running.
 
     def write_soon(self) -> None:
-        """Write in this turn of the loop, with what others have to say."""
+        """Schedule a write, so that frames from several streams are sent together."""
         if not self._writes:
             self._writes = True
             self._loop.call_soon(self.write)
 
     def write(self) -> None:
-        """Write what there is to say, as far as the other end reads."""
-        if self._looks:  # Else each who goes on would have the next one do so, within its own call.
+        """Write pending frames until none are left or writing is paused."""
+        if self._looks:  # Avoid recursion: each resumed stream would resume the next.
             self.write_soon()
             return
         self._writes = False
@@ -87,31 +87,35 @@ class Http2Socket(ABC):
                 self._transport.resume_reading()
 
     def acknowledge(self, number: int, octets: int, *, flows: bool = True) -> None:
-        """Let the other end send as much more; `flows`: it was taken as it came."""
+        """
+        Return flow-control credit for `octets` bytes on stream `number`.
+
+        `flows` means that the data was consumed as fast as it arrived.
+        """
         if octets and not self.end_reason:
             self.engine.acknowledge_received_data(octets, number, flows=flows)
             self.write_soon()
 
     def reset(self, number: int, code: int) -> None:
-        """End a stream before its time."""
+        """Send RST_STREAM with the error `code` on stream `number`."""
         if not self.end_reason:
             self.engine.reset_stream(number, code)
             self.write_soon()
 
     def learn_distance(self, event: Event, now: float) -> None:
-        """See by the first answer how far the other end is."""
+        """Set the maximum window from the round-trip time of the SETTINGS acknowledgement."""
         if isinstance(event, SettingsAcknowledged):
             self.engine.reach = window_for(now - self._began)
 
     def ask(self) -> None:
-        """Ask whether the other end is there."""
+        """Send a PING to check that the peer is alive."""
         self.engine.ping()
         self.write()
 
     @abstractmethod
     def _take(self, events: list[Event], now: float) -> None:
-        """Act on what came, or on what writing led to."""
+        """Handle the events that result from received frames or from writing."""
 
     @abstractmethod
     def _written(self) -> None:
-        """See who may go on now."""
+        """Resume the streams that can continue after a write."""

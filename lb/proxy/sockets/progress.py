@@ -1,8 +1,9 @@
 """
-Whether the other end takes what we send, however slowly.
+Detection of whether a slow peer is still reading.
 
-What has left our buffer says little: the kernel asks for more only when a third of its own is
-free, which is over a megabyte, and a slow reader's minute. What counts is what was acknowledged.
+The transport's write buffer is a poor indicator. Linux reports a socket as writable only when a
+third of its send buffer is free, which can be over a megabyte, or a minute for a slow reader. So
+progress is measured in bytes that TCP has acknowledged.
 """
 
 from __future__ import annotations
@@ -14,36 +15,37 @@ import termios
 from fcntl import ioctl
 from typing import Final
 
-UNKNOWN: Final = -1  # how much was unacknowledged at the last look: there was none yet
-FIRST_LOOK_S: Final = 0.5  # after a peer has begun to lag; from then on it has its timeout
-WAITING_BODY_MAX: Final = 16 * 1024  # octets of one that may wait for its head's acknowledgement
+UNKNOWN: Final = -1  # no count of unacknowledged bytes has been taken yet
+FIRST_LOOK_S: Final = 0.5  # delay before the first check; later checks use the peer's timeout
+WAITING_BODY_MAX: Final = 16 * 1024  # a smaller body may be waiting for the ACK of its headers
 
 
 def unacknowledged(transport: asyncio.Transport) -> int:
-    """Return how many octets of what was written the other end has not acknowledged."""
+    """Return the number of unacknowledged bytes in the transport's and the kernel's buffers."""
     ours = transport.get_write_buffer_size()
     try:
         kernels = ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
     except OSError:
-        return ours  # It has closed.
+        return ours  # The socket is closed.
     return ours + int.from_bytes(kernels, sys.byteorder)
 
 
 def acknowledge(transport: asyncio.Transport) -> None:
     """
-    Acknowledge at once what has come, for a peer that may have more once it has heard so.
+    Send a TCP ACK immediately (TCP_QUICKACK), for a peer that may be waiting for it.
 
-    Java's HttpServer, R's httpuv, Python's http.server, Perl's HTTP::Tiny and others write a head
-    and its body apart and leave Nagle's algorithm on: on a kept connection each took 40 ms.
+    Java's HttpServer, R's httpuv, Python's http.server, Perl's HTTP::Tiny and others write headers
+    and body separately with Nagle's algorithm enabled. With delayed ACKs, each message on a
+    keep-alive connection took 40 ms.
     """
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.family != socket.AF_UNIX:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
         except OSError:
-            return  # MPTCP's, as under `mptcpize run lb`, have no such option.
+            return  # MPTCP sockets, as under `mptcpize run lb`, lack this option.
 
 
 def moves(before: int, now: int) -> bool:
-    """Whether a peer is to have its time once more, by what was unacknowledged before and now."""
+    """Whether to restart a peer's timeout, given its previous and current unacknowledged bytes."""
     return now < before or before == UNKNOWN

@@ -1,13 +1,13 @@
 """
-TLS, between a socket's transport and a connection that knows nothing of it.
+A TLS layer between a socket's transport and a protocol that is unaware of TLS.
 
-`TlsTransport` is a protocol to the one and a transport to the other. It is ours, and not the
-loop's, for what the loop's cannot do: send the alert of a handshake that failed, end our side
-and read on, say how much is unsent, take what the kernel holds when a connection was reset,
-and change what a handshake demands without a new listening socket.
+`TlsTransport` acts as a protocol towards the socket and as a transport towards the application. It
+replaces the event loop's TLS, which cannot send the alert for a failed handshake, half-close,
+report the unsent bytes, read the receive buffer after a reset, or change the handshake settings
+without a new listening socket.
 
-Records are opened and sealed in the turn in which they come: nothing is queued here, so that
-pausing, buffers and their bounds are those of the socket's transport.
+Records are decrypted and encrypted immediately. Nothing is queued here, so backpressure and buffer
+limits are those of the socket's transport.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from typing import Any, Final, Protocol, TypeVar
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.unread import unread
 
-RECORD_BYTES: Final = 16 * 1024  # what one record holds at most, and one read returns
+RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in one read
 
 
 class TlsError(OSError):
-    """No handshake: the text says why, in words for an operator."""
+    """A failed TLS handshake. The message gives the reason in terms meant for an operator."""
 
 
 class App(Protocol):
-    """The connection inside, as asyncio has it."""
+    """The application protocol that runs over TLS, with the asyncio.Protocol interface."""
 
     def connection_made(self, transport: asyncio.Transport) -> None: ...
 
@@ -46,31 +46,35 @@ class App(Protocol):
 
 
 class HandshakeObserver(Protocol):
-    """Who cares how a handshake went."""
+    """Receives the result of a handshake."""
 
     def shaken(self, transport: TlsTransport) -> None:
-        """Learn that it stands; the connection inside is told next."""
+        """Handle a successful handshake, before the application protocol is notified."""
         ...
 
     def failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
-        """Learn that there is none, None if the peer just left; return octets to send yet."""
+        """
+        Handle a failed handshake, and return any plaintext bytes to send before closing.
+
+        `error` is None if the peer simply closed the connection.
+        """
         ...
 
 
 class TlsPhase(Enum):
-    """Where a connection stands."""
+    """The state of a TLS connection."""
 
-    SHAKING = "shaking"  # hands
+    SHAKING = "shaking"  # handshake in progress
     OPEN = "open"
-    CLOSED = "closed"  # by us or by them, or never opened
+    CLOSED = "closed"  # closed by either side, or the handshake failed
 
 
-# Looked up once: see `backend_http1`.
+# Aliases that avoid an enum attribute lookup on the hot path (see `backend_http1`).
 _SHAKING, _OPEN, _CLOSED = TlsPhase.SHAKING, TlsPhase.OPEN, TlsPhase.CLOSED
 
 
 class TlsTransport(asyncio.Transport):
-    """One TLS connection. What stands inside is told of it once the handshake is done."""
+    """One TLS connection. The application's connection_made() is called after the handshake."""
 
     __slots__ = (
         "_app",
@@ -100,25 +104,29 @@ class TlsTransport(asyncio.Transport):
         session: ssl.SSLSession | None = None,
     ) -> None:
         """
-        `name`: whom the other side must be, for a client. `preface` goes before the hello.
-        `session`: of an earlier connection by the same context and name, to be resumed.
+        Prepare the connection. The handshake starts once the socket is connected.
+
+        Args:
+            name: For a client, the server name to send in SNI and to verify.
+            preface: Plaintext to send before the ClientHello, such as a PROXY header.
+            session: A session to resume, from a connection with the same context and name.
         """
         super().__init__()
         self._app = app
         self._observer = observer
-        self._raw: asyncio.Transport = None  # type: ignore[assignment]  # until made
+        self._raw: asyncio.Transport = None  # type: ignore[assignment]  # set on connect
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server, name, session)
         self._phase = _SHAKING
         self._preface = preface
-        self._end_sent = False  # we have sent close_notify
-        self._ended = False  # theirs has come, or their FIN
+        self._end_sent = False  # We have sent close_notify.
+        self._ended = False  # The peer has sent close_notify or FIN.
         self._error: Exception | None = None
-        self.deadline = NEVER  # of the handshake
-        self.subject = b""  # of the certificate that they showed, if they had to
+        self.deadline = NEVER  # for the handshake
+        self.subject = b""  # subject of the client certificate, if one was requested
 
-    # Called by the loop.
+    # Called by the event loop.
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._raw = transport
@@ -138,9 +146,9 @@ class TlsTransport(asyncio.Transport):
         if self._phase is not _OPEN:
             return False
         if self._ended:
-            return True  # The connection inside has known, and wanted to go on.
+            return True  # The application has already seen EOF and chose to stay open.
         if not self._tls.server_side:
-            # Anybody on the way could have cut it there (RFC 9112 9.8).
+            # Without close_notify, an attacker could have truncated the data (RFC 9112 9.8).
             self._error = ConnectionResetError("the connection closed without a TLS close_notify")
             return False
         self._ended = True
@@ -152,7 +160,7 @@ class TlsTransport(asyncio.Transport):
         self._settle(error)
         self._phase = _CLOSED
         app = self._app
-        del self._app, self._observer  # They name us: freed now, not once the collector comes.
+        del self._app, self._observer  # Break the cycles, so no garbage collection is needed.
         app.connection_lost(error or self._error)
 
     def pause_writing(self) -> None:
@@ -168,7 +176,7 @@ class TlsTransport(asyncio.Transport):
         self._settle(TimeoutError("the TLS handshake timed out"))
         self._raw.abort()
 
-    # Called by the connection inside.
+    # Called by the application protocol.
 
     def write(self, data: Any) -> None:
         if data and self._phase is _OPEN and not self._end_sent:
@@ -183,7 +191,7 @@ class TlsTransport(asyncio.Transport):
         return True
 
     def write_eof(self) -> None:
-        """End our side, and go on reading."""
+        """Send close_notify and FIN, and continue reading."""
         self._send_end()
         if not self._raw.is_closing():
             self._raw.write_eof()
@@ -215,58 +223,60 @@ class TlsTransport(asyncio.Transport):
         self._raw.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """`tls`: ourselves; all else is the socket's transport's to answer."""
+        """Return this object for "tls", and delegate other names to the socket's transport."""
         if name == "tls":
             return self
         return default if self._raw is None else self._raw.get_extra_info(name, default)
 
     def look(self) -> None:
-        """Take in what has come and was not read yet: a ticket is nothing to the one inside."""
+        """Process unread records in the receive buffer. The application does not see tickets."""
         for data in unread(self._raw):
             if self._phase is not _OPEN or not data:
                 return
             self.data_received(data)
 
     def set_protocol(self, protocol: Any) -> None:
-        """Have another one be the connection inside."""
+        """Replace the application protocol."""
         self._app = protocol
 
     @property
     def inside(self) -> App | None:
-        """The connection inside; None before there is a socket."""
+        """The application protocol, or None before the socket is connected."""
         return None if self._raw is None else self._app
 
     @property
     def context(self) -> ssl.SSLContext:
-        """By which certificates, for a server the one that SNI led to."""
+        """The SSL context in use. On a server, this is the one selected by SNI."""
         return self._tls.context
 
     @property
     def protocol(self) -> str:
-        """What both sides agreed to speak, by ALPN; "" if nothing."""
+        """The protocol negotiated by ALPN, or "" if there is none."""
         return self._tls.selected_alpn_protocol() or ""
 
     @property
     def version(self) -> str:
-        """As OpenSSL names it, `TLSv1.3`."""
+        """The TLS version as OpenSSL names it, such as `TLSv1.3`."""
         return self._tls.version() or ""
 
     @property
     def resumed(self) -> bool:
-        """Whether the handshake was a short one."""
+        """Whether the handshake resumed an earlier session."""
         return bool(self._tls.session_reused)
 
     @property
     def session(self) -> ssl.SSLSession | None:
-        """What a later connection may resume; with TLS 1.3 it comes after the handshake."""
+        """
+        The session for later resumption. With TLS 1.3, its ticket arrives after the handshake.
+        """
         return self._tls.session
 
     @property
     def certificate(self) -> Mapping[str, Any]:
-        """What the other side showed and we checked; empty if nothing."""
+        """The peer's verified certificate, or an empty mapping if there is none."""
         return self._tls.getpeercert() or {}
 
-    # Within.
+    # Internals.
 
     def _shake(self) -> None:
         try:
@@ -275,7 +285,7 @@ class TlsTransport(asyncio.Transport):
             self._flush()
             return
         except ssl.SSLError as error:
-            self._flush()  # The alert, which says to the other side what we say to ours.
+            self._flush()  # Send the alert, so that the peer also learns the reason.
             self._settle(error)
             self._raw.close()
             return
@@ -286,7 +296,7 @@ class TlsTransport(asyncio.Transport):
         self._app.connection_made(self)
 
     def _settle(self, error: Exception | None) -> None:
-        """The handshake has failed, if it was under way."""
+        """Report a handshake failure, if the handshake was still in progress."""
         if self._phase is _SHAKING:
             self._phase = _CLOSED
             self.deadline = NEVER
@@ -295,11 +305,11 @@ class TlsTransport(asyncio.Transport):
                 self._raw.write(last)
 
     def _read(self) -> None:
-        """Take in what has come, and pass on what was in it."""
+        """Decrypt the received records and deliver their plaintext."""
         pieces: list[bytes] = []
         ended, broken = self._open_records(pieces)
         if self._outgoing.pending:
-            self._flush()  # An answer to a change of keys, or an alert.
+            self._flush()  # Send a KeyUpdate reply or an alert.
         if pieces:
             self._app.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
         if broken is not None:
@@ -310,7 +320,7 @@ class TlsTransport(asyncio.Transport):
                 self.close()
 
     def _open_records(self, pieces: list[bytes]) -> tuple[bool, ssl.SSLError | None]:
-        """Open those that are whole; return whether close_notify was one, and what is wrong."""
+        """Decrypt complete records into `pieces`. Return (close_notify seen, error or None)."""
         read, incoming = self._tls.read, self._incoming
         try:
             while piece := read(RECORD_BYTES):
@@ -320,7 +330,7 @@ class TlsTransport(asyncio.Transport):
         except ssl.SSLWantReadError:
             return False, None
         except ssl.SSLZeroReturnError:
-            pass  # As a read says it once we have ended our side.
+            pass  # This is how a read reports close_notify after we have sent ours.
         except ssl.SSLError as error:
             return False, error
         return True, None
@@ -328,12 +338,12 @@ class TlsTransport(asyncio.Transport):
     def _send_end(self) -> None:
         if self._phase is _OPEN and not self._end_sent:
             self._end_sent = True
-            with suppress(ssl.SSLError):  # Theirs has not come yet, and need not.
+            with suppress(ssl.SSLError):  # The peer's close_notify need not have arrived.
                 self._tls.unwrap()
             self._flush()
 
     def _break(self, error: ssl.SSLError) -> None:
-        """What came is no TLS any more: nothing after it can be trusted."""
+        """Close after a fatal TLS error, because no later data can be trusted."""
         self._flush()
         self._error = ConnectionResetError(in_words(error))
         self._phase = _CLOSED
@@ -346,7 +356,7 @@ class TlsTransport(asyncio.Transport):
 
 
 class _Dialled:
-    """Waits for the handshake of a connection that we make."""
+    """Resolves a future with the handshake result of an outgoing connection."""
 
     __slots__ = ("_future",)
 
@@ -375,10 +385,17 @@ async def dial(
     session: ssl.SSLSession | None = None,
 ) -> tuple[asyncio.Transport, A]:
     """
-    Connect, and shake hands with whom `name` must be. TlsError where that fails.
+    Open a TLS client connection, and return its transport and application protocol.
 
-    `connect` is the loop's way to make a connection, given what makes its protocol; `preface`
-    is what to send before the handshake, `session` one to resume.
+    Args:
+        connect: Opens the socket, given a protocol factory.
+        make: Creates the application protocol.
+        name: The server name to send in SNI and to verify.
+        preface: Plaintext to send before the handshake.
+        session: A session to resume.
+
+    Raises:
+        TlsError: The handshake failed.
     """
     shaken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     app = make()
@@ -399,13 +416,13 @@ async def dial(
         raise
     finally:
         if shaken.done() and not shaken.cancelled():
-            shaken.exception()  # Raised already, or the connection itself has failed.
-        del make, shaken  # An error has this frame, and these lead to who has the error.
+            shaken.exception()  # Mark it as retrieved: it was raised, or connecting failed.
+        del make, shaken  # Break the cycle through an exception's traceback.
     return transport, app
 
 
 def in_words(error: Exception | None) -> str:
-    """Say what went wrong, without OpenSSL's file and line."""
+    """Describe a TLS error, without OpenSSL's source file and line number."""
     match error:
         case None:
             return "the connection was closed during the handshake"

@@ -1,12 +1,13 @@
 """
-What a handshake goes by: certificates, authorities, versions, who must show a certificate.
+SSL contexts for listeners: certificates, SNI, CAs, TLS versions and client authentication.
 
-A listener has one base context, and that alone decides what a client has to show, by which
-versions, and whose tickets are honoured: from the context that a name leads to OpenSSL takes
-the certificate, and the authorities that a client's own is checked by, which are the same in
-all. So no name gets around `client_auth`. The base stays as long as
-what it decides stays the same, or every new certificate would end all resumptions; a change
-of it counts from the next connection on.
+Each listener has a base context, which alone determines the client certificate requirement, the TLS
+versions and the session ticket keys. From the context selected by SNI, OpenSSL takes only the
+server certificate and the client CAs, which are the same in every context. So no server name can
+bypass `client_auth`.
+
+The base context is kept while those settings are unchanged; otherwise every new certificate would
+invalidate all sessions. A change applies to new connections.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from lb.telemetry.tally import Slots
 
 log = logging.getLogger(__name__)
 
-PLAIN_HTTP: Final = "HTTP_REQUEST"  # OpenSSL's word for who speaks it to a TLS port
+PLAIN_HTTP: Final = "HTTP_REQUEST"  # OpenSSL's reason code for plain HTTP sent to a TLS port
 NO_CERTIFICATE: Final = "PEER_DID_NOT_RETURN_A_CERTIFICATE"
 _VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _CLIENT_AUTH: Final = {
@@ -38,23 +39,23 @@ _CLIENT_AUTH: Final = {
     "require": ssl.CERT_REQUIRED,
 }
 
-Material = Mapping[str, bytes]  # PEM by digest.
+Material = Mapping[str, bytes]  # PEM data by digest
 
 
 class ServerTls:
-    """TLS on one listener, in one worker."""
+    """The TLS state of one listener in one worker."""
 
     def __init__(self, worker: WorkerState, listener: str) -> None:
         self._worker = worker
         self._listener = listener
-        self._log_again_at: dict[str, float] = {}  # by which of two things was wrong
+        self._log_again_at: dict[str, float] = {}  # by OpenSSL reason code
         self._policy: ListenerTls | None = None
         self._protocols: list[str] = []
         self._base: ssl.SSLContext
         self._default: ssl.SSLContext
         self._by_name: dict[str, ssl.SSLContext] = {}
-        self._names: dict[ssl.SSLContext, set[str]] = {}  # of the certificates shown by each
-        self._asks = False  # clients for a certificate
+        self._names: dict[ssl.SSLContext, set[str]] = {}  # the names that each context covers
+        self._asks = False  # whether client certificates are requested
         self.handshake_s = 0.0
         name = "lb_tls_handshakes_total"
         self._counts: Slots[tuple[str, str]] = Slots(
@@ -64,7 +65,7 @@ class ServerTls:
         )
 
     def adopt(self, listener: Listener, policy: ListenerTls, material: Material) -> None:
-        """Go by this from the next connection on; `policy` is the listener's."""
+        """Apply the listener's TLS settings (`policy`) to new connections."""
         self.handshake_s = listener.timeouts.header
         before, spoken = self._policy, self._protocols
         protocols = self._protocols = [HTTP2, *ALPN] if listener.http2 else ALPN
@@ -86,7 +87,7 @@ class ServerTls:
         self._policy = policy
 
     def wrap(self, client: App) -> TlsTransport:
-        """Return the protocol for a client's socket, `client` inside of it."""
+        """Return the TLS protocol for a client's socket, with `client` as its application."""
         transport = TlsTransport(self._base, client, self, server=True)
         transport.deadline = monotonic() + self.handshake_s
         self._worker.deadlines.watch(transport)
@@ -95,7 +96,7 @@ class ServerTls:
     # Called by transports.
 
     def shaken(self, transport: TlsTransport) -> None:
-        """Count it, and see whom we have."""
+        """Count the handshake, and record the subject of the client certificate."""
         self._worker.deadlines.forget(transport)
         if self._asks:
             transport.subject = distinguished_name(transport.certificate.get("subject", ()))
@@ -103,7 +104,7 @@ class ServerTls:
         self._worker.view[self._counts[result, transport.version]] += 1
 
     def failed(self, transport: TlsTransport, error: Exception | None) -> bytes:
-        """Count it; say in HTTP what is wrong to who speaks that."""
+        """Count the failure. If the client sent plain HTTP, return a 400 response for it."""
         self._worker.deadlines.forget(transport)
         result = "failed"
         if isinstance(error, TimeoutError):
@@ -122,7 +123,7 @@ class ServerTls:
         return b""
 
     def _complain(self, transport: TlsTransport, error: Exception | None) -> None:
-        """Log, once a minute, whose certificate would not do: few clients say it as clearly."""
+        """Log a missing or rejected client certificate, once a minute. Few clients explain this."""
         if isinstance(error, ssl.SSLCertVerificationError):
             why = in_words(error)
         elif isinstance(error, ssl.SSLError) and error.reason == NO_CERTIFICATE:
@@ -138,7 +139,7 @@ class ServerTls:
             )
 
     def misdirects(self, transport: TlsTransport, name: str) -> bool:
-        """Whether a request belongs to a certificate that its connection was not shown."""
+        """Whether host `name` needs a different certificate (421 Misdirected Request)."""
         theirs, shown = self._context_of(name), transport.context
         return (
             theirs is not None
@@ -150,7 +151,7 @@ class ServerTls:
         return self._by_name.get(name) or self._by_name.get(f"*.{name.partition('.')[2]}")
 
     def _choose(self, tls: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
-        """Take the certificate for a name; the first one where none is for it."""
+        """Select the certificate by SNI, falling back to the first one."""
         context = None
         if name:
             context = self._context_of(name.lower().rstrip("."))
@@ -159,10 +160,10 @@ class ServerTls:
 
 def quiet_names() -> None:
     """
-    Let nobody fill our log with names that are none.
+    Prevent clients from flooding the log with invalid SNI names.
 
-    A name in octets that are not ASCII ends its handshake before `_choose` is asked, and Python
-    would write a traceback to stderr, once for each time somebody sends it.
+    A non-ASCII name fails the handshake before `_choose` is called, and Python would write a
+    traceback to stderr each time.
     """
     before = sys.unraisablehook
 
@@ -181,11 +182,11 @@ def _demands(policy: ListenerTls) -> tuple[str, str, str]:
 
 
 def _groups(certificates: Iterable[CertificateRef]) -> list[list[CertificateRef]]:
-    """Put those of the same names together: kinds of key among which a handshake chooses."""
+    """Group certificates with the same names, so that a handshake can choose the key type."""
     groups: dict[frozenset[str], list[CertificateRef]] = {}
     for each in certificates:
         groups.setdefault(frozenset(each.names), []).append(each)
-    return list(groups.values()) or [[]]  # None could be read: every handshake fails.
+    return list(groups.values()) or [[]]  # With no readable certificate, every handshake fails.
 
 
 def _server_context(

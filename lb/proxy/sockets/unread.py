@@ -1,4 +1,4 @@
-"""What came over a connection before it was reset, and nobody has read yet."""
+"""Access to data left in a socket's receive buffer, for example after a connection reset."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ READS_MAX: Final = 8
 
 def unread(transport: asyncio.Transport) -> list[bytes]:
     """
-    Return what the kernel still holds, and b"" last if the other end had said that this was all.
+    Read what is left in the receive buffer. The last item is b"" if EOF was reached.
 
-    Who refuses an upload answers, closes, and resets what we go on sending; our failed write then
-    comes before its answer has been read.
+    A server that rejects an upload responds, closes, and answers further data with a RST. Our write
+    then fails before the response has been read.
     """
     found: list[bytes] = []
     try:
         twin = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
     except OSError:
-        return found  # No descriptor is left to read by.
+        return found  # No file descriptor is available for the duplicate.
     with twin as sock:
         sock.setblocking(False)
         for _ in range(READS_MAX):
