@@ -1,12 +1,12 @@
 """
-Who gets in where there is room for so many: one rule for all doors.
+Fair admission control for limited resources, such as connection slots and queues.
 
-Who floods, guesses or says nothing is to wait for itself alone. So where it is full, somebody
-makes room, and not whoever comes last: strangers before those who are known, and of these the
-network that holds most gives up its oldest. A network is what one client has: an IPv4 address, or
-a /64 of IPv6.
+A client that floods, guesses passwords or stays idle should delay only itself. So at capacity, an
+entry ("guest") is evicted, and it need not be the newest. Unknown clients are evicted before known
+ones, and among those the network with the most entries loses its oldest. A network stands for one
+client: an IPv4 address or an IPv6 /64.
 
-Nothing here waits, dials or looks at a clock. Each step takes the same time however many there are.
+This module does no I/O and reads no clock. Every operation takes constant time.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ Guest = TypeVar("Guest", bound=Hashable)
 
 
 class Crowd(Generic[Guest]):
-    """Guests by network, each in the order in which they came."""
+    """Entries grouped by network, in arrival order within each network."""
 
     def __init__(self) -> None:
         self._guests: dict[str, dict[Guest, None]] = {}
-        # Networks by how many they hold; which is the most changes by one at a time.
+        # Networks by entry count. The maximum changes by at most one per operation.
         self._by_count: dict[int, dict[str, None]] = {}
         self._most = 0
 
@@ -31,7 +31,7 @@ class Crowd(Generic[Guest]):
 
     @property
     def most(self) -> int:
-        """How many that network holds which holds most; 0 where there is none."""
+        """The largest number of entries that any network has, or 0 if there are none."""
         return self._most
 
     def add(self, guest: Guest, network: str) -> None:
@@ -47,18 +47,20 @@ class Crowd(Generic[Guest]):
             del self._guests[network]
 
     def first_to_go(self) -> Guest:
-        """Return the oldest guest of the network that holds most."""
+        """Return the next entry to evict: the oldest one of the network with the most entries."""
         network = next(iter(self._by_count[self._most]))
         return next(iter(self._guests[network]))
 
     def pop(self) -> Guest:
-        """Take out who is first to go."""
+        """Remove and return the next entry to evict."""
         guest = self.first_to_go()
         self.remove(guest, next(iter(self._by_count[self._most])))
         return guest
 
     def next_in_turn(self) -> Guest:
-        """Return the oldest guest of the network whose turn it is, and pass the turn on."""
+        """
+        Return the oldest entry of the next network in round-robin order, and advance the turn.
+        """
         network, guests = next(iter(self._guests.items()))
         self._guests[network] = self._guests.pop(network)
         return next(iter(guests))
@@ -75,11 +77,11 @@ class Crowd(Generic[Guest]):
 
 
 class Admission(Generic[Guest]):
-    """Those who are in, `most` at a time; `known` are those whose network has proved itself."""
+    """Admits up to `most` entries. A `known` entry is from a client that has authenticated."""
 
     def __init__(self, most: int) -> None:
         self.most: Final = most
-        self._crowds: tuple[Crowd[Guest], Crowd[Guest]] = Crowd(), Crowd()  # Strangers first.
+        self._crowds: tuple[Crowd[Guest], Crowd[Guest]] = Crowd(), Crowd()  # Unknown, then known.
         self._places: dict[Guest, tuple[str, bool]] = {}
         self._busy: set[Guest] = set()
 
@@ -87,18 +89,18 @@ class Admission(Generic[Guest]):
         return len(self._places)
 
     def enter(self, guest: Guest, network: str, *, known: bool = False) -> Guest | None:
-        """Let somebody in; return who has to go for that, None if nobody. It may be the same."""
+        """Admit an entry. Return the entry that was evicted for it (possibly itself), or None."""
         self._places[guest] = network, known
         self._crowds[known].add(guest, network)
         if len(self._places) <= self.most:
             return None
-        strangers, others = self._crowds  # One of them has who has just come.
+        strangers, others = self._crowds  # Not both empty: one holds the new entry.
         gone = (strangers or others).first_to_go()
         self.leave(gone)
         return gone
 
     def leave(self, guest: Guest) -> None:
-        """Somebody has gone; nothing happens if that is known already."""
+        """Remove an entry. This does nothing if it is absent."""
         if guest not in self._places:
             return
         network, known = self._places.pop(guest)
@@ -108,7 +110,7 @@ class Admission(Generic[Guest]):
             self._crowds[known].remove(guest, network)
 
     def work(self, guest: Guest) -> None:
-        """It has proved who it is, and is at work: it stays, whoever comes."""
+        """Mark an entry as authenticated and busy, which protects it from eviction."""
         if guest in self._places and guest not in self._busy:
             network, known = self._places[guest]
             self._crowds[known].remove(guest, network)
@@ -116,13 +118,13 @@ class Admission(Generic[Guest]):
             self._busy.add(guest)
 
     def rest(self, guest: Guest) -> None:
-        """Its work is done; it is known from now on, and the youngest of those."""
+        """Mark a busy entry as idle. It becomes evictable again, as the newest known entry."""
         if guest in self._busy:
             self._busy.remove(guest)
             self._crowds[True].add(guest, self._places[guest][0])
 
     def call(self) -> Guest | None:
-        """Take out whose turn it is: known ones first, and one network after the other."""
+        """Dequeue the next entry, or None: known entries first, and round-robin across networks."""
         strangers, others = self._crowds
         if not (others or strangers):
             return None
@@ -132,15 +134,15 @@ class Admission(Generic[Guest]):
 
 
 class Acquaintances(Generic[Guest]):
-    """Who has proved itself in the last `seconds`: of the latest, `most` are remembered."""
+    """Remembers up to `most` clients that have authenticated within the last `seconds`."""
 
     def __init__(self, most: int, seconds: float) -> None:
         self._most = most
         self._seconds = seconds
-        self._seen: dict[Guest, float] = {}  # The latest last.
+        self._seen: dict[Guest, float] = {}  # Ordered from oldest to newest.
 
     def greet(self, guest: Guest, now: float) -> None:
-        """Take down that it has done so again."""
+        """Record a successful authentication at `now`, in seconds on the same clock as `knows`."""
         self._seen.pop(guest, None)
         self._seen[guest] = now
         if len(self._seen) > self._most:

@@ -1,8 +1,8 @@
-"""Whose fault it is: the client's, a backend's, the operator's, or ours.
+"""
+Exception classes by responsibility: the client, a backend, the operator, or Accord itself.
 
-Every error that may reach a person derives from `AccordError`, says what happened in one
-line, and where there is a cure says that too. `retry` and the replies read the classes here
-and nothing else.
+Every error that a person may see derives from `AccordError`. It has a one-line message, and a hint
+if there is a fix. Retry decisions and error responses depend only on these classes.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ EXIT_CODE_MEANINGS: Final[Mapping[ExitCode, str]] = {
 
 
 class AccordError(Exception):
-    """Anything foreseeable. `hint` is the cure, in the imperative, or empty."""
+    """The base class of expected errors. `hint` gives the fix in the imperative, or is empty."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -54,12 +54,12 @@ class AccordError(Exception):
 
     @property
     def brief(self) -> str:
-        """The message where one line is all there is: in the log, in a table."""
+        """The first line of the message, for logs and tables."""
         return self.message.partition("\n")[0]
 
 
 class ClientError(AccordError):
-    """The client sent what we cannot or will not pass on; `status` is the answer it gets."""
+    """A request is invalid or cannot be forwarded. `status` is the HTTP status to return."""
 
     def __init__(self, status: int, message: str, hint: str = "") -> None:
         super().__init__(message, hint)
@@ -67,43 +67,43 @@ class ClientError(AccordError):
 
 
 class BackendError(AccordError):
-    """A backend refused, died, stalled or sent what cannot be passed on."""
+    """A backend refused a connection, failed, stalled or sent an invalid response."""
 
 
 class OperatorError(AccordError):
-    """What was asked for cannot be done as things stand; `exit_status` is what `lb` returns."""
+    """An operator's request cannot be carried out. `exit_status` is the exit code of `lb`."""
 
     exit_status = ExitCode.FAILURE
 
 
 class UsageError(OperatorError):
-    """The words on the command line make no sense together."""
+    """The command line is invalid."""
 
     exit_status = ExitCode.USAGE
 
 
 class StartError(OperatorError):
-    """This instance cannot start: a port, a data_dir or a permission is in the way."""
+    """The instance cannot start, for example because of a port, the data_dir or a permission."""
 
     exit_status = ExitCode.CANNOT_START
 
 
 class OurError(AccordError):
-    """A broken promise inside Accord: a bug, logged with its traceback, never blamed on others."""
+    """An internal invariant is violated. This is a bug, and is logged with its traceback."""
 
 
 def reason_of(error: BaseException) -> str:
-    """Say why something failed as people read it: without a number where the system has words."""
+    """Return a readable reason for an error: its `strerror` if it has one, without the errno."""
     return getattr(error, "strerror", None) or str(error)
 
 
 def told(error: AccordError) -> str:
-    """Write what is wrong and its cure, as the standard error has it."""
+    """Format an error and its hint for stderr."""
     text = error.message.rstrip("\n")
-    if "\n" not in text:  # Errors of a config, and only they, have lines and say where they are.
+    if "\n" not in text:  # Only config errors have several lines, and they give their own location.
         text = f"lb: {text}"
     if error.hint:
         text = f"{text}\n    {error.hint}"
-    if journal_reads(2):  # That each line is an error, as sd-daemon(3) has it.
+    if journal_reads(2):  # Mark each line with the error priority; see sd-daemon(3).
         text = "\n".join(f"<3>{line}" for line in text.splitlines())
     return text

@@ -1,8 +1,8 @@
 """
-`dataclass` and `replace` for values of which many are made: the same, at a third of the cost.
+Faster versions of `dataclass` and `replace`, at a third of the cost, for frequently made values.
 
-A write that the group agrees on makes some fifty of them on each member. So what is `frozen` is
-held by the type checker alone: a field that is set by a call of its own is what costs.
+Each cluster write creates about fifty such values on every member. A frozen dataclass is slow
+because it sets each field with a separate call, so here only the type checker enforces `frozen`.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 else:
 
     def dataclass(*, frozen: bool = False, **options: Any) -> Any:
-        """As `dataclasses.dataclass`: one that is frozen has a hash too."""
+        """Like `dataclasses.dataclass`, but `frozen` only makes the class hashable."""
         return dataclasses.dataclass(unsafe_hash=frozen, **options)
 
     def replace(value: Any, /, **changes: Any) -> Any:
-        """As `dataclasses.replace`, for those whose fields are all given by their places."""
+        """Like `dataclasses.replace`, for classes whose fields are all positional."""
         kind = type(value)
         fields_of, places = _fields(kind)
         fields = [*fields_of(value)]

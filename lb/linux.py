@@ -1,8 +1,8 @@
 """
-What Linux has and Python, or some Pythons, do not say.
+Linux features that some or all Python builds do not expose.
 
-Those that are made to run anywhere, uv's and conda-forge's, are built with an old libc's headers,
-and leave out what it did not know. The libc that they run on does.
+Portable builds, such as those of uv and conda-forge, are compiled against an old libc and omit
+newer functions. The libc at runtime has them, so this module falls back to ctypes.
 """
 
 from __future__ import annotations
@@ -21,34 +21,35 @@ from typing import Final
 LOOK_SECONDS: Final = 0.05
 CONTROL_GROUPS: Final = Path("/sys/fs/cgroup")
 OWN_GROUP: Final = Path("/proc/self/cgroup")
-# Descriptors, or memory: what we may have none left of.
+# Errors that mean that this process or machine is out of file descriptors or memory.
 OWN_LACKS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-# What a filter of system calls, or a kernel that does not know one, answers.
+# Errors for a system call that a seccomp filter denies or that the kernel does not have.
 REFUSED: Final = frozenset({errno.ENOSYS, errno.EPERM, errno.EACCES})
-DISCARD: Final = 9  # Any port: nothing is sent.
-# From Linux' own headers: these never change.
+DISCARD: Final = 9  # An arbitrary port, because nothing is sent.
+# Constants from the Linux headers, which are a stable ABI.
 _CLOSE_ON_EXEC, _MAY_BE_SEALED = 1, 2
 _ADD_SEALS = 1033
 _SEAL_SEAL, _SEAL_SHRINK, _SEAL_GROW, _SEAL_WRITE = 1, 2, 4, 8
 _PIDFD_OPEN = 434
 _SET_CHILD_SUBREAPER = 36
-_ARGUMENTS = slice(45, 47)  # Of /proc/self/stat, after the name: where our words begin and end.
-# From glibc's.
+_ARGUMENTS = slice(45, 47)  # arg_start and arg_end in /proc/self/stat, counted after the name.
+# mallopt parameters from the glibc headers.
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8
 
 
 def is_own_lack(error: OSError, ip: str) -> bool:
     """
-    Whether there is no connection for want of something of ours, which speaks against nobody.
+    Whether a connect error is caused by local resource exhaustion, and so is not the peer's fault.
 
-    `EADDRNOTAVAIL` says that all ports to that address are in use, or that we have no address to
-    speak to its like from: no container without IPv6 ever gets to `::1`.
+    `EADDRNOTAVAIL` has two causes. Either all ephemeral ports to `ip` are in use, which counts, or
+    there is no suitable source address, which does not. For example, a container without IPv6 can
+    never reach `::1`.
     """
     if error.errno != errno.EADDRNOTAVAIL:
         return error.errno in OWN_LACKS
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as sock:  # It has ports of its own.
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:  # UDP has a separate port space.
             sock.connect((ip, DISCARD))
     except OSError as other:
         return other.errno != errno.EADDRNOTAVAIL
@@ -56,7 +57,7 @@ def is_own_lack(error: OSError, ip: str) -> bool:
 
 
 def memory_file(name: str) -> int:
-    """Make a file that is only memory; returns its descriptor, which the caller owns."""
+    """Create a sealable memfd. Return its file descriptor, which the caller owns."""
     flags = _CLOSE_ON_EXEC | _MAY_BE_SEALED
     try:
         if hasattr(os, "memfd_create"):
@@ -67,13 +68,13 @@ def memory_file(name: str) -> int:
 
 
 def seal(descriptor: int, *, content: bool = False) -> None:
-    """Let nobody change a memory file's size any more, or its content either."""
+    """Seal a memfd's size, and also its content if `content` is true."""
     seals = _SEAL_SEAL | _SEAL_SHRINK | _SEAL_GROW | (_SEAL_WRITE if content else 0)
     fcntl.fcntl(descriptor, _ADD_SEALS, seals)
 
 
 def process_descriptor(pid: int) -> int:
-    """Return a descriptor, the caller's to close, that can be read once a process has ended."""
+    """Return a descriptor that becomes readable when a process exits. The caller must close it."""
     try:
         if hasattr(os, "pidfd_open"):
             return os.pidfd_open(pid)
@@ -81,19 +82,19 @@ def process_descriptor(pid: int) -> int:
     except OSError as error:
         if error.errno not in REFUSED:
             raise
-    # An old kernel has no such call, and filters of container runtimes may not know it.
+    # Old kernels lack pidfd_open, and container seccomp filters may deny it.
     ours, theirs = os.pipe()
     Thread(target=_wait_for_end, args=(pid, theirs), name=f"end of {pid}", daemon=True).start()
     return ours
 
 
 def _wait_for_end(pid: int, pipe: int) -> None:
-    """Close a pipe when a process has ended; who asks how it ended is another."""
+    """Close `pipe` when a process exits, without reaping the process."""
     while True:
         try:
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
             break
-        except ChildProcessError:  # It becomes our child when the one that forked it ends.
+        except ChildProcessError:  # It is adopted only when the process that forked it exits.
             try:
                 os.kill(pid, 0)
             except OSError:
@@ -103,30 +104,30 @@ def _wait_for_end(pid: int, pipe: int) -> None:
 
 
 def adopt_orphans(wanted: bool) -> None:
-    """Become the parent of descendants whose own parent ends, or no longer."""
+    """Set whether this process is a subreaper, which adopts orphaned descendants."""
     _call("prctl", _SET_CHILD_SUBREAPER, int(wanted), 0, 0, 0)
 
 
 def keep_descriptors(*kept: int) -> None:
-    """Close all but these: who waits for the end of another would wait for ours."""
+    """Close all other file descriptors, so that inherited copies do not delay a peer's EOF."""
     for descriptor in (int(name) for name in os.listdir("/proc/self/fd")):
         if descriptor not in kept:
-            with suppress(OSError):  # The listing's own.
+            with suppress(OSError):  # The descriptor of listdir itself is already closed.
                 os.close(descriptor)
 
 
 def cores(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUP) -> int:
     """
-    Return how many processes of ours can work at once: for how many there are cores.
+    Return the number of usable CPU cores, considering CPU affinity and cgroup quotas.
 
-    A container may see all those of its machine, and be given the time of one: then it is one.
+    A container may see all cores of its host, but have the CPU time of only one.
     """
     shares = [float(len(os.sched_getaffinity(0)))]
     for line in _text(own).splitlines():
         _, kinds, name = line.split(":", 2)
         if kinds and "cpu" not in kinds.split(","):
             continue
-        top = groups / "cpu" if kinds else groups  # Many machines have the first version still.
+        top = groups / "cpu" if kinds else groups  # Many machines still use cgroup v1.
         folder = top / name.strip("/")
         for each in (folder, *folder.parents):
             words = _text(each / "cpu.max").split() or [
@@ -140,7 +141,7 @@ def cores(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUP) -> int:
 
 
 def journal_reads(descriptor: int) -> bool:
-    """Tell whether systemd connected a stream of ours to its journal."""
+    """Whether systemd has connected this file descriptor to the journal."""
     try:
         about = os.fstat(descriptor)
     except OSError:
@@ -149,13 +150,13 @@ def journal_reads(descriptor: int) -> bool:
 
 
 def limit_arenas(count: int) -> None:
-    """Do what MALLOC_ARENA_MAX would have done at this process's start."""
+    """Limit the number of malloc arenas, like MALLOC_ARENA_MAX at process start."""
     with suppress(AttributeError):  # Only glibc has arenas.
         _call("mallopt", _ARENA_MAX, count)
 
 
 def show_as(words: list[str]) -> None:
-    """Have `ps` show these words for this process, cut to the room that its own ones took."""
+    """Set the command line that `ps` shows, truncated to the length of the original one."""
     import ctypes  # noqa: PLC0415 - see _call
 
     with open("/proc/self/stat") as file:
@@ -167,10 +168,10 @@ def show_as(words: list[str]) -> None:
 
 def keep_freed_memory(octets: int) -> None:
     """
-    Have malloc keep so much of what was freed, for what is asked for next.
+    Make malloc retain up to `octets` bytes of freed memory for reuse.
 
-    Else it gives the kernel all but 128 KiB back at once, and gets it again page by page, each
-    emptied first. Other libcs than glibc go by rules of their own.
+    By default, glibc immediately returns all but 128 KiB to the kernel, and later faults it back in
+    as zeroed pages. Other C libraries have their own policies.
     """
     with suppress(AttributeError):
         _call("mallopt", _TRIM_THRESHOLD, octets)
@@ -178,13 +179,13 @@ def keep_freed_memory(octets: int) -> None:
 
 
 def give_back_freed_memory() -> None:
-    """Have malloc give the kernel all that nobody uses, also between what is used."""
-    with suppress(AttributeError):  # Only glibc has it, and needs it.
+    """Make malloc return all free memory to the kernel, including gaps inside the heap."""
+    with suppress(AttributeError):  # Only glibc has or needs this.
         _call("malloc_trim", 0)
 
 
 def _text(path: Path) -> str:
-    """Return what a file says; nothing where there is none."""
+    """Return a file's text, or "" if it cannot be read."""
     try:
         return path.read_text()
     except OSError:
@@ -192,8 +193,8 @@ def _text(path: Path) -> str:
 
 
 def _call(name: str, *words: int | bytes) -> int:
-    """Call a function of the libc that we run on."""
-    import ctypes  # noqa: PLC0415 - 20 ms that most never need.
+    """Call a libc function. Raise OSError if it returns a negative value."""
+    import ctypes  # noqa: PLC0415  # takes 20 ms, and is rarely needed
 
     result = int(getattr(ctypes.CDLL(None, use_errno=True), name)(*words))
     if result < 0:

@@ -1,8 +1,9 @@
-"""The words that everything else is written in: plain, immutable values.
+"""
+The immutable value types that the rest of the code shares.
 
-Configuration (with units, positions, documentation) lives in `lb.config`; what is here is
-what a worker needs in order to serve, with every unit resolved: seconds, bytes, shares of 1.
-An edition carries these values as JSON, by the names of their fields (`lb.ipc.edition`).
+`lb.config` holds the config schema, with units, source positions and documentation. This module
+holds what a worker needs in order to serve, in seconds, bytes and fractions of 1. Config snapshots
+carry these values as JSON, keyed by field name (see `lb.ipc.edition`).
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from typing import Final, Literal
 
 from lb import frozen
 
-ElectionRule = Literal["raft", "paxos"]  # By which a group finds its leader.
+ElectionRule = Literal["raft", "paxos"]  # The cluster's election algorithm.
 
-HTTPS = "https://"  # What the address of a backend that speaks TLS begins with.
-PURGES_MAX: Final = 1_000  # Remembered; what was kept before the oldest of so many is void.
-BY_HOST = "host"  # For a name: the one that each request's Host says.
+HTTPS = "https://"  # The address prefix of a backend that uses TLS.
+PURGES_MAX: Final = 1_000  # Purges retained. Responses cached before the oldest are invalid.
+BY_HOST = "host"  # As a TLS server name: use each request's Host.
 _SITE = re.compile(rb"(?=.{1,253}(?::|\Z))([\w-]{1,63}(?:\.[\w-]{1,63})*)\.?(?::\d*)?")
 
 
 class State(StrEnum):
-    """What the registry says of a backend: a person's intent."""
+    """A backend's administrative state in the registry, as an operator set it."""
 
     ACTIVE = "active"
     DRAINING = "draining"
@@ -31,7 +32,7 @@ class State(StrEnum):
 
 
 class Health(StrEnum):
-    """Whether this instance can use an endpoint now: what its probes showed."""
+    """An endpoint's health status, according to this instance's active health checks."""
 
     HEALTHY = "healthy"
     UNHEALTHY = "unhealthy"
@@ -49,13 +50,16 @@ REPORTED_HEALTHS: Final = tuple(each for each in Health if each is not Health.ST
 @frozen.dataclass(frozen=True, slots=True)
 class Endpoint:
     """
-    One address that a worker connects to, of one backend.
+    One address of a backend, to which workers connect.
 
-    `key` is the backend's identity in URLs, metrics and hashing; `address` is `ip:port`,
-    `[ip6]:port` or `unix:/path`, after `https://` where TLS is spoken; `host` is the name that
-    led to it, "" where the backend is given by its address. Where a backend has several
-    endpoints each has its own `address` under the same `key`; where its name leads nowhere it has
-    one without `address` or `weight`. `weight` is this endpoint's own share.
+    A backend with several addresses has one endpoint for each, all with the same `key`. A backend
+    whose name resolves to nothing has one endpoint with an empty address and weight 0.
+
+    Attributes:
+        key: The backend's identity in URLs, metrics and hashing.
+        address: `ip:port`, `[ip6]:port` or `unix:/path`, prefixed with `https://` for TLS.
+        weight: This endpoint's share of the backend's weight.
+        host: The name that resolved to this address, or "" for a literal address.
     """
 
     key: str
@@ -67,17 +71,17 @@ class Endpoint:
 
     @property
     def id(self) -> str:
-        """What verdicts and ejections are kept by."""
+        """The key for health statuses and ejections."""
         return endpoint_id(self.address, self.host)
 
 
 def endpoint_id(address: str, host: str) -> str:
-    """Name an endpoint: two sites may share an address, and be well or not each for itself."""
+    """Return an endpoint's ID. It includes the host: sites on one address can differ in health."""
     return f"{address} ({host})" if host else address
 
 
 def authority_of(address: str, host: str) -> str:
-    """Return what Host says to an endpoint that is to hear its own name (RFC 9110 7.2)."""
+    """Return the Host value that names an endpoint itself (RFC 9110 7.2)."""
     if address.startswith("unix:"):
         return "localhost"
     where = address.removeprefix(HTTPS)
@@ -89,31 +93,34 @@ def authority_of(address: str, host: str) -> str:
 
 
 def server_name_of(address: str, host: str) -> str:
-    """Return whom an endpoint's certificate is to be for, unless the config says otherwise."""
+    """Return the default name for SNI and for verifying an endpoint's certificate."""
     return host or address.removeprefix(HTTPS).rpartition(":")[0].strip("[]").partition("%")[0]
 
 
 def site_in(host: bytes) -> str:
-    """Return the name in a Host that TLS can ask for, "" if it has none."""
+    """Return the SNI name for a Host value, or "" if it has no usable name."""
     match = _SITE.fullmatch(host)
     return match[1].decode().lower() if match is not None else ""
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateRef:
-    """A certificate with its key, by the digest that its part of the edition is named after."""
+    """A certificate and its key, identified by the digest that names their edition part."""
 
     digest: str
-    names: tuple[str, ...] = ()  # lower case, `*.` for a wildcard: which SNI gets it
+    names: tuple[str, ...] = ()  # the SNI names that select it: lower case, `*.` for a wildcard
 
 
 @dataclass(frozen=True, slots=True)
 class ListenerTls:
     """
-    TLS with clients. The first certificate is for those who name nothing that we have.
+    A listener's TLS settings.
 
-    `minimum`: `1.2` or `1.3`; `client_auth`: `none`, `request` or `require`; `client_ca`: the
-    digest of the certificates that clients' own are checked by, "" for none.
+    Attributes:
+        certificates: The first one is the default if no SNI name matches.
+        minimum: The minimum TLS version, `1.2` or `1.3`.
+        client_auth: `none`, `request` or `require`.
+        client_ca: The digest of the CA bundle for client certificates, or "".
     """
 
     certificates: tuple[CertificateRef, ...]
@@ -125,10 +132,12 @@ class ListenerTls:
 @dataclass(frozen=True, slots=True)
 class UpstreamTls:
     """
-    TLS with backends whose address is `https://`.
+    TLS settings for `https://` backends.
 
-    `name` replaces the address's own in SNI and in the check, BY_HOST by what Host says; `ca` and
-    `certificate` are digests, "" for the system's authorities and for no certificate of ours.
+    Attributes:
+        name: Overrides the name for SNI and verification. `BY_HOST` uses the request's Host.
+        ca: The digest of the CA bundle, or "" for the system's CAs.
+        certificate: The digest of the client certificate, or "" for none.
     """
 
     verify: bool = True
@@ -139,30 +148,37 @@ class UpstreamTls:
 
 @dataclass(frozen=True, slots=True)
 class ListenerLimits:
-    """Bounds of heads (octets, fields), of clients, and of how slow a body may come."""
+    """Limits on connections, request heads (in bytes and header count), and upload rate."""
 
-    connections: int = 10_000  # per instance; a worker is dealt its share
+    connections: int = 10_000  # per instance, divided among the workers
     header_size: int = 32 * 1024
     headers: int = 100
     request_line: int = 8 * 1024
-    connections_per_client: int = 0  # connections from one address, dealt out as well; 0: no limit
-    body_rate: int = 0  # octets a second that a body must bring; 0: any
+    connections_per_client: int = 0  # per address, also divided among the workers; 0 means no limit
+    body_rate: int = 0  # minimum bytes per second for a request body; 0 means no minimum
 
 
 @dataclass(frozen=True, slots=True)
 class ListenerTimeouts:
-    """Seconds. `header`: first byte to end of head; `stall`: no progress of a body either way."""
+    """
+    Client timeouts, in seconds.
+
+    `header` runs from the first byte to the end of the head. `stall` limits the time without
+    progress on a body in either direction.
+    """
 
     header: float = 10.0
     stall: float = 30.0
-    idle: float = 75.0  # over a minute: many a client asks once in one
+    idle: float = 75.0  # over a minute, because many clients poll once a minute
 
 
 @dataclass(frozen=True, slots=True)
 class PluginUse:
     """
-    One use of a plugin. `place` is where the file has it, `settings` what its Config is made
-    of: plain values as JSON, secrets included.
+    One use of a plugin.
+
+    `place` is its location in the config. `settings` holds the values for its `Config` as JSON,
+    including secrets.
     """
 
     plugin: str
@@ -173,7 +189,7 @@ class PluginUse:
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """Addresses that we accept clients on, and how."""
+    """The addresses on which clients are accepted, and their settings."""
 
     name: str
     addresses: tuple[str, ...]
@@ -183,16 +199,16 @@ class Listener:
     limits: ListenerLimits = field(default_factory=ListenerLimits)
     timeouts: ListenerTimeouts = field(default_factory=ListenerTimeouts)
     tls: ListenerTls | None = None
-    proxy_protocol: bool = False  # connections begin with who they are from
+    proxy_protocol: bool = False  # connections begin with a PROXY header
     http2: bool = True
     plugins: tuple[PluginUse, ...] = ()
     error_pages: tuple[tuple[int, str], ...] = ()  # status, and the digest of a page
-    replace_errors: tuple[int, ...] = ()  # where backends' own answers get that page too
+    replace_errors: tuple[int, ...] = ()  # statuses for which backend responses also get the page
 
 
 @dataclass(frozen=True, slots=True)
 class Respond:
-    """An answer of our own, given instead of asking an upstream."""
+    """A fixed response that a route returns instead of forwarding the request."""
 
     status: int
     location: str | None = None
@@ -202,12 +218,16 @@ class Respond:
 @dataclass(frozen=True, slots=True)
 class Files:
     """
-    A folder whose files a route serves.
+    A route's static file settings.
 
-    `missing` is the page that answers for all that are not there, "" for none; `types` are ours
-    and more, by a name's ending; `links`: they may lead out of the folder. `public`: only what
-    everybody on this machine may read. `resolved` is the real path of `folder` when the config
-    was loaded, which shows whether two routes serve the same files.
+    Attributes:
+        folder: The directory to serve.
+        missing: The fallback file for names that do not exist, or "".
+        types: MIME types by file extension, in addition to the built-in ones.
+        links: Symlinks may lead outside the directory.
+        public: Serve only world-readable files.
+        resolved: The real path of `folder` when the config was loaded, which shows whether two
+            routes serve the same files.
     """
 
     folder: str
@@ -219,14 +239,16 @@ class Files:
     resolved: str = ""
 
 
-UPGRADE: Final = ("websocket",)  # what a request may become, where no route says otherwise
+UPGRADE: Final = ("websocket",)  # the Upgrade protocols that a route allows by default
 
 
 @dataclass(frozen=True, slots=True)
 class RouteCache:
     """
-    What a route keeps beyond what backends say. `default_ttl`: of answers that say nothing of it;
-    `stale`: how long past its end one may stand in for a new one, both in seconds.
+    A route's cache settings.
+
+    `default_ttl` is the freshness lifetime of responses that specify none. `stale` is how long a
+    stale response may still be served. Both are in seconds.
     """
 
     default_ttl: float = 0.0
@@ -237,13 +259,18 @@ class RouteCache:
 @dataclass(frozen=True, slots=True)
 class Route:
     """
-    Which requests go to which upstream.
+    The conditions that select requests, and the action to take for them.
 
-    `listeners` empty: all. `hosts`: exact names or `*.suffix`, lower case. `path`: `/v1`
-    (a prefix of whole segments), `=/x` (exact), `~^/x$` (regular expression), None: any.
-    `headers`: lower-case name and exact value. One of `upstream`, `split`, `respond` and `files`
-    is set, or `files` and the upstream that has what is not there; `split` holds upstream and
-    share (shares of 1, summing to 1) in the file's order.
+    Exactly one of `upstream`, `split`, `respond` and `files` is set, except that `files` may be
+    combined with an upstream that handles missing files.
+
+    Attributes:
+        listeners: Listener names. Empty means all listeners.
+        hosts: Exact names or `*.suffix`, in lower case.
+        path: `/v1` (a prefix of whole segments), `=/x` (exact), `~^/x$` (a regular expression), or
+            None for any path.
+        headers: Pairs of a lower-case name and an exact value.
+        split: Pairs of an upstream and its fraction, in config order. The fractions sum to 1.
     """
 
     name: str
@@ -267,8 +294,13 @@ class Route:
 @dataclass(frozen=True, slots=True)
 class Retries:
     """
-    `attempts` counts all tries, the first included; `budget` is a share of active requests.
-    `statuses` are answers to take elsewhere; `non_idempotent`: repeat any method.
+    An upstream's retry policy.
+
+    Attributes:
+        attempts: The maximum number of attempts, including the first.
+        budget: The retry budget, as a fraction of active requests.
+        statuses: Response statuses that are retried on another backend.
+        non_idempotent: Retry requests of any method.
     """
 
     attempts: int = 2
@@ -280,8 +312,10 @@ class Retries:
 @dataclass(frozen=True, slots=True)
 class UpstreamTimeouts:
     """
-    Seconds. `connect`; `response_header`: to the end of the response head; `stall`: between reads;
-    `tunnel`: of silence after an upgrade.
+    Backend timeouts, in seconds.
+
+    `response_header` runs to the end of the response head. `stall` applies between reads. `tunnel`
+    is the idle timeout after a protocol upgrade.
     """
 
     connect: float = 3.0
@@ -292,7 +326,7 @@ class UpstreamTimeouts:
 
 @dataclass(frozen=True, slots=True)
 class Keepalive:
-    """Of connections to backends, per endpoint and worker."""
+    """Limits on idle backend connections, per endpoint and worker. `idle` is in seconds."""
 
     idle_max: int = 128
     idle: float = 4.0
@@ -301,8 +335,10 @@ class Keepalive:
 @dataclass(frozen=True, slots=True)
 class UpstreamLimits:
     """
-    Per instance, dealt out to its workers; 0: none. `requests_per_backend` bounds the requests
-    that an endpoint works on; `queue` those that wait for one, `queue_timeout` seconds at most.
+    Concurrency limits per instance, divided among its workers.
+
+    `requests_per_backend` limits the in-flight requests of each endpoint; 0 means no limit. Up to
+    `queue` further requests wait for at most `queue_timeout` seconds.
     """
 
     requests_per_backend: int = 0
@@ -313,8 +349,9 @@ class UpstreamLimits:
 @dataclass(frozen=True, slots=True)
 class Buffer:
     """
-    Octets held of each exchange for a slow client, so that it keeps no backend busy: in memory,
-    of its request and of its response, and of either as many more on disk.
+    Buffer sizes per request, in bytes, so that a slow client does not occupy a backend.
+
+    `request` and `response` are held in memory. Each of the two may also use `disk` bytes on disk.
     """
 
     request: int = 0
@@ -324,7 +361,9 @@ class Buffer:
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Seconds that running exchanges keep a backend that is leaving: asked to end, then cut."""
+    """
+    Seconds until a draining backend's requests are asked to end (`soft`) or aborted (`force`).
+    """
 
     soft: float = 30.0
     force: float = 300.0
@@ -333,8 +372,11 @@ class Drain:
 @dataclass(frozen=True, slots=True)
 class Outlier:
     """
-    Ejection by what real traffic shows: `errors` failures in a row `within` seconds take an
-    endpoint out for `eject` seconds, `ejected_max` of an upstream's at most. `errors` 0: never.
+    Outlier detection (passive health check) settings.
+
+    After `errors` consecutive failures in `within` seconds, an endpoint is ejected for `eject`
+    seconds. At most the fraction `ejected_max` of an upstream is ejected. If `errors` is 0,
+    detection is off.
     """
 
     errors: int = 5
@@ -345,12 +387,12 @@ class Outlier:
 
 @dataclass(frozen=True, slots=True)
 class Upstream:
-    """How one upstream is used; which backends it has comes from the registry, apart."""
+    """An upstream's settings. Its backends come separately, from the registry."""
 
     name: str
     balance: str = "round_robin"
     hash_key: str = "client_ip"
-    checked: bool = False  # an active check exists: without a verdict an endpoint is `checking`
+    checked: bool = False  # has an active health check; endpoints are `checking` until a result
     panic_threshold: float = 0.3
     retries: Retries = field(default_factory=Retries)
     timeouts: UpstreamTimeouts = field(default_factory=UpstreamTimeouts)
@@ -360,10 +402,10 @@ class Upstream:
     limits: UpstreamLimits = field(default_factory=UpstreamLimits)
     tls: UpstreamTls = field(default_factory=UpstreamTls)
     outlier: Outlier = field(default_factory=Outlier)
-    slow_start: float = 0.0  # seconds from the least to the whole of its weight
-    proxy_protocol: str = "off"  # or `v1`, `v2`: what a connection to a backend begins with
-    via: bool = True  # whether requests name us
-    underscores_in_headers: bool = False  # whether fields with `_` in their names pass
+    slow_start: float = 0.0  # seconds to ramp up to full weight
+    proxy_protocol: str = "off"  # or `v1`, `v2`: the PROXY header to send to backends
+    via: bool = True  # whether to add this proxy to Via
+    underscores_in_headers: bool = False  # whether to forward headers with `_` in their names
     protocol: str = "http/1.1"  # or `h2`
     buffer: Buffer | None = None  # for slow clients
 
@@ -371,9 +413,9 @@ class Upstream:
 @dataclass(frozen=True, slots=True)
 class PluginCode:
     """
-    Where the code of a plugin is: in the material, by its digest, or in an installed package.
+    The location of a plugin's code: an edition part (by digest), or an installed package.
 
-    `name` is `NAME`, or `balancer:NAME`, `health_check:NAME`.
+    `name` is `NAME`, `balancer:NAME` or `health_check:NAME`.
     """
 
     name: str
@@ -385,7 +427,7 @@ class PluginCode:
 
 @dataclass(frozen=True, slots=True)
 class AccessLog:
-    """`output`: a path, `stdout` or `off`; `format`: `json`, `combined` or a template."""
+    """`output` is a path, `stdout` or `off`. `format` is `json`, `combined` or a template."""
 
     output: str = "stdout"
     format: str = "json"
@@ -394,21 +436,21 @@ class AccessLog:
 
 @dataclass(frozen=True, slots=True)
 class WorkerConfig:
-    """The `config` part of an edition: all that a worker needs besides backends and verdicts."""
+    """The `config` part of an edition: a worker's settings, without backends and their health."""
 
     node: str
-    via: str  # our pseudonym in Via, `lb-` and eight hex digits
+    via: str  # this proxy's pseudonym in Via: `lb-` and eight hex digits
     listeners: tuple[Listener, ...]
     routes: tuple[Route, ...]
     upstreams: tuple[Upstream, ...]
     access_log: AccessLog = field(default_factory=AccessLog)
-    plugins: tuple[PluginUse, ...] = ()  # Of every request.
+    plugins: tuple[PluginUse, ...] = ()  # Applied to every request.
     code: tuple[PluginCode, ...] = ()
-    instances: int = 1  # Of the group, that live: limits may be shared among them.
-    acme_hosts: tuple[str, ...] = ()  # Whose authority's questions we answer,
-    acme_thumbprint: str = ""  # by the account that orders.
-    isolated: bool = False  # Nobody is to come here: others reach backends, and we none.
-    private: tuple[str, ...] = ()  # Where no file is served from, whatever a route says.
-    public_only: tuple[str, ...] = ()  # Files that a rollout has plugins serve.
-    cache_memory: int = 0  # octets of answers that all workers together keep
-    generation: int = 0  # For programs before ours, which may follow us.
+    instances: int = 1  # Live instances in the cluster, which may share limits.
+    acme_hosts: tuple[str, ...] = ()  # Hosts for which ACME challenges are served.
+    acme_thumbprint: str = ""  # The thumbprint of the ACME account key.
+    isolated: bool = False  # This instance reaches no backends while others do; avoid it.
+    private: tuple[str, ...] = ()  # Paths that no route may serve files from.
+    public_only: tuple[str, ...] = ()  # Files that plugins serve under a rollout.
+    cache_memory: int = 0  # Cache size in bytes, for all workers together.
+    generation: int = 0  # Only for older versions, after a downgrade.

@@ -1,4 +1,4 @@
-"""TLS contexts, certificates in memory for a library that only reads files, subjects in words."""
+"""TLS helpers: creating contexts, loading certificates from memory, and formatting subjects."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ _SHORT: Final = {  # RFC 4514 3
 
 def new_context(side: int) -> ssl.SSLContext:
     """
-    Make what every context of ours begins as; `side` is ssl.PROTOCOL_TLS_CLIENT or _SERVER.
+    Create a TLS context with Accord's defaults. `side` is ssl.PROTOCOL_TLS_CLIENT or _SERVER.
 
-    Since Python 3.13 `ssl.create_default_context` refuses authorities without all of RFC 5280's
-    extensions. Those that `openssl req -x509` makes lack some, and curl, nginx and browsers
-    accept them.
+    Since Python 3.13, `ssl.create_default_context` rejects CA certificates that lack extensions
+    required by RFC 5280. Those from `openssl req -x509` lack some, and curl, nginx and browsers
+    accept them, so strict verification is off.
     """
     context = ssl.SSLContext(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -42,10 +42,12 @@ def client_context(
     *, verify: bool = True, authorities: bytes | None = None, pair: bytes = b""
 ) -> ssl.SSLContext:
     """
-    Make what an HTTP server is spoken to by: backends, by workers and health checks alike.
+    Create a context for connecting to HTTP servers. Workers and health checks both use it.
 
-    Without `authorities` the system's are believed, with b"" nobody; `pair` is shown to a server
-    that asks.
+    Args:
+        verify: Verify the server's certificate and name.
+        authorities: The trusted CAs as PEM. None uses the system's CAs, and b"" trusts none.
+        pair: A client certificate and key as PEM, presented if the server requests one.
     """
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     if not verify:
@@ -63,10 +65,13 @@ def client_context(
 
 def load_pair(context: ssl.SSLContext, pem: bytes) -> None:
     """
-    Load a certificate, its chain and its key. ssl.SSLError where they do not fit or are none.
+    Load a certificate, its chain and its key from PEM data.
 
-    They pass through a file that has no name and is gone at the end. A key that wants a
-    passphrase is refused: OpenSSL would ask the terminal for it.
+    The ssl module only reads files, so the data passes through a temporary memfd.
+
+    Raises:
+        ssl.SSLError: The data is invalid, the key does not match, or the key is encrypted. OpenSSL
+            would otherwise prompt for the passphrase on the terminal.
     """
     fd = memory_file("pem")
     with open(fd, "wb", buffering=0) as file:
@@ -75,7 +80,7 @@ def load_pair(context: ssl.SSLContext, pem: bytes) -> None:
 
 
 def distinguished_name(subject: Iterable[Iterable[tuple[str, str]]]) -> bytes:
-    """Write a subject as RFC 4514 has it, most special first, in ASCII that no header breaks on."""
+    """Format a subject as an RFC 4514 string: most specific part first, in header-safe ASCII."""
     parts = [
         "+".join(f"{_SHORT.get(kind, kind)}={_escaped(value)}" for kind, value in each)
         for each in subject
@@ -88,7 +93,7 @@ def _no_passphrase() -> bytes:
 
 
 def _escaped(value: str) -> str:
-    """Escape by RFC 4514 2.4; what is not plain ASCII by the hex of its octets."""
+    """Escape a value (RFC 4514 2.4). Characters outside printable ASCII become hex UTF-8 bytes."""
     out = []
     for at, letter in enumerate(value):
         outer = at in (0, len(value) - 1)

@@ -1,6 +1,7 @@
 """
-Text that others wrote, as people may read it: it steers no terminal and no browser, turns no
-direction of writing, and breaks no line.
+Escapes untrusted text for display.
+
+The result cannot control a terminal or a browser, change the text direction, or break a line.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from functools import cache
 from typing import Any, Final
 
 _UNSAFE: Final = (
-    r"[^ -~\u00a1-\U0010ffff]"  # Control characters, and a space that is none.
+    r"[^ -~\u00a1-\U0010ffff]"  # Control characters and the no-break space.
     r"|[\u00ad\u061c\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff\ufff9-\ufffb]"
     r"|[\U000e0000-\U000e007f]"
 )
@@ -19,19 +20,19 @@ _UNSAFE: Final = (
 
 @cache
 def _unsafe() -> re.Pattern[str]:
-    """Compile it once it is needed: that takes a tenth of what `lb status` does."""
+    """Compile the pattern lazily, because that takes a tenth of the run time of `lb status`."""
     return re.compile(_UNSAFE)
 
 
 def printable(text: str) -> str:
-    """Return `text` with all that could end a line or steer a terminal as an escape."""
+    """Escape every character in `text` that could break a line or control a terminal."""
     if text.isascii() and text.isprintable():
-        return text  # As nearly all is, and this is seen much sooner.
+        return text  # Fast path for the common case.
     return _unsafe().sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def as_json(plain: Any, indent: int | None = None) -> str:
-    """Write JSON for people and programs: the same characters are escapes, as JSON has them."""
+    """Serialise to JSON, writing the characters that `printable` escapes as JSON escapes."""
     text = json.dumps(plain, indent=indent, ensure_ascii=False)
     return "\n".join(
         _unsafe().sub(lambda match: json.dumps(match[0])[1:-1], line) for line in text.split("\n")

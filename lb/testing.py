@@ -1,13 +1,13 @@
 """
-For authors of plugins: call one with a request, and see what comes out.
+Test helpers for plugin authors: send a request through a plugin and inspect the result.
 
     from lb.testing import call
 
     def test_it_is_a_teapot():
         assert call("plugins/teapot.py", "GET /coffee").reply.status == 418
 
-Heads are read and judged as the proxy does it, and a Config as the file's is. No socket is
-opened; a hook that is `async def` is waited for.
+Message heads and settings are validated by the same code as in the proxy. No socket is opened, and
+`async def` hooks are awaited.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class Outcome:
 
 @dataclass
 class Origin:
-    """Where a request came from, as `Request` asks."""
+    """A fake `RequestSource`, from which a `Request` reads its data."""
 
     head: RequestHead
     client_info: ClientInfo
@@ -178,7 +178,7 @@ def make(
     return made
 
 
-async def call_async(  # noqa: PLR0913 - a test names the few that it needs
+async def call_async(  # noqa: PLR0913  # keyword arguments with defaults
     plugin: Plugin[Any] | type[Plugin[Any]] | str | Path,
     request: str = "GET /",
     *,
@@ -218,7 +218,7 @@ async def call_async(  # noqa: PLR0913 - a test names the few that it needs
 
 
 def _at_once(work: Callable[P, Coroutine[Any, Any, Outcome]]) -> Callable[P, Outcome]:
-    """Return what does the same in a loop of its own."""
+    """Wrap a coroutine function so that each call runs in a new event loop."""
 
     @wraps(work)
     def call(*words: P.args, **named: P.kwargs) -> Outcome:
@@ -283,7 +283,7 @@ async def _waited(value: Any) -> Any:
 
 
 def _through(transforms: tuple[Transform, ...], body: bytes | list[bytes]) -> list[bytes]:
-    """Pass a body through one transform after the other, piece by piece."""
+    """Pass a body through each transform in turn, chunk by chunk."""
     pieces = [body] if isinstance(body, bytes) else list(body)
     for each in transforms:
         pieces = [each.chunk(piece) for piece in pieces if piece] + [each.end()]
@@ -291,7 +291,7 @@ def _through(transforms: tuple[Transform, ...], body: bytes | list[bytes]) -> li
 
 
 def request_head(text: str, body: bytes | list[bytes] = b"") -> RequestHead:
-    """Read a head that is written as `call` takes it."""
+    """Parse a request head in the short form that `call` accepts."""
     first, *fields = text.split("\n")
     names = {line.partition(":")[0].lower() for line in fields}
     if not first.endswith("HTTP/1.1"):

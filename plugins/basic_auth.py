@@ -1,12 +1,13 @@
 """
 Requires HTTP Basic authentication (RFC 7617).
 
-Hashes of passwords are made to be slow, 50 to 250 ms of a core. They are worked out in threads of
-their own, few at once, and what was right is remembered for a while, by all workers: the usual
-request costs one lookup. Nobody learns from the time that an answer takes whether a name is known.
+Password hashes are deliberately slow, taking 50 to 250 ms of CPU time, so they are verified in a
+small thread pool. Successful verifications are cached and shared by all workers, so a typical
+request costs one lookup. Response times do not reveal whether a user name exists.
 
-Who guesses waits for himself: those who were right of late go first, then clients take turns. Who
-has waited for long is asked to come again, and finds then what came of his hash.
+A client that guesses passwords delays only itself: recently verified credentials have priority, and
+other clients take turns. A request that waits too long gets a 503, and its retry uses the result of
+the verification.
 """
 
 from __future__ import annotations
@@ -42,17 +43,17 @@ from lb.plugin import (
 from lb.plugin.external import follow, library, read_file, set_or_remove
 from lb.plugin.md5_crypt import MAGIC, matches
 
-REMEMBERED_MAX: Final = 10_000  # Credentials that were right, a worker.
-LATELY_S: Final = 86_400.0  # For so long they go before others who wait for a thread.
-WAITING_MAX: Final = 32  # That wait for one; beyond, 503 for whose client has most of them.
-WAIT_S = 20.0  # For a hash: a hook may take 30. Not Final, as tests set it.
+REMEMBERED_MAX: Final = 10_000  # Cached valid credentials per worker.
+LATELY_S: Final = 86_400.0  # How long verified credentials have priority in the queue.
+WAITING_MAX: Final = 32  # Queue length. When it is full, the client with most entries gets a 503.
+WAIT_S = 20.0  # Maximum wait for a verification; a hook may take 30 s. Not Final: tests patch it.
 RETRY_AFTER_S: Final = 2
-SAID_EVERY_S: Final = 10.0  # That a hash can't be worked out.
-CREDENTIALS_MAX: Final = 2_048  # Characters of the field; longer ones are wrong.
+SAID_EVERY_S: Final = 10.0  # Minimum interval between logged verification errors.
+CREDENTIALS_MAX: Final = 2_048  # Longer Authorization values are rejected.
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-BCRYPT_BYTES: Final = 72  # What of a password bcrypt looks at.
-COST_MAX: Final = 16  # Of bcrypt: some five seconds.
-WORK_KIB_MAX: Final = 8 * 1024 * 1024  # Of argon2, memory times passes: likewise.
+BCRYPT_BYTES: Final = 72  # bcrypt uses only this many bytes of a password.
+COST_MAX: Final = 16  # A bcrypt cost that takes about five seconds.
+WORK_KIB_MAX: Final = 8 * 1024 * 1024  # argon2 memory times passes; also about five seconds.
 _BCRYPT: Final = re.compile(r"\$2[aby]\$(\d\d)\$[./A-Za-z0-9]{53}")
 _APR1: Final = re.compile(r"\$apr1\$[./A-Za-z0-9]{1,8}\$[./A-Za-z0-9]{22}")
 _ARGON2: Final = re.compile(r"\$argon2(?:id|i|d)\$")
@@ -64,16 +65,16 @@ Users = dict[bytes, str]
 
 @dataclass(eq=False)
 class _Look:
-    """At one client's credentials. `verdict`: None where others went first."""
+    """A pending password verification. `verdict` resolves to None if it could not be run."""
 
     hash: str
     password: bytes
-    proof: bytes  # b"" for a name that nobody has
+    proof: bytes  # b"" for an unknown user
     verdict: asyncio.Future[bool | None]
 
 
 class BasicAuth(Plugin["BasicAuth.Config"]):
-    """Knows users, and whose credentials were right of late."""
+    """Authenticates requests against a user list, and caches verified credentials."""
 
     name = "basic_auth"
 
@@ -113,13 +114,13 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
                 _judge(name, hash_, f"users.{name}")
 
     def start(self) -> None:
-        """Read the users."""
+        """Load the users and create the thread pool."""
         config = self.config
         self.identity_headers = (config.user_header,) if config.user_header is not None else ()
         self._allowed = Networks(config.allow)
         self._key = secrets.token_bytes(32)
         self._good: dict[bytes, tuple[str, float]] = {}
-        # When who has a password was last right, by any worker: see `_proof`.
+        # The time of the last successful verification in any worker, keyed by `_proof`.
         self._right = self.ctx.table("right")
         self._running: dict[bytes, _Look] = {}
         self._waiting: Admission[_Look] = Admission(WAITING_MAX)
@@ -139,7 +140,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             self._take({name.encode(): hash_ for name, hash_ in config.users.items()})
 
     def stop(self) -> None:
-        """Let the threads end."""
+        """Cancel queued verifications and shut down the thread pool."""
         while (look := self._waiting.call()) is not None:
             look.verdict.cancel()
         self._pool.shutdown(wait=False, cancel_futures=True)
@@ -148,7 +149,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         self._take(_users_in(self.config.file))
 
     def _take(self, users: Users) -> None:
-        """Let these in from now on; speak of hashes that who has them can guess by the billion."""
+        """Replace the user list, and warn about weak hashes."""
         self._users = users
         self._good.clear()
         self._running = {}
@@ -160,7 +161,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             )
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:
-        """Let in who is known; ask for credentials; or have them looked at, which takes time."""
+        """Accept cached credentials, return a challenge, or start an asynchronous verification."""
         if req.client in self._allowed:
             self._let_in(req, None)
             return None
@@ -198,7 +199,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         if right and now < right + self.config.cache_ttl:
             if len(self._good) >= REMEMBERED_MAX:
                 del self._good[next(iter(self._good))]
-            text = name.decode("latin-1")  # Octets as they came: a header has no characters.
+            text = name.decode("latin-1")  # Latin-1 preserves the received bytes in a header.
             self._good[mark] = (text, right + self.config.cache_ttl)
             self._let_in(req, text)
             return None
@@ -212,24 +213,24 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
         return self._verdict(req, look, name)
 
     def _hash_for(self, name: bytes) -> str:
-        """Return one of the others', always the same for a name: it takes as long as theirs."""
+        """Pick a real user's hash for an unknown name, consistently, so that timing is the same."""
         drawn = int.from_bytes(blake2b(name, digest_size=8, key=self._key).digest(), "little")
         return list(self._users.values())[drawn % len(self._users)]
 
     def _enter(self, look: _Look, client: str, *, known: bool) -> None:
-        """Have a hash worked out in its turn."""
+        """Queue a verification, which may evict another one."""
         gone = self._waiting.enter(look, network_of(client), known=known)
         if gone is not None:
             gone.verdict.set_result(None)
         self._work()
 
     def _work(self) -> None:
-        """Give the free threads something to do."""
+        """Start queued verifications while threads are free."""
         loop = asyncio.get_running_loop()
         while self._free and (look := self._waiting.call()) is not None:
             try:
                 done = loop.run_in_executor(self._pool, _matches, look.hash, look.password)
-            except RuntimeError as error:  # The machine has no thread left.
+            except RuntimeError as error:  # The system cannot start another thread.
                 self._fail(look, error)
                 continue
             self._free -= 1
@@ -244,13 +245,13 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
             self._fail(look, error)
         else:
             right = done.result() and bool(look.proof)
-            if right:  # Also where he waits no more: he will come again.
+            if right:  # Cache it even if the request has timed out, because the client will retry.
                 self._right.put(look.proof, self.ctx.now())
             look.verdict.set_result(right)
         self._work()
 
     def _fail(self, look: _Look, error: BaseException) -> None:
-        """Put somebody off: were it our failure, whoever guesses could have us switched off."""
+        """Respond with 503 instead of raising, or an attacker could get the plugin disabled."""
         look.verdict.set_result(None)
         if self.ctx.now() - self._said >= SAID_EVERY_S:
             self._said = self.ctx.now()
@@ -276,12 +277,12 @@ def _future() -> asyncio.Future[bool | None]:
 
 
 def _proof(hash_: str, password: bytes) -> bytes:
-    """Return what only a hash and its password give together, and no other worker's differs."""
+    """Return a digest of a hash and its password that is the same in every worker."""
     return blake2b(password, digest_size=16, key=blake2b(hash_.encode()).digest()).digest()
 
 
 def _credentials_in(given: str) -> tuple[bytes, bytes] | None:
-    """Return name and password, None if it is no such thing."""
+    """Parse an Authorization value into user name and password. Return None if it is invalid."""
     scheme, _, rest = given.partition(" ")
     if scheme.lower() != "basic":
         return None
@@ -295,7 +296,7 @@ def _credentials_in(given: str) -> tuple[bytes, bytes] | None:
 
 
 def _matches(hash_: str, password: bytes) -> bool:
-    """Whether it is the password."""
+    """Verify a password against an apr1, bcrypt or argon2 hash. This call blocks."""
     if hash_.startswith(MAGIC):
         return matches(hash_, password)
     if hash_.startswith("$2"):
@@ -308,7 +309,7 @@ def _matches(hash_: str, password: bytes) -> bool:
 
 
 def _users_in(file: str) -> Users:
-    """Read lines of NAME:HASH. ValueError with the line that is wrong."""
+    """Read a file of NAME:HASH lines. Raise ValueError, with the line number, if one is invalid."""
     content = read_file(file, FILE_BYTES_MAX)
     users: Users = {}
     for number, line in enumerate(map(bytes.strip, content.split(b"\n")), 1):
@@ -324,7 +325,7 @@ def _users_in(file: str) -> Users:
 
 
 def _judge(name: str, hash_: str, where: str) -> None:
-    """Refuse what is no name or no hash, or one that would take for ever. ValueError."""
+    """Raise ValueError if a user name or hash is invalid, or the hash is too costly to verify."""
     if _NAME.fullmatch(name) is None:
         raise ValueError(
             f"{where}: a user name must have 1 to 255 characters, without colons or"

@@ -1,10 +1,9 @@
 """
 Compresses responses with zstd, Brotli or gzip, according to Accept-Encoding.
 
-Only what may be compressed is, and gains by it: known types, of some size, whole, not compressed
-yet, and not marked as to be left alone. A body whose length is not known beforehand may be
-one that comes bit by bit: what the backend has sent is sent on at once, compressed, and nothing
-is held back.
+A response is compressed only if it has a listed media type, is large enough, is not a partial
+response, is not already encoded, and does not have `no-transform`. A body of unknown length may be
+a stream, so the compressor is flushed after each chunk and nothing is delayed.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from lb.http1.lists import LIST_ITEMS_MAX, list_items
 from lb.plugin import Plugin, Request, Response, Result, Size, Transform, option
 from lb.plugin.external import absent
 
-KNOWN_MAX: Final = 512  # Accept-Encoding and Content-Type fields whose meaning is remembered.
+KNOWN_MAX: Final = 512  # Memoised Accept-Encoding and Content-Type values.
 KNOWN_CHARS_MAX: Final = 256
 AT_ONCE_MAX: Final = 10_000
-WINDOW_BITS_MAX: Final = 18  # Of brotli and zstd: how far back they look, and what that costs.
+WINDOW_BITS_MAX: Final = 18  # Limits the window, and so the memory use, of Brotli and zstd.
 CODINGS: Final = ("zstd", "br", "gzip")
 MODULES: Final = {"zstd": "zstandard", "br": "brotli", "gzip": "zlib"}
-LEVELS_MAX: Final = {"zstd": 9, "br": 6, "gzip": 9}  # Beyond, a piece takes too long.
+LEVELS_MAX: Final = {"zstd": 9, "br": 6, "gzip": 9}  # Higher levels take too long per chunk.
 EVENTS: Final = "text/event-stream"
 TYPES: Final = (
     "text/*",
@@ -49,7 +48,7 @@ _QUALITY: Final = re.compile(r"q=(0(?:\.\d{0,3})?|1(?:\.0{0,3})?)", re.IGNORECAS
 
 @dataclass
 class Levels:
-    """How hard each coding tries."""
+    """The compression level of each content coding."""
 
     zstd: int = option("Zstandard compression level, from 1 to 9.", 3)
     br: int = option("Brotli compression level, from 0 to 6.", 4)
@@ -57,7 +56,7 @@ class Levels:
 
 
 class Compress(Plugin["Compress.Config"]):
-    """Knows what clients like, and which types are worth it."""
+    """Negotiates a content coding and compresses eligible responses."""
 
     name = "compress"
 
@@ -100,7 +99,7 @@ class Compress(Plugin["Compress.Config"]):
                     raise ValueError(f"levels.{name} must be between {lowest} and {highest}")
 
     def start(self) -> None:
-        """Find out which codings there are."""
+        """Find the installed codings and prepare the media type matchers."""
         config = self.config
         codings = config.encodings or [
             each for each in CODINGS if importlib.util.find_spec(MODULES[each]) is not None
@@ -108,8 +107,8 @@ class Compress(Plugin["Compress.Config"]):
         self._makers: dict[str, Callable[[int | None, bool], Transform]] = {
             each: MAKERS[each](getattr(config.levels, each)) for each in codings
         }
-        self._liked: dict[str, str] = {}  # The best coding, "" for none, by Accept-Encoding.
-        self._worth: dict[str, bool] = {}  # By Content-Type.
+        self._liked: dict[str, str] = {}  # The preferred coding or "", by Accept-Encoding.
+        self._worth: dict[str, bool] = {}  # Whether to compress, by Content-Type.
         self._exact = {each for each in config.types if "*" not in each}
         self._families = {each[:-1] for each in config.types if each.endswith("/*")}
         self._endings = tuple(each[1:] for each in config.types if each.startswith("*+"))
@@ -119,7 +118,7 @@ class Compress(Plugin["Compress.Config"]):
         self._counts = {each: self.ctx.count(each) for each in codings}
 
     def on_request(self, req: Request) -> None:
-        """See what the client likes, before anybody takes that off."""
+        """Choose a coding now, before Accept-Encoding can be removed."""
         if "if-match" in req.headers:
             _say_strong_again(req)
         accepted = ",".join(req.headers.all("accept-encoding"))
@@ -129,7 +128,7 @@ class Compress(Plugin["Compress.Config"]):
                 req.headers.remove("accept-encoding")
 
     def on_response(self, req: Request, res: Response) -> None:
-        """Compress, where it may be and is worth it."""
+        """Compress the response if it is eligible."""
         headers = res.headers
         if res.status == 304:
             _say_weak_again(req, res)
@@ -154,10 +153,10 @@ class Compress(Plugin["Compress.Config"]):
             self._skipped()
             return
         self._running += 1
-        req.state[self._state] = self  # Until the exchange is over, see on_finish.
+        req.state[self._state] = self  # Marks the slot that on_finish releases.
         self._counts[coding]()
         headers.set("Content-Encoding", coding)
-        headers.remove("accept-ranges")  # Ranges of what it was, not of what it is now.
+        headers.remove("accept-ranges")  # The backend's ranges refer to the uncompressed content.
         etag = headers.get("etag")
         if etag is not None and etag.startswith('"'):
             headers.set("ETag", f"W/{etag}")
@@ -165,7 +164,7 @@ class Compress(Plugin["Compress.Config"]):
         res.transform_body(self._makers[coding](length, length is None or events))
 
     def on_finish(self, req: Request, result: Result) -> None:
-        """Make room for another."""
+        """Release the request's compression slot."""
         if req.state.get(self._state) is self:
             self._running -= 1
 
@@ -195,7 +194,7 @@ class Compress(Plugin["Compress.Config"]):
 
 
 def best_of(accepted: str, codings: tuple[str, ...]) -> str:
-    """Return which of these a client likes best (RFC 9110 12.5.3), "" for none of them."""
+    """Return the coding that Accept-Encoding prefers (RFC 9110 12.5.3), or "" if there is none."""
     qualities: dict[str, float] = {}
     for each in accepted.split(",", LIST_ITEMS_MAX)[:LIST_ITEMS_MAX]:
         word, semicolon, parameters = each.partition(";")
@@ -206,7 +205,7 @@ def best_of(accepted: str, codings: tuple[str, ...]) -> str:
         name = word.strip().lower()
         qualities.setdefault("gzip" if name == "x-gzip" else name, quality)
     rest = qualities.get("*", 0.0)
-    best = max(codings, key=lambda coding: qualities.get(coding, rest))  # The first of equals.
+    best = max(codings, key=lambda coding: qualities.get(coding, rest))  # The first one wins a tie.
     quality = qualities.get(best, rest)
     return best if quality > 0 and quality >= qualities.get("identity", 0.0) else ""
 
@@ -220,13 +219,14 @@ def _names(values: list[str], *words: str) -> bool:
 
 def _say_strong_again(req: Request) -> None:
     """
-    Ask by the tag that the backend gave, not by the weak one that we made of it.
+    Turn the weak entity tags in If-Match back into the backend's strong ones.
 
-    If-Match compares strongly, so a weak tag there never fits (RFC 9110 13.1.1), and nothing is
-    lost by this. If-None-Match compares weakly, and some backends by the octet: it stays.
+    Compression weakens the ETag. If-Match uses strong comparison, so a weak tag could never match
+    (RFC 9110 13.1.1). If-None-Match is left unchanged: it uses weak comparison, and some backends
+    compare it byte for byte.
     """
     if "range" in req.headers:
-        return  # Its octets are to follow those that we compressed: better it fails.
+        return  # Let it fail, or the client would append plain bytes to compressed ones.
     asked = ", ".join(req.headers.all("if-match"))
     pieces = asked.split('"', 2 * LIST_ITEMS_MAX)  # Every second piece is inside a tag.
     pieces[:-2:2] = [between.removesuffix("W/") for between in pieces[:-2:2]]
@@ -236,18 +236,18 @@ def _say_strong_again(req: Request) -> None:
 
 
 def _say_weak_again(req: Request, res: Response) -> None:
-    """Answer with the tag that the client asked about: the one that we made weak."""
+    """Weaken the ETag of a 304 if the client validated with the weak form of it."""
     etag = res.headers.get("etag")
     strong = etag is not None and etag.startswith('"')
     if strong and any(f"W/{etag}" in value for value in req.headers.all("if-none-match")):
         res.headers.set("ETag", f"W/{etag}")
 
 
-# --- Codings: a level gives what makes one stream, of a length if that is known ------------------
+# Codings. Each function takes a level and returns a factory for per-response compressors.
 
 
 class CompressedBody:
-    """A body on its way through a compressor."""
+    """A `Transform` that compresses one response body."""
 
     __slots__ = ("_compress", "_end", "_flush")
 
@@ -262,19 +262,19 @@ class CompressedBody:
         self._end = end
 
     def chunk(self, data: bytes) -> bytes:
-        """Take a piece; all of it goes on if it has to."""
+        """Compress a chunk, and flush the compressor if the body is a stream."""
         if self._flush is None:
             return self._compress(data)
         return self._compress(data) + self._flush()
 
     def end(self) -> bytes:
-        """Return what is left."""
+        """Finish the stream and return the remaining bytes."""
         return self._end()
 
 
 def _gzip(level: int) -> Callable[[int | None, bool], Transform]:
     def make(length: int | None, flushed: bool) -> Transform:
-        window = 16 + _window_bits(length, 9, 15)  # 16: with gzip's head and foot.
+        window = 16 + _window_bits(length, 9, 15)  # Adding 16 selects the gzip container.
         made = zlib.compressobj(level, zlib.DEFLATED, window)
         flush = (lambda: made.flush(zlib.Z_SYNC_FLUSH)) if flushed else None
         return CompressedBody(made.compress, flush, made.flush)
@@ -310,7 +310,7 @@ def _zstd(level: int) -> Callable[[int | None, bool], Transform]:
 
 
 def _window_bits(length: int | None, least: int, most: int) -> int:
-    """How far back to look, as a power of two: a short body needs little memory."""
+    """Return the base-2 logarithm of the window size. A short body needs less memory."""
     return most if length is None else max(least, min(most, length.bit_length()))
 
 

@@ -1,7 +1,8 @@
 """
 Adds CORS headers and responds to preflight requests (Fetch standard, CORS protocol).
 
-Preflights are answered by itself. All that depends on who asks says so in Vary, refusals included.
+Preflight requests never reach the backend. Every response that depends on the Origin lists it in
+Vary, including rejections.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from urllib.parse import urlsplit
 from lb.http1.lists import list_items
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Response, option, reply
 
-ORIGINS_KEPT_MAX: Final = 1024  # Origins whose verdict is remembered.
+ORIGINS_KEPT_MAX: Final = 1024  # Memoised origin checks.
 ORIGIN_LENGTH_MAX: Final = 512
 _METHOD: Final = re.compile(r"[A-Za-z][A-Za-z_-]*")
 SIMPLE_METHODS: Final = ["GET", "HEAD", "POST"]
 
 
 class Cors(Plugin["Cors.Config"]):
-    """Answers preflights, and marks responses."""
+    """Responds to preflight requests, and adds CORS headers to other responses."""
 
     name = "cors"
 
@@ -71,7 +72,7 @@ class Cors(Plugin["Cors.Config"]):
                     _check(origin)
 
     def start(self) -> None:
-        """Work out what is said each time."""
+        """Precompute the origin matchers and header values."""
         config = self.config
         self._all = config.origins == ["*"]
         self._exact = {each.lower() for each in config.origins if "*" not in each}
@@ -84,13 +85,13 @@ class Cors(Plugin["Cors.Config"]):
         self._allows = lru_cache(maxsize=ORIGINS_KEPT_MAX)(self._judge)
 
     def on_request(self, req: Request) -> Reply | None:
-        """Answer a preflight; all else goes on."""
+        """Respond to a preflight request, and forward all others."""
         if req.method != "OPTIONS":
             return None
         wanted = req.headers.get("access-control-request-method")
         origin = req.headers.get("origin")
         if wanted is None or origin is None:
-            return None  # An OPTIONS of the application's own.
+            return None  # An ordinary OPTIONS request, for the application.
         fields = [("Vary", "Origin, Access-Control-Request-Method, Access-Control-Request-Headers")]
         if not self._may(origin):
             return reply(403, fields, body="403 Forbidden: this origin is not allowed\n")
@@ -102,9 +103,10 @@ class Cors(Plugin["Cors.Config"]):
         return reply(204, fields)
 
     def on_response(self, req: Request, res: Response) -> None:
-        """Say who may read it; what the backend says of that itself is taken out."""
+        """Replace the backend's CORS headers with the configured ones."""
         headers = res.headers
-        if res.backend or req.method != "OPTIONS":  # What is kept has none; preflights are ours.
+        # Skip only the plugin's own preflight responses. Cached responses also have no backend.
+        if res.backend or req.method != "OPTIONS":
             for name in _OURS.intersection(name.lower() for name, _ in headers):
                 headers.remove(name)
         origin = req.headers.get("origin")
@@ -143,13 +145,13 @@ _OURS: Final = {
 
 
 def _varies(values: list[str]) -> bool:
-    """Whether a response says already that it depends on Origin."""
+    """Whether the Vary values already cover Origin."""
     names = list_items([value.encode("latin-1") for value in values])
     return b"origin" in names or b"*" in names
 
 
 def _check(origin: str) -> None:
-    """Refuse what no browser sends as an Origin."""
+    """Raise ValueError if a configured origin is not in the form that browsers send."""
     parts = urlsplit(origin.replace("*.", "", 1))
     if not parts.scheme or not parts.netloc or parts.path or parts.query or parts.fragment:
         raise ValueError(

@@ -9,11 +9,11 @@ from typing import Final
 
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Share, option, reply
 
-DELAY_MAX: Final = 25.0  # Less than a hook may wait at all.
+DELAY_MAX: Final = 25.0  # Seconds. This must be below the time limit of a hook.
 
 
 class Fault(Plugin["Fault.Config"]):
-    """Does harm, as asked."""
+    """Injects the configured delays and errors."""
 
     name = "fault"
 
@@ -40,7 +40,7 @@ class Fault(Plugin["Fault.Config"]):
                 raise ValueError("no fault is configured; set abort, delay_share or header")
 
     def start(self) -> None:
-        """Make what is said each time."""
+        """Build the error response and the counters."""
         body = f"{self.config.status}: error injected by the fault plugin\n"
         self._reply = reply(self.config.status, body=body)
         self._chance = self.ctx.rng.random
@@ -48,7 +48,7 @@ class Fault(Plugin["Fault.Config"]):
         self._delayed = self.ctx.count("delayed")
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:
-        """Harm this one, or not; only one that is to wait costs a task."""
+        """Decide whether to inject a fault. Only a delayed request needs a task."""
         config = self.config
         asked = ""
         if config.header is not None:

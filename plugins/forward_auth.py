@@ -1,9 +1,9 @@
 """
 Checks each request with an external authorization service.
 
-The one who is asked gets what the request says of itself, and never its body. A 2xx lets it pass,
-with headers of the answer for the backend; any other answer is the client's: a 401, or the way to
-a login page.
+The service receives the request's method, URL and selected headers, but never its body. A 2xx
+response allows the request, and can supply headers for the backend. Any other response, such as a
+401 or a redirect to a login page, is returned to the client.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from lb.plugin.external import AUTOMATIC, Web, as_utf8, body_of, check_url
 if TYPE_CHECKING:
     from aiohttp import ClientResponse
 
-BODY_BYTES_MAX: Final = 64 * 1024  # Of an answer that is passed on.
-TIMEOUT_MAX_S = 25.0  # A hook may take 30. Not Final, as tests set it.
+BODY_BYTES_MAX: Final = 64 * 1024  # For a response that is returned to the client.
+TIMEOUT_MAX_S = 25.0  # A hook may take 30 s. Not Final: tests patch it.
 AT_ONCE_MAX: Final = 10_000
 RETRY_AFTER_S: Final = 1
-SAID_EVERY_S: Final = 10.0  # That there was no answer.
+SAID_EVERY_S: Final = 10.0  # Minimum interval between logged failures.
 NOT_PASSED_ON: Final = frozenset(
     {
         "alt-svc",
@@ -43,11 +43,11 @@ NOT_PASSED_ON: Final = frozenset(
         "via",
     }
 )
-"""What an answer says of its own connection, or ports, or what we say ourselves."""
+"""Response headers that describe the service's connection or ports, or that the proxy generates."""
 
 
 class ForwardAuth(Plugin["ForwardAuth.Config"]):
-    """Keeps connections to the one who is asked."""
+    """Sends authorization requests over a pool of connections."""
 
     name = "forward_auth"
 
@@ -89,9 +89,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
                 Headers(b"", b"").set(name, "")
 
     def start(self) -> None:
-        """Count from nothing; connections come with the first question."""
+        """Create the HTTP client and the counters. Connections are opened on first use."""
         self._web = Web(self.config.max_concurrent, self.config.timeout)
-        shown = set(self.config.headers)  # Which are the client's own, as Authorization mostly is.
+        shown = set(self.config.headers)  # These come from the client, like Authorization.
         self.identity_headers = tuple(
             name for name in self.config.backend_headers if name not in shown
         )
@@ -103,13 +103,13 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         self._unavailable = reply(503, {"Retry-After": str(RETRY_AFTER_S)})
 
     def stop(self) -> None:
-        """Close what is open."""
+        """Close the connections to the service."""
         self._web.close()
 
     async def on_request(self, req: Request) -> Reply | None:
-        """Ask: twice about a path that servers read in two ways, for either may be served."""
+        """Authorize a request. An ambiguous path is checked in both forms: either may be served."""
         if len(req.headers.all("authorization")) > 1:
-            return self._twice  # Whichever he looks at, a backend may take the other.
+            return self._twice  # The service and the backend might read different ones.
         if self._running >= self.config.max_concurrent:
             return self._without_answer(
                 req, f"{self._running} authorization requests are already in progress"
@@ -151,9 +151,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             return self._without_answer(req, str(error) or type(error).__name__)
 
     def _shown(self, req: Request, path: str) -> list[tuple[str, str]]:
-        """What is said of a request."""
+        """Return the headers of the authorization request."""
         shown = [
-            ("X-Forwarded-Method", req.method.upper()),  # Some servers take any case.
+            ("X-Forwarded-Method", req.method.upper()),  # Some servers ignore the method's case.
             ("X-Forwarded-Proto", req.scheme),
             ("X-Forwarded-Host", req.host),
             ("X-Forwarded-Uri", f"{path}?{req.query}" if req.query else path),
@@ -165,7 +165,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
         return [(name, as_utf8(value)) for name, value in shown]
 
     def _let_in(self, req: Request, answer: ClientResponse | None) -> None:
-        """Give the backend what was said; what the client wrote into these headers goes."""
+        """Copy `backend_headers` from the service's response, replacing the client's values."""
         for name in self.config.backend_headers:
             req.headers.remove(name)
             octets = name.encode()
@@ -190,7 +190,7 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
 
 
 async def _passed_on(answer: ClientResponse) -> Reply:
-    """Return an answer as the client gets it. ValueError if it cannot be passed on."""
+    """Convert the service's response for the client. Raise ValueError if that is impossible."""
     body = await body_of(answer, BODY_BYTES_MAX)
     fields = [
         (name.decode("latin-1"), value.decode("latin-1"))

@@ -1,8 +1,8 @@
 """
 Sets, appends, removes and renames request and response headers.
 
-What is written may hold what is known of the request: `{client}`, `{host}`, `{id}`, `{scheme}`,
-`{route}`, `{upstream}` and, in a response, `{backend}`.
+Values can contain the placeholders `{client}`, `{host}`, `{id}`, `{scheme}`, `{route}`,
+`{upstream}` and, in a response, `{backend}`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lb.plugin import (
     reply,
 )
 
-_PLACE: Final = re.compile(r"\{([A-Za-z_]*)\}")  # Not the braces of JSON.
+_PLACE: Final = re.compile(r"\{([A-Za-z_]*)\}")  # Does not match JSON objects with members.
 _KNOWN: Final[dict[str, Callable[[Request, Response | None], str]]] = {
     "client": lambda req, _: req.client,
     "host": lambda req, _: req.host,
@@ -41,7 +41,7 @@ Step = Callable[[Headers, Request, Response | None], None]
 
 @dataclass
 class Changes:
-    """What happens to the fields of one message, in this order."""
+    """The header changes for one message, applied in the order listed."""
 
     remove: list[HeaderName] = option("Headers to remove.", [])
     rename: dict[str, HeaderName] = option("Headers to rename, as old name = new name.", {})
@@ -51,14 +51,14 @@ class Changes:
 
 @dataclass
 class ForBackends(Changes):
-    """The same for requests: what backends are told may be what they know us by."""
+    """The header changes for a request. Values are secret, because they may be credentials."""
 
     set: dict[str, Secret] = option("Headers to set, replacing any existing values.", {})
     append: dict[str, Secret] = option("Headers to add, keeping any existing values.", {})
 
 
 class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
-    """Changes fields, both ways."""
+    """Changes request and response headers."""
 
     name = "headers"
 
@@ -88,7 +88,7 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
                 _check_ours(name)
 
     def start(self) -> None:
-        """Work out the steps; a message that nothing is done to is not looked at."""
+        """Compile the steps, and install a hook only for a direction that has changes."""
         request, response = steps_of(self.config.request), steps_of(self.config.response)
         if request:
 
@@ -101,7 +101,8 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
         if response:
 
             def on_response(req: Request, res: Response) -> None:
-                # What is right for pages would have caches keep a second's outage for a month.
+                # Skip generated errors by default: a Cache-Control meant for pages could make
+                # caches store a one-second outage for a month.
                 if res.backend or res.status < 400 or errors or "age" in res.headers:
                     for step in response:
                         step(res.headers, req, res)
@@ -110,7 +111,7 @@ class ChangeHeaders(Plugin["ChangeHeaders.Config"]):
 
 
 class _Nobody(Request):
-    """A request of which nothing is known: to see whether names and values may stand at all."""
+    """A placeholder request, used to validate the configured names and values."""
 
     def __init__(self) -> None:
         pass
@@ -127,7 +128,7 @@ def _touched(changes: Changes) -> list[str]:
 
 
 def _check_ours(name: str) -> None:
-    """Refuse a field that no plugin may write in a response: there are fewer than in a request."""
+    """Raise ValueError if plugins may not write this response header."""
     try:
         reply(200, {name: ""})
     except ValueError:
@@ -135,7 +136,7 @@ def _check_ours(name: str) -> None:
 
 
 def steps_of(changes: Changes) -> list[Step]:
-    """Return what is to be done, in order."""
+    """Compile `changes` into functions, in the order in which they are applied."""
     steps: list[Step] = [_remove(name) for name in changes.remove]
     steps += [_rename(name, to) for name, to in changes.rename.items()]
     steps += [_write(name, value, "set") for name, value in changes.set.items()]
@@ -165,7 +166,7 @@ def _write(name: str, text: str, how: str) -> Step:
 
 
 def _compiled(text: str) -> Value:
-    """Return a text, or what fills it in where it has places to fill."""
+    """Return `text` itself, or a function that expands its placeholders if it has any."""
     pieces = _PLACE.split(text)
     if len(pieces) == 1:
         return text

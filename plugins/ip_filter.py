@@ -1,8 +1,8 @@
 """
 Allows or rejects clients by IP address.
 
-The longest network that holds an address decides; of two alike, `deny`. An address in no network
-is let in, unless there is an `allow`: then the rest is out.
+The longest matching prefix decides, and `deny` wins a tie. An address that matches no network is
+allowed if `allow` is empty, and rejected otherwise.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import Final
 
 from lb.plugin import Network, Plugin, Reply, Request, option, reply
 
-CLIENTS_KEPT_MAX: Final = 8192  # Addresses whose verdict is remembered.
+CLIENTS_KEPT_MAX: Final = 8192  # Memoised decisions.
 NETWORKS_MAX: Final = 100_000
-V6: Final = 1 << 128  # Where the numbers of IPv6 addresses begin, beyond those of IPv4.
-MAPPED: Final = 0xFFFF << 32  # Where those of IPv4 in IPv6 clothes begin, among IPv6's own.
+V6: Final = 1 << 128  # Added to IPv6 addresses, so that they sort after all IPv4 addresses.
+MAPPED: Final = 0xFFFF << 32  # The start of the IPv4-mapped range, ::ffff:0:0/96.
 Span = tuple[int, int, bool]
 
 
 class IpFilter(Plugin["IpFilter.Config"]):
-    """Judges requests by where they come from."""
+    """Filters requests by client address."""
 
     name = "ip_filter"
 
@@ -45,7 +45,7 @@ class IpFilter(Plugin["IpFilter.Config"]):
                 raise ValueError("status must be between 400 and 599")
 
     def start(self) -> None:
-        """Cut all addresses into stretches of one verdict each."""
+        """Partition the address space into allowed and denied ranges."""
         config = self.config
         self._otherwise = not config.allow
         rules = [(each, True) for each in config.allow] + [(each, False) for each in config.deny]
@@ -58,7 +58,7 @@ class IpFilter(Plugin["IpFilter.Config"]):
         self._denied = self.ctx.count("denied")
 
     def on_request(self, req: Request) -> Reply | None:
-        """Refuse those that are out."""
+        """Reject the request if its client is denied."""
         client = req.client
         allowed = self._known.get(client)
         if allowed is None:
@@ -81,7 +81,7 @@ class IpFilter(Plugin["IpFilter.Config"]):
 
 
 def number_of(text: str) -> int:
-    """Return an address as a number; IPv4 in IPv6 clothes is IPv4. ValueError if it is none."""
+    """Convert an address to an integer, treating IPv4-mapped as IPv4. May raise ValueError."""
     try:
         if ":" not in text:
             return int.from_bytes(inet_pton(AF_INET, text), "big")
@@ -92,7 +92,7 @@ def number_of(text: str) -> int:
 
 
 def span_of(network: str, allowed: bool) -> Span:
-    """Return where a network begins, where what follows it does, and whether it is let in."""
+    """Return a CIDR network as (first address, last address + 1, allowed)."""
     address, _, length = network.partition("/")
     first = number_of(address)
     wide = ":" in address
@@ -101,10 +101,10 @@ def span_of(network: str, allowed: bool) -> Span:
 
 def stretches(spans: list[Span], *, otherwise: bool) -> tuple[list[int], list[bool]]:
     """
-    Return where stretches of addresses begin, and whether each is let in.
+    Flatten networks into disjoint ranges. Return their starts, and whether each is allowed.
 
-    Networks are either apart or one within the other: so those that stand open at an address are
-    a stack with the longest on top, and on that of two alike the one that denies.
+    Two CIDR networks are either disjoint or nested. The networks that contain an address therefore
+    form a stack with the longest prefix on top. Of two equal networks, the denying one is on top.
     """
     starts, verdicts = [0], [otherwise]
 

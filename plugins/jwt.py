@@ -1,10 +1,10 @@
 """
 Requires a valid JSON Web Token as a bearer token (RFC 7519, RFC 6750).
 
-Which algorithms may sign is said in the config, and never by the token. Keys come from a secret,
-a file, or a URL, which is asked again now and then; while it cannot be asked, the last good keys
-stay. A token that was right is remembered until it expires, so that the usual request costs a
-lookup and no arithmetic.
+The config determines the allowed signature algorithms; the token never does. Keys come from a
+secret, a file or a periodically fetched URL. If a fetch fails, the previous keys stay in use. A
+valid token is cached until it expires, so a typical request costs a lookup and no signature
+verification.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from lb.plugin.external import (
     set_or_remove,
 )
 
-UNKNOWN_EVERY_S: Final = 30.0  # Between two fetches because of a key that nobody knows.
-FIRST_EVERY_S: Final = 2.0  # While there are no keys at all.
+UNKNOWN_EVERY_S: Final = 30.0  # Minimum interval between fetches that an unknown key triggers.
+FIRST_EVERY_S: Final = 2.0  # The same interval while no keys have been loaded.
 FETCH_S: Final = 5.0
-FILE_BYTES_MAX: Final = 1024 * 1024  # Of keys, in a file or from a URL.
+FILE_BYTES_MAX: Final = 1024 * 1024  # For keys from a file or a URL.
 KEYS_MAX: Final = 100
-TRIED_MAX: Final = 8  # Keys that a token without a kid is tried with.
+TRIED_MAX: Final = 8  # Keys that are tried for a token without a kid.
 TOKEN_CHARS_MAX: Final = 8_192
-REMEMBERED_MAX: Final = 10_000  # Tokens that were right, a worker.
-REMEMBERED_S: Final = 300.0  # Those that never expire.
+REMEMBERED_MAX: Final = 10_000  # Cached valid tokens per worker.
+REMEMBERED_S: Final = 300.0  # Cache lifetime of a token without an exp claim.
 RSA_BITS_MIN: Final = 2_048
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]*\.[A-Za-z0-9_-]+")
-# A token begins with a { in Base64. The group is optional so that a failed candidate is consumed,
-# not scanned again from each of its hyphens.
+# A token begins with `{` in Base64. The group is optional so that a failed candidate is consumed,
+# and not scanned again from each of its hyphens.
 _SOMEWHERE: Final = re.compile(r"e[wy](?<!\w..)[\w-]{6,}+(\.[\w-]*+\.)?")
 _ENCODED_SEPARATOR: Final = re.compile(r"%(?:26|3[BDbd])")
 _IN_QUERY: Final = re.compile(r"&(?i:access_token)=([^&]+)")
@@ -63,7 +63,7 @@ _CURVES: Final = {
     "Ed25519": "EdDSA",
     "Ed448": "EdDSA",
 }
-_CURVE_OF: Final = {  # As the library names it.
+_CURVE_OF: Final = {  # The names that the cryptography library uses.
     "ES256": "secp256r1",
     "ES384": "secp384r1",
     "ES512": "secp521r1",
@@ -77,23 +77,23 @@ Algorithm = Literal[
 
 
 class TokenError(Exception):
-    """A token that is not good, and why, in words for its bearer."""
+    """The token is invalid. The message is sent to the client."""
 
 
 class UnknownKeyError(TokenError):
-    """A token by a key that we have not: there may be a new one."""
+    """The token's signing key is unknown, possibly because the keys were rotated."""
 
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A key, by the algorithms that it may be used with; `kid` is None if it goes by no name."""
+    """A verification key, prepared for each algorithm that it supports. `kid` may be None."""
 
     kid: str | None
     by_algorithm: dict[str, Any]
 
 
 class Jwt(Plugin["Jwt.Config"]):
-    """Knows keys, and which tokens were right of late."""
+    """Verifies bearer tokens, and caches the valid ones."""
 
     name = "jwt"
 
@@ -162,16 +162,16 @@ class Jwt(Plugin["Jwt.Config"]):
                     raise ValueError(f"{algorithm} requires a secret of at least {least} bytes")
 
     def start(self) -> None:
-        """Get the keys, or begin to."""
+        """Load the keys, or start fetching them."""
         config = self.config
         self._jwt = library("jwt", "PyJWT")
         self._mark_key = secrets.token_bytes(32)
         self._good: dict[bytes, tuple[float, tuple[str | None, ...]]] = {}
         self._headers = self.identity_headers = tuple(config.claims.values())
-        # Some end a cookie at a space or a comma, too, and most take any case.
-        name = re.escape(config.cookie.lower())  # It comes first, so that the search is fast.
+        # Some backends also split cookies at a space or a comma, and most ignore the name's case.
+        name = re.escape(config.cookie.lower())  # The pattern starts with the name, for speed.
         self._cookie = re.compile(rf"{name}(?<![^\s,;=\"]{name})(?:\[\])?\s*+=")
-        self._issuers = tuple(config.issuer)  # A claim may be anything, a list too.
+        self._issuers = tuple(config.issuer)  # A tuple, because the claim may be unhashable.
         self._refused = self.ctx.count("refused")
         self._verified = self.ctx.count("verified")
         self._fetch_failed = self.ctx.count("fetch_failed")
@@ -180,7 +180,7 @@ class Jwt(Plugin["Jwt.Config"]):
         self._missing = reply(401, {"WWW-Authenticate": self._scheme})
         self._no_keys = reply(503, {"Retry-After": f"{FIRST_EVERY_S:g}"})
         self._fetch = Shared(self._fetch_keys)
-        self._asked = float("-inf")  # When keys were last fetched, or it was last tried.
+        self._asked = float("-inf")  # When the last fetch ended, successfully or not.
         self._keys: tuple[Key, ...] | None = None
         if config.secret:
             by_algorithm = {str(each): config.secret.encode() for each in config.algorithms}
@@ -194,11 +194,11 @@ class Jwt(Plugin["Jwt.Config"]):
             )
 
     def stop(self) -> None:
-        """Wait for no keys any more."""
+        """Cancel any key fetch in progress."""
         self._fetch.close()
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply | None] | None:
-        """Let in who bears a good token."""
+        """Allow the request if it has a valid token."""
         token = self._token_of(req)
         if token is None:
             return self._missing
@@ -226,7 +226,7 @@ class Jwt(Plugin["Jwt.Config"]):
     # Tokens.
 
     def _token_of(self, req: Request) -> str | None:
-        """Return what may be a token, None where none was sent."""
+        """Return the unverified token, None if there is none, or "" if it is ambiguous."""
         config = self.config
         values = req.headers.all(config.header)
         if len(values) == 1:
@@ -236,9 +236,9 @@ class Jwt(Plugin["Jwt.Config"]):
             if config.header != "authorization":
                 return values[0]
             if values[0].count(".") >= 2 and any(_SOMEWHERE.findall(values[0])):
-                return ""  # By another scheme, which a backend may know.
+                return ""  # A token under another scheme, which a backend might accept.
         elif values:
-            return ""  # Two of them: whichever we took, somebody else may take the other.
+            return ""  # With two headers, the backend might read the unverified one.
         return req.cookie(config.cookie) if config.cookie else None
 
     def _judge(self, req: Request, token: str, mark: bytes) -> Reply | None:
@@ -254,7 +254,7 @@ class Jwt(Plugin["Jwt.Config"]):
         return None
 
     def _claims_of(self, token: str) -> dict[str, Any]:
-        """Return what a good token says. TokenError."""
+        """Verify a token and return its claims. Raise TokenError if it is invalid."""
         jwt = self._jwt
         if len(token) > TOKEN_CHARS_MAX or _TOKEN.fullmatch(token) is None:
             raise TokenError("the token is not a JWT")
@@ -301,7 +301,7 @@ class Jwt(Plugin["Jwt.Config"]):
                     options={
                         "require": config.require,
                         "verify_iss": False,  # See `_claims_of`.
-                        # Many issuers write a row's number there, against RFC 7519 4.1.2.
+                        # Many issuers put a numeric ID here, contrary to RFC 7519 4.1.2.
                         "verify_sub": False,
                         "verify_jti": False,
                     },
@@ -322,21 +322,22 @@ class Jwt(Plugin["Jwt.Config"]):
         self._good[mark] = (self.ctx.now() + left, values)
 
     def _let_in(self, req: Request, token: str, values: tuple[str | None, ...]) -> None:
-        """Tell the backend what was claimed; what the client wrote into these headers goes."""
+        """Pass the claims to the backend, replacing the client's values of those headers."""
         for name, value in zip(self._headers, values, strict=True):
             set_or_remove(req.headers, name, value)
         if self.config.strip:
             req.headers.remove(self.config.header)
         elif "-" in self.config.header and (value := req.headers.get(self.config.header)):
-            req.headers.set(self.config.header, value)  # Without X.Token beside X-Token.
+            req.headers.set(self.config.header, value)  # Drops look-alikes such as X.Token.
         if self.config.cookie:
             self._drop_unchecked(req, token)
 
     def _drop_unchecked(self, req: Request, token: str) -> None:
         """
-        Leave no cookie with another token than the one that was checked: a backend may take that.
+        Remove token cookies other than the verified one, because a backend might use them.
 
-        Browsers send two of a name where one is for a folder, so that is nobody's fault.
+        Browsers legitimately send two cookies with one name if their paths differ, so this is not
+        an error.
         """
         pairs = split_cookies(req.headers.all("cookie"))
         kept = [pair for pair in pairs if _value_of(pair) == token or not self._may_be_ours(pair)]
@@ -360,7 +361,7 @@ class Jwt(Plugin["Jwt.Config"]):
     async def _after_fetch(
         self, req: Request, token: str, mark: bytes, since: float
     ) -> Reply | None:
-        """Judge by the keys that there are then."""
+        """Refresh the keys, and then verify the token."""
         await self._refresh(since)
         if self._keys is None:
             return self._no_keys
@@ -370,7 +371,7 @@ class Jwt(Plugin["Jwt.Config"]):
             return self._refuse(str(error))
 
     async def _refresh(self, since: float) -> None:
-        """Fetch keys, unless somebody did within so many seconds."""
+        """Fetch the keys, unless the last fetch was within `since` seconds."""
         if self.ctx.now() >= self._asked + since:
             await self._fetch.answer()
 
@@ -398,13 +399,13 @@ class Jwt(Plugin["Jwt.Config"]):
             raise ValueError(f"{file}: {error}") from None
 
     def _take(self, keys: tuple[Key, ...]) -> None:
-        """Judge by these from now on; who was right by others is judged again."""
+        """Replace the keys, and clear the cache of tokens that the old keys verified."""
         self._keys = keys
         self._good.clear()
 
 
 def _key_set(content: bytes, algorithms: Iterable[str]) -> tuple[Key, ...]:
-    """Read a set of keys (RFC 7517), without those that are of no use. ValueError if none is."""
+    """Parse a JWKS (RFC 7517), skipping unusable keys. Raise ValueError if none is usable."""
     try:
         written = json.loads(content)["keys"]
         found = [_key_in(each, algorithms) for each in written[:KEYS_MAX]]
@@ -421,14 +422,14 @@ def _key_in(written: dict[str, Any], algorithms: Iterable[str]) -> Key:
     kid, kind, curve = written.get("kid"), written["kty"], written.get("crv")
     fitting = _RSA if kind == "RSA" else {_CURVES.get(str(curve))} if kind in ("EC", "OKP") else ()
     if written.get("use", "sig") != "sig" or "verify" not in written.get("key_ops", ["verify"]):
-        fitting = ()  # It is for something else, like encrypting.
+        fitting = ()  # The key has another purpose, such as encryption.
     by_algorithm = {}
     for algorithm in algorithms:
         if algorithm in fitting and written.get("alg", algorithm) == algorithm:
             try:
                 key = jwt.PyJWK(written, algorithm).key
             except (jwt.PyJWTError, ValueError, TypeError, KeyError):
-                continue  # One bad key does not spoil the others.
+                continue  # One invalid key must not disable the others.
             if kind != "RSA" or key.key_size >= RSA_BITS_MIN:
                 by_algorithm[algorithm] = key
     return Key(kid if isinstance(kid, str) else None, by_algorithm)
@@ -460,7 +461,7 @@ def _pem_key(content: bytes, algorithms: Iterable[str]) -> Key:
 
 
 async def _fetched(url: str, algorithms: Iterable[str]) -> tuple[Key, ...]:
-    """Fetch a set of keys. ValueError says what is wrong."""
+    """Fetch and parse a JWKS. Raise ValueError on any failure."""
     content = await _body_of(url)
     try:
         return _key_set(content, algorithms)
@@ -469,10 +470,11 @@ async def _fetched(url: str, algorithms: Iterable[str]) -> tuple[Key, ...]:
 
 
 async def _body_of(url: str) -> bytes:
-    # Importing it takes a quarter of a second, in which others want to be served.
+    # The import takes 0.25 s, which would block the event loop.
     aiohttp = await asyncio.to_thread(importlib.import_module, "aiohttp")
     timeout = aiohttp.ClientTimeout(total=FETCH_S)
-    # Its own would refuse many a home-made authority since Python 3.13, and know no new ones.
+    # Since Python 3.13, aiohttp's default context rejects many private CAs. It would also miss
+    # newly installed ones.
     connector = aiohttp.TCPConnector(ssl=await asyncio.to_thread(client_context))
     try:
         async with (
@@ -497,7 +499,8 @@ def _decoded(text: str) -> str:
 
 
 def _in_query(query: str) -> set[str]:
-    """Return the tokens that are where RFC 6750 2.3 would have one."""
+    """Return the values of the `access_token` query parameter (RFC 6750 2.3)."""
     # The query is decoded as a whole, so an encoded separator must not turn into a real one.
-    fields = _decoded(_ENCODED_SEPARATOR.sub("?", query)).replace(";", "&")  # Some split at both.
+    # Some backends split at `;`.
+    fields = _decoded(_ENCODED_SEPARATOR.sub("?", query)).replace(";", "&")
     return set(_IN_QUERY.findall("&" + fields))

@@ -22,12 +22,12 @@ from lb.plugin import (
 )
 from lb.plugin.external import follow, read_file
 
-LOOK_S: Final = 1.0  # From look to look at the switch.
+LOOK_S: Final = 1.0  # Polling interval of the flag file.
 PAGE_BYTES_MAX: Final = 1 << 20
 
 
 class Maintenance(Plugin["Maintenance.Config"]):
-    """Closes a route, for as long as it is used or a switch file is there."""
+    """Returns the maintenance response, either always or while a flag file exists."""
 
     name = "maintenance"
 
@@ -69,7 +69,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
                 raise ValueError("content_type must consist of printable ASCII characters")
 
     def start(self) -> None:
-        """Read the page, and look whether we are closed."""
+        """Load the page, and start polling the flag file."""
         config = self.config
         if config.page is not None:
             follow(self, config.page, self._read, "the previous page")
@@ -87,7 +87,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
         self._say(read_file(self.config.page, PAGE_BYTES_MAX))
 
     def _say(self, body: str | bytes) -> None:
-        """Answer with this from now on."""
+        """Build the maintenance response with this body."""
         config = self.config
         fields = {
             "Content-Type": config.content_type,
@@ -97,7 +97,7 @@ class Maintenance(Plugin["Maintenance.Config"]):
         self._reply = reply(config.status, fields, body)
 
     def on_request(self, req: Request) -> Reply | None:
-        """Turn away whoever is not to get through."""
+        """Return the maintenance response, unless the client or the path is exempt."""
         if not self._closed or (self._open and self._stays_open(req)):
             return None
         if req.client in self._allowed:

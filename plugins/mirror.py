@@ -1,8 +1,8 @@
 """
 Mirrors requests to a second server and discards its responses.
 
-The original never waits for its copy and never fails because of it: a copy that is too large, or
-one too many, is not made, and that is counted.
+The original request never waits for its copy and never fails because of it. A copy that exceeds the
+size or concurrency limit is dropped and counted.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from lb.plugin import Duration, HeaderName, Headers, Plugin, Request, Result, Sh
 from lb.plugin.external import AUTOMATIC, Web, as_utf8, check_url
 
 AT_ONCE_MAX: Final = 500
-HELD_BYTES_MAX: Final = 256 * 1024 * 1024  # Bodies of all copies together, a worker.
-ANSWER_BYTES_MAX: Final = 256 * 1024  # Read of an answer; what has more loses its connection.
-SAID_EVERY_S: Final = 10.0  # That a copy failed.
+HELD_BYTES_MAX: Final = 256 * 1024 * 1024  # All buffered bodies together, per worker.
+ANSWER_BYTES_MAX: Final = 256 * 1024  # The connection is closed if a response is larger.
+SAID_EVERY_S: Final = 10.0  # Minimum interval between logged failures.
 
 
 class CopyStage(Enum):
-    """How far a copy has come."""
+    """The state of a mirrored request."""
 
     COLLECTING = auto()
     SENT = auto()
@@ -31,7 +31,7 @@ class CopyStage(Enum):
 
 @dataclass(slots=True)
 class Copy:
-    """A request as it is sent a second time."""
+    """A mirrored request."""
 
     method: str
     url: str
@@ -41,7 +41,7 @@ class Copy:
 
 
 class Mirror(Plugin["Mirror.Config"]):
-    """Makes copies, few at once."""
+    """Sends copies of requests, with limited concurrency."""
 
     name = "mirror"
 
@@ -85,7 +85,7 @@ class Mirror(Plugin["Mirror.Config"]):
                 Headers(b"", b"").set(name, "")
 
     def start(self) -> None:
-        """Count from nothing; connections come with the first copy."""
+        """Create the HTTP client and the counters. Connections are opened on first use."""
         config = self.config
         self._web = Web(config.max_concurrent, config.timeout)
         self._running = 0
@@ -98,11 +98,11 @@ class Mirror(Plugin["Mirror.Config"]):
         self._too_large = self.ctx.count("too_large")
 
     def stop(self) -> None:
-        """Close what is open."""
+        """Close the connections to the mirror."""
         self._web.close()
 
     def on_request(self, req: Request) -> None:
-        """Make a copy, of its head at least."""
+        """Copy the request head. Send it now, or after the body has been collected."""
         config = self.config
         if config.share < 1.0 and self.ctx.rng.random() >= config.share:
             return
@@ -127,19 +127,19 @@ class Mirror(Plugin["Mirror.Config"]):
             self.launch(copy)
 
     def on_finish(self, req: Request, result: Result) -> None:
-        """Let go of a copy whose body never came whole."""
+        """Drop a copy whose body was never completed."""
         copy = req.state.get(self._state)
         if copy is not None:
             self.drop(copy)
 
     def launch(self, copy: Copy) -> None:
-        """Send a copy that is whole."""
+        """Send a complete copy in the background."""
         if copy.stage is CopyStage.COLLECTING:
             copy.stage = CopyStage.SENT
             self.ctx.spawn(self._send(copy))
 
     def drop(self, copy: Copy, *, too_large: bool = False) -> None:
-        """Do without a copy, if it is not on its way."""
+        """Discard a copy, unless it has already been sent or dropped."""
         if copy.stage is CopyStage.COLLECTING:
             copy.stage = CopyStage.DROPPED
             copy.body.clear()
@@ -166,10 +166,10 @@ class Mirror(Plugin["Mirror.Config"]):
     async def _send(self, copy: Copy) -> None:
         try:
             session = await self._web.session()
-            yarl: Any = importlib.import_module("yarl")  # It comes with aiohttp.
+            yarl: Any = importlib.import_module("yarl")  # A dependency of aiohttp.
             async with session.request(
                 copy.method,
-                yarl.URL(copy.url, encoded=True),  # The path as it is, not as it could be.
+                yarl.URL(copy.url, encoded=True),  # Do not normalise or re-encode the path.
                 headers=copy.headers,
                 data=bytes(copy.body) if copy.body else None,
                 skip_auto_headers=AUTOMATIC,
@@ -194,7 +194,7 @@ class Mirror(Plugin["Mirror.Config"]):
 
 
 class Collector:
-    """Keeps a body as it passes, up to what is allowed."""
+    """A `Watcher` that buffers a request body, up to `body_max`."""
 
     def __init__(self, mirror: Mirror, copy: Copy) -> None:
         self._mirror = mirror
@@ -202,7 +202,7 @@ class Collector:
         self._bytes_max = mirror.config.body_max
 
     def chunk(self, data: bytes) -> None:
-        """Keep a piece."""
+        """Buffer a chunk, or drop the copy if it becomes too large."""
         copy = self._copy
         if copy.stage is not CopyStage.COLLECTING:
             return
@@ -212,5 +212,5 @@ class Collector:
             copy.body += data
 
     def end(self) -> None:
-        """Send it."""
+        """Send the completed copy."""
         self._mirror.launch(self._copy)

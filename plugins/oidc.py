@@ -1,12 +1,13 @@
 """
 Requires a login with an OpenID Connect provider (single sign-on).
 
-A browser that has no session goes to the provider, comes back with a code, and gets a signed
-cookie that says who it is (OpenID Connect Core 1.0, 3.1; PKCE, RFC 7636). Nothing is kept here: all
-workers, and all instances with the same `cookie_secret`, know each session.
+A browser without a session is redirected to the provider, returns with an authorization code, and
+receives a signed session cookie (OpenID Connect Core 1.0, 3.1; PKCE, RFC 7636). No session state is
+stored on the server, so every worker and every instance with the same `cookie_secret` accepts the
+session.
 
-The provider's own signature on an ID token is not looked at: we fetch the token from it ourselves,
-over TLS, which 3.1.3.7 of that standard takes instead.
+The signature of the ID token is not verified. The token is fetched directly from the provider over
+TLS, which section 3.1.3.7 accepts instead.
 """
 
 from __future__ import annotations
@@ -48,24 +49,24 @@ from lb.plugin.external import (
 )
 
 SECRET_MIN: Final = 16
-AT_ONCE_MAX: Final = 100  # Questions to the provider, a worker.
-TIMEOUT_MAX_S: Final = 10.0  # A login asks up to three, and a hook may take 30.
-SAID_BYTES_MAX: Final = 4_096  # Of an answer that is an error.
+AT_ONCE_MAX: Final = 100  # Concurrent requests to the provider, per worker.
+TIMEOUT_MAX_S: Final = 10.0  # A login makes up to three requests, and a hook may take 30 s.
+SAID_BYTES_MAX: Final = 4_096  # Bytes of an error response that are examined for the log.
 ANSWER_BYTES_MAX: Final = 256 * 1024
-COOKIE_CHARS_MAX: Final = 3_800  # Browsers drop a cookie of over 4,096 with its attributes.
+COOKIE_CHARS_MAX: Final = 3_800  # Browsers drop a cookie of over 4,096 bytes with its attributes.
 QUERY_FIELDS_MAX: Final = 32  # A provider's redirect has about five.
-TARGET_CHARS_MAX: Final = 1_000  # Of the page that a login leads back to; others lead to "/".
-LOGIN_S: Final = 3_600.0  # That somebody may take to log in.
-LEEWAY_S: Final = 60.0  # That the provider's clock may differ.
-LOOKED_EVERY_S: Final = 3_600.0  # At what the provider says of itself.
-SAID_EVERY_S: Final = 10.0  # That it does not answer.
+TARGET_CHARS_MAX: Final = 1_000  # If the original target is longer, the login returns to "/".
+LOGIN_S: Final = 3_600.0  # The time allowed for completing a login.
+LEEWAY_S: Final = 60.0  # Allowed clock skew with the provider.
+LOOKED_EVERY_S: Final = 3_600.0  # Refresh interval of the discovery document.
+SAID_EVERY_S: Final = 10.0  # Minimum interval between logged provider errors.
 _NO_STORE: Final = ("Cache-Control", "no-store")
 
 Claims = dict[str, Any]
 
 
 class LoginError(Exception):
-    """A login that came to nothing, in words for who tried it; `status` is the answer's."""
+    """A failed login. The message is shown to the user, with the HTTP status `status`."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -73,7 +74,7 @@ class LoginError(Exception):
 
 
 class Oidc(Plugin["Oidc.Config"]):
-    """Knows the provider, and the keys of its cookies."""
+    """An OpenID Connect relying party that uses the authorization code flow."""
 
     name = "oidc"
 
@@ -125,12 +126,13 @@ class Oidc(Plugin["Oidc.Config"]):
                 Headers(b"", b"").set(name, "")
 
     def start(self) -> None:
-        """Work out the keys, and ask the provider who it is: the log says what is wrong there."""
+        """Derive the cookie keys, and start discovery so that provider errors are logged early."""
         config = self.config
         self.identity_headers = tuple(config.claims.values())
         self._kept = sorted({*config.claims, *config.allow})
-        # A session says nothing to a use with another provider, or that wants to know other things:
-        # what no backend is told is kept as far as `allow` names it.
+        # Bind the keys to the provider and the claim settings, so that a session is not valid for a
+        # differently configured use. A claim that is not forwarded is stored only as far as it
+        # matches `allow`, so those values are included.
         looked_for = {
             name: sorted(config.allow[name]) for name in config.allow.keys() - config.claims
         }
@@ -140,12 +142,12 @@ class Oidc(Plugin["Oidc.Config"]):
         mark = sha256(whose).hexdigest()[:8]
         self._names = {
             "http": (f"lb_session_{mark}", f"lb_login_{mark}"),
-            # Browsers take these from this very host only, and over TLS only.
+            # Browsers accept `__Host-` cookies only from this exact host, and only over TLS.
             "https": (f"__Host-lb_session_{mark}", f"__Host-lb_login_{mark}"),
         }
         self.private_cookies = tuple(name for names in self._names.values() for name in names)
         self._web = Web(AT_ONCE_MAX, config.timeout, abroad=True)
-        self._provider: Claims | None = None  # What it says of itself.
+        self._provider: Claims | None = None  # The discovery document.
         self._about = Shared(self._discover)
         self._said = -SAID_EVERY_S
         self._logins = self.ctx.count("logins")
@@ -155,12 +157,12 @@ class Oidc(Plugin["Oidc.Config"]):
         self.ctx.every(LOOKED_EVERY_S, lambda: self.ctx.spawn(self._look()))
 
     def stop(self) -> None:
-        """Close what is open."""
+        """Cancel discovery and close the connections to the provider."""
         self._about.close()
         self._web.close()
 
     def on_request(self, req: Request) -> Reply | Awaitable[Reply] | None:
-        """Let in who has a session, and is allowed."""
+        """Handle login and logout, and allow requests that have an authorized session."""
         if req.path == self.config.callback:
             return self._guarded(req, self._finish_login(req))
         if req.path == self.config.logout:
@@ -194,7 +196,7 @@ class Oidc(Plugin["Oidc.Config"]):
         )
 
     def _tell_backend(self, req: Request, claims: Claims) -> None:
-        """Say who it is. What the client wrote into these headers goes, and so do our cookies."""
+        """Pass the claims to the backend, replacing client values, and strip the login cookies."""
         for name, header in self.config.claims.items():
             set_or_remove(req.headers, header, claim_as_field(claims.get(name)))
         theirs = without_cookies(req.headers.all("cookie"), self.private_cookies)
@@ -203,7 +205,7 @@ class Oidc(Plugin["Oidc.Config"]):
     # Logging in
 
     async def _begin_login(self, req: Request, target: str) -> Reply:
-        """Send the browser to the provider, with a cookie by which we know it again."""
+        """Redirect to the provider, and set a cookie that binds the login to this browser."""
         provider = self._provider or await self._about.answer()
         name = self._names[req.scheme][1]
         browser = req.cookie(name) or secrets.token_urlsafe(18)
@@ -228,7 +230,7 @@ class Oidc(Plugin["Oidc.Config"]):
         return reply(302, [("Location", where), _cookie(req, name, browser, LOGIN_S), _NO_STORE])
 
     async def _finish_login(self, req: Request) -> Reply:
-        """Take what the provider sent the browser back with."""
+        """Handle the provider's redirect to the callback path, and create the session."""
         query = _query(req)
         browser, state = req.cookie(self._names[req.scheme][1]), query.get("state", "")
         begun = self._read("login", state)
@@ -236,12 +238,13 @@ class Oidc(Plugin["Oidc.Config"]):
             raise LoginError(400, "This login has expired, or was started in a different browser.")
         home = ("Location", self._home(req))
         if self._session_of(req) is not None:
-            # Somebody went back to this page, or has logged in by another tab.
+            # The user navigated back to this page, or has logged in from another tab.
             return reply(302, [home, _NO_STORE])
         marks = {_mark(key, "browser", browser): key for key in self._keys}
         key = marks.get(begun["browser"])
         if key is None:
-            # Of tabs that were opened at once, all but one have lost their cookie to the last.
+            # If several tabs start a login concurrently, the last one overwrites the others'
+            # cookie.
             return await self._begin_login(req, begun["target"])
         if "code" not in query:
             said = query.get("error_description") or query.get("error") or "nothing"
@@ -264,7 +267,7 @@ class Oidc(Plugin["Oidc.Config"]):
         return reply(302, [home, _cookie(req, name, session, self.config.session_ttl), _NO_STORE])
 
     async def _claims_by(self, code: str, redirect_uri: str, verifier: str, nonce: str) -> Claims:
-        """Trade a code for what is to be known of its bearer."""
+        """Exchange an authorization code for the claims to store in the session."""
         config, provider = self.config, self._provider or await self._about.answer()
         form = {
             "grant_type": "authorization_code",
@@ -287,16 +290,18 @@ class Oidc(Plugin["Oidc.Config"]):
         if missing and "userinfo_endpoint" in provider and "access_token" in answer:
             bearer = {"Authorization": f"Bearer {answer['access_token']}"}
             more = await self._ask(provider["userinfo_endpoint"], bearer)
-            if more.get("sub", "") == claims.get("sub"):  # 5.3.2: else it is about somebody else.
+            if more.get("sub", "") == claims.get("sub"):  # Required by OIDC Core 5.3.2.
                 claims = more | claims
         if str(claims.get("email_verified", True)).lower() == "false":
-            claims.pop("email", None)  # Anybody may have written it there.
+            claims.pop("email", None)  # Anyone could have entered an unverified address.
         for name in config.claims:
-            claim_as_field(claims.get(name))  # What is none fails here, not at each request.
+            claim_as_field(claims.get(name))  # Fail on an invalid claim now, not on every request.
         return {name: self._needed(name, claims[name]) for name in self._kept if name in claims}
 
     def _judged(self, claims: Claims, nonce: str) -> Claims:
-        """Return the claims of an ID token that is for this login. ValueError (3.1.3.7)."""
+        """
+        Validate an ID token's claims for this login (OIDC Core 3.1.3.7). May raise ValueError.
+        """
         config = self.config
         if claims.get("iss") != config.issuer:
             raise ValueError(f"the ID token is from a different issuer: {claims.get('iss')}")
@@ -311,14 +316,16 @@ class Oidc(Plugin["Oidc.Config"]):
         return claims
 
     def _needed(self, name: str, value: object) -> object:
-        """Return what a session has to hold of a claim: of a thousand groups, those that matter."""
+        """Reduce a list claim that is not forwarded, such as groups, to the values in `allow`."""
         if name in self.config.claims or not isinstance(value, list):
             return value
         wanted = self.config.allow[name]
         return [each for each in value if any(_fits(each, allowed) for allowed in wanted)]
 
     async def _log_out(self, req: Request) -> Reply:
-        """Forget the session here, and have the provider forget it as well, if it is there."""
+        """
+        Delete the session cookie, and redirect to the provider's logout endpoint if it has one.
+        """
         if self._provider is None:
             await self._look()
         provider = self._provider or {}
@@ -329,7 +336,7 @@ class Oidc(Plugin["Oidc.Config"]):
         return reply(302, [("Location", where), gone, _NO_STORE])
 
     async def _guarded(self, req: Request, step: Awaitable[Reply]) -> Reply:
-        """Take a step of a login, and answer in words where it fails."""
+        """Run a login step, and return an error page if it fails."""
         try:
             return await step
         except LoginError as error:
@@ -342,7 +349,7 @@ class Oidc(Plugin["Oidc.Config"]):
             return _page(502, words, self._home(req))
 
     def _home(self, req: Request) -> str:
-        """Return the page that a login is for."""
+        """Return the URL that the browser returns to after login."""
         target = req.target
         if req.path == self.config.callback:
             begun = self._read("login", _query(req).get("state", ""))
@@ -352,7 +359,7 @@ class Oidc(Plugin["Oidc.Config"]):
     # The provider
 
     async def _look(self) -> None:
-        """Learn what the provider says of itself; what it said before stays if it does not."""
+        """Refresh the discovery document. On failure, log the error and retain the previous one."""
         try:
             await self._about.answer()
         except self._web.errors as error:
@@ -375,12 +382,12 @@ class Oidc(Plugin["Oidc.Config"]):
                 )
         for name in ("userinfo_endpoint", "end_session_endpoint"):
             if not _is_as_safe(found.get(name), issuer):
-                found.pop(name, None)  # We can do without.
+                found.pop(name, None)  # These endpoints are optional.
         self._provider = found
         return found
 
     async def _ask(self, url: str, headers: Iterable[Any] = (), form: str | None = None) -> Claims:
-        """Return the object that an endpoint answers with. What `Web.errors` has."""
+        """Request a JSON object from the provider. Failures raise one of `Web.errors`."""
         session = await self._web.session()
         async with session.request(
             "GET" if form is None else "POST",
@@ -393,7 +400,7 @@ class Oidc(Plugin["Oidc.Config"]):
             content = await body_of(answer, ANSWER_BYTES_MAX)
         if answer.status != 200:
             said = content[:SAID_BYTES_MAX].decode("latin-1")
-            if secret := self.config.client_secret:  # Some repeat what they were asked.
+            if secret := self.config.client_secret:  # Some providers echo the request.
                 said = said.replace(secret, "***").replace(quote_plus(secret), "***")
             raise ValueError(f"{url} answers {answer.status}: {said[:200]}")
         found = _read_json(content)
@@ -410,14 +417,16 @@ class Oidc(Plugin["Oidc.Config"]):
     def _redirect_uri(self, req: Request) -> str:
         return f"{req.scheme}://{req.host}{self.config.callback}"
 
-    # Tokens of our own: what is said, until when, and who said it
+    # Signed tokens: a payload, an expiry time and an HMAC
 
     def _signed(self, purpose: str, said: Claims, seconds: float) -> str:
         text = _base64(json.dumps([_now() + seconds, said], separators=(",", ":")).encode())
         return f"{text}.{_mark(self._keys[0], purpose, text)}"
 
     def _read(self, purpose: str, token: str) -> Claims | None:
-        """Return what we have signed for this purpose, None if we have not, or it is over."""
+        """
+        Return the payload of a token signed for `purpose`, or None if it is invalid or expired.
+        """
         text, _, mark = token.partition(".")
         marks = [_mark(key, purpose, text).encode() for key in self._keys]
         if not any(hmac.compare_digest(mark.encode(), each) for each in marks):
@@ -427,7 +436,7 @@ class Oidc(Plugin["Oidc.Config"]):
 
 
 def _is_page(req: Request) -> bool:
-    """Whether a browser asks for a page to show: only that can go to another site to log in."""
+    """Whether this is a browser navigation, the only request that can be redirected to log in."""
     mode = req.headers.get("sec-fetch-mode")
     if req.method not in ("GET", "HEAD") or req.wants_upgrade:
         return False
@@ -462,7 +471,7 @@ def _with_query(url: str, query: dict[str, str]) -> str:
 
 
 def _payload(token: object) -> Claims:
-    """Return the claims of an ID token (RFC 7519), its signature aside. ValueError."""
+    """Decode an ID token (RFC 7519) without verifying its signature. May raise ValueError."""
     parts = str(token).split(".")
     claims = _read_json(_unbase64(parts[1])) if len(parts) == 3 else None
     if not isinstance(claims, dict):
@@ -471,7 +480,7 @@ def _payload(token: object) -> Claims:
 
 
 def _read_json(text: bytes) -> Any:
-    """Return what JSON says. ValueError, where it is nested without end as well."""
+    """Parse JSON. Raise ValueError if it is invalid or nested too deeply."""
     try:
         return json.loads(text)
     except RecursionError:
@@ -479,7 +488,7 @@ def _read_json(text: bytes) -> Any:
 
 
 def _is_as_safe(url: object, issuer: str) -> bool:
-    """Whether an endpoint may be asked, and browsers sent there: by TLS, if the issuer has it."""
+    """Whether an endpoint URL is valid, and uses HTTPS if the issuer does."""
     if not isinstance(url, str) or not url.isascii() or not url.isprintable() or " " in url:
         return False
     return url.startswith("https://" if issuer.startswith("https://") else ("https://", "http://"))
@@ -490,13 +499,13 @@ def _values(claim: object) -> list[Any]:
 
 
 def _fits(value: object, allowed: str) -> bool:
-    """Whether a claim's value is allowed: "*@example.com" allows all that end so."""
+    """Whether a claim value matches an allowed one. A leading `*` matches any prefix."""
     text = value if isinstance(value, str) else json.dumps(value)
     return text.endswith(allowed[1:]) if allowed[:1] == "*" else text == allowed
 
 
 def _mark(key: bytes, *of: str) -> str:
-    """Return what only who has the key can say of these: a signature, or a secret of a login."""
+    """Return an HMAC of the strings, for use as a signature or as a per-login secret."""
     return _base64(hmac.digest(key, "\0".join(of).encode(), "sha256"))
 
 

@@ -1,9 +1,9 @@
 """
 Limits the request rate per client, and returns 429 above the limit.
 
-GCRA: of each key one number is kept, the time at which it would be even with its rate again. A
-request moves that time on by what one request is worth; one that would move it further than the
-burst allows is turned away and moves nothing.
+The algorithm is GCRA (generic cell rate algorithm). Each key stores one number, its theoretical
+arrival time. A request advances that time by one emission interval. If that would put it further
+ahead than the burst allows, the request is rejected and the time is unchanged.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from typing import Final, Literal
 
 from lb.plugin import Network, Networks, Plugin, Rate, Reply, Request, Response, option, reply
 
-KEY_BYTES_MAX: Final = 64  # Of a key as it is; a longer one is counted by its digest.
-NETWORKS_MAX: Final = 4096  # IPv6 addresses whose network is remembered.
-TOLERANCE: Final = 0.001  # Of a request: sums of floats are not exact.
+KEY_BYTES_MAX: Final = 64  # A longer key is replaced with its digest.
+NETWORKS_MAX: Final = 4096  # Memoised /64 prefixes of IPv6 addresses.
+TOLERANCE: Final = 0.001  # A fraction of one request, to absorb floating-point error.
 DIVIDED_EVERY_S: Final = 1.0
 BURST_MAX: Final = 1_000_000
-MAPPED: Final = b"\0" * 10 + b"\xff\xff"  # What an IPv4 address in IPv6 begins with.
+MAPPED: Final = b"\0" * 10 + b"\xff\xff"  # The prefix of an IPv4-mapped IPv6 address.
 _KEY: Final = re.compile(r"(client_ip|all)|(header|cookie):([!#$%&'*+.^_`|~0-9A-Za-z-]+)")
-_POLICY: Final = re.compile(r"[ !#-\[\]-~]{1,64}")  # What a string may have without a backslash.
+_POLICY: Final = re.compile(r"[ !#-\[\]-~]{1,64}")  # A Structured Field string without escapes.
 
 
 class RateLimit(Plugin["RateLimit.Config"]):
-    """Counts requests by a key."""
+    """Limits the request rate for each key."""
 
     name = "rate_limit"
 
@@ -75,7 +75,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
                 )
 
     def start(self) -> None:
-        """Work out what every request needs."""
+        """Precompute the limit's parameters, and open the shared table."""
         config = self.config
         burst = config.burst or max(1, int(config.rate))
         window = max(1, math.ceil(burst / config.rate))
@@ -84,7 +84,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
         self._burst = burst
         self._tells = config.send_headers == "always"
         if self._tells:
-            self.on_response = self._tell  # Without it, no response is kept waiting for us.
+            self.on_response = self._tell  # Without this hook, responses skip the plugin.
         self._state = f"rate_limit/{self.ctx.config_path}"
         table = self.ctx.table(self.ctx.config_path)
         self._get, self._put, self._now = table.get, table.put, self.ctx.now
@@ -96,13 +96,13 @@ class RateLimit(Plugin["RateLimit.Config"]):
             self.ctx.every(DIVIDED_EVERY_S, self._divide)
 
     def _divide(self) -> None:
-        """Take our share of the limit."""
+        """Compute this instance's share of the rate and the burst."""
         parts = max(1, self.ctx.instances) if self.config.scope == "cluster" else 1
         self._interval = parts / self.config.rate
         self._ahead_max = self._interval * (max(1.0, self._burst / parts) + TOLERANCE)
 
     def on_request(self, req: Request) -> Reply | None:
-        """Let it through, or turn it away."""
+        """Count the request, or return 429 if it exceeds the limit."""
         if self._allowed and req.client in self._allowed:
             return None
         key = self._key_of(req)
@@ -119,7 +119,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
     def _refuse(self, key: bytes, ahead: float, now: float) -> Reply:
         self._limited()
         if ahead > self._ahead_max + self._interval:
-            # A slower limit left it there, before a reload: from here on it counts as ours.
+            # A slower limit stored this time before a reload, so clamp it to the current limit.
             ahead = self._ahead_max - TOLERANCE * self._interval
             self._put(key, now + ahead)
             ahead += self._interval
@@ -132,7 +132,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
         return reply(429, fields, outcome="rate_limited")
 
     def _tell(self, req: Request, res: Response) -> None:
-        """Say how much is left, in an answer to what was let through."""
+        """Add the RateLimit headers to the response to an allowed request."""
         ahead = req.state.get(self._state)
         if ahead is None:
             return
@@ -143,7 +143,7 @@ class RateLimit(Plugin["RateLimit.Config"]):
 
 
 def _reader_of(key: str) -> Callable[[Request], bytes]:
-    """Return what reads a request's key. A value that a client sends is never an address's key."""
+    """Return a function that extracts a request's key. Header keys never collide with addresses."""
     kind, _, name = key.partition(":")
     by_address = _address_reader()
     if kind == "all":
@@ -181,9 +181,9 @@ def _address_reader() -> Callable[[Request], bytes]:
 
 
 def _network(address: str) -> bytes:
-    """Return the /64 of an IPv6 address: whoever has one address has all of it."""
+    """Return the key of an IPv6 address's /64, because one client usually controls all of it."""
     try:
         octets = socket.inet_pton(socket.AF_INET6, address.partition("%")[0])
     except OSError:
-        return address.encode()  # A socket file's.
+        return address.encode()  # A Unix socket client.
     return socket.inet_ntoa(octets[12:]).encode() if octets[:12] == MAPPED else b":" + octets[:8]

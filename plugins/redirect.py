@@ -17,13 +17,13 @@ _ABSOLUTE: Final = re.compile(
     r"(?=[A-Za-z0-9\[{])(?:[A-Za-z0-9_.:\[\]-]|\{host\})+"
     r"(?=[/?#]|\{path\}|\Z)"
 )
-"""A URL whose host is the file's or the request's own: nothing else of a request touches it."""
+"""Matches a URL whose host is a literal or `{host}`, so no other request data can change it."""
 _RELATIVE: Final = re.compile(r"/(?!/|\\(?![0-9]))")
-_OUTSIDE: Final = re.compile(r"[^!-~]")  # What no Location may hold as it is.
+_OUTSIDE: Final = re.compile(r"[^!-~]")  # Characters that must be percent-encoded in Location.
 
 
 class Redirect(Plugin["Redirect.Config"]):
-    """Sends clients to another address, all of them or those whose path matches."""
+    """Redirects all requests, or only those whose path matches."""
 
     name = "redirect"
 
@@ -53,7 +53,7 @@ class Redirect(Plugin["Redirect.Config"]):
                 _check_target(self.to, -1 if self.match is None else groups)
 
     def start(self) -> None:
-        """Work out the pattern, and the text around what is filled in."""
+        """Compile the pattern and prepare the target template."""
         config = self.config
         self._pattern = re.compile(config.match or "")
         self._to = "https://{host}{path}?{query}" if config.to is None else config.to
@@ -61,12 +61,12 @@ class Redirect(Plugin["Redirect.Config"]):
         self._is_path = self._to.startswith("/")
 
     def on_request(self, req: Request) -> Reply | None:
-        """Answer, unless this one is to go on."""
+        """Return a redirect if the request matches."""
         if self.config.https and req.scheme == "https":
             return None
         found = self._pattern.search(req.path_with_params) or self._pattern.search(req.path)
         if found is None or not req.target.startswith("/"):
-            return None  # OPTIONS * is about no address.
+            return None  # `OPTIONS *` has no URL to redirect.
         host = _name(req.host)
         if self._names_host and not host:
             return reply(400, body="400 Bad Request: the Host header is missing\n")
@@ -85,7 +85,7 @@ class Redirect(Plugin["Redirect.Config"]):
 
 
 def _check_target(to: str, groups: int) -> None:
-    """Refuse a target that clients could turn elsewhere. `groups` is -1 without `match`."""
+    """Raise ValueError if `to` is invalid or an open redirect. `groups` is -1 without `match`."""
     for name in _NAMED.findall(to):
         if name not in _KNOWN:
             known = ", ".join(f"{{{each}}}" for each in _KNOWN)
@@ -105,16 +105,16 @@ def _check_target(to: str, groups: int) -> None:
 
 
 def _local(path: str) -> str:
-    """
-    Return a path that no browser takes for a host.
+    r"""
+    Collapse leading slashes and backslashes into one slash, to prevent an open redirect.
 
-    //evil.example and /\\evil.example lead away from here: one slash, and no backslash, is a path.
+    Browsers read both //evil.example and /\evil.example as URLs on another host.
     """
     return re.sub(r"^[/\\]+", "/", path)
 
 
 def _name(host: str) -> str:
-    """Return a host without its port: that is for where it came to."""
+    """Remove the port from a host, because it applies only to the original listener."""
     return host if host.endswith("]") else host.rpartition(":")[0] or host
 
 

@@ -13,7 +13,7 @@ _SANE: Final = re.compile(r"[A-Za-z0-9._:+/=-]{8,128}")
 
 
 class RequestId(Plugin["RequestId.Config"]):
-    """Takes a client's own id, or makes one of a form."""
+    """Accepts the client's request ID, or generates one in the configured format."""
 
     name = "request_id"
 
@@ -44,7 +44,7 @@ class RequestId(Plugin["RequestId.Config"]):
                 ) from None
 
     def start(self) -> None:
-        """Leave out what is not asked for."""
+        """Install the request hook only if the settings need it."""
         config = self.config
         self._believed = Networks(config.accept_from or ["0.0.0.0/0", "::/0", "unix"])
         self._echo = config.echo
@@ -60,5 +60,5 @@ class RequestId(Plugin["RequestId.Config"]):
             req.request_id = str(made) if self.config.format == "uuid" else made.hex
 
     def on_response(self, req: Request, res: Response) -> None:
-        """Tell the client."""
+        """Return the request ID to the client."""
         res.headers.set(self._echo, req.request_id)

@@ -8,11 +8,11 @@ from typing import Final
 
 from lb.plugin import Plugin, Reply, Request, UrlPath, option, reply
 
-_SLASHES: Final = re.compile(r"^/{2,}")  # Some read //x as a host.
+_SLASHES: Final = re.compile(r"^/{2,}")  # Some servers read //x as a host.
 
 
 class Rewrite(Plugin["Rewrite.Config"]):
-    """Changes what goes on; the route stays what the client's own path made it."""
+    """Rewrites the forwarded request. The route is still chosen by the original path."""
 
     name = "rewrite"
 
@@ -59,17 +59,19 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 raise ValueError(f"{self.host!r} is not a valid host")
 
     def start(self) -> None:
-        """Work out the pattern and the prefixes."""
+        """Compile the pattern and normalise the prefixes."""
         config = self.config
         self._pattern = re.compile(config.match) if config.match is not None else None
         self._to = config.to or ""
-        # Escapes as normalised paths have them.
+        # Normalised paths have upper-case escapes.
         strip = re.sub(r"%..", lambda escape: escape[0].upper(), config.strip_prefix or "")
         self._strip = strip.rstrip("/")
         self._add = (config.add_prefix or "").rstrip("/")
 
     def on_request(self, req: Request) -> Reply | None:
-        """Write another target; one that would be none is the client's doing."""
+        """
+        Rewrite the host and the target. Return 400 if the client's path gives an invalid target.
+        """
         if self.config.host is not None:
             req.set_host(self.config.host)
         if not req.target.startswith("/"):
@@ -84,10 +86,11 @@ class Rewrite(Plugin["Rewrite.Config"]):
 
     def _of(self, paths: tuple[str, str], query: str) -> str | None:
         """
-        Return what becomes of a path, None if it stays as it was spelt.
+        Return the rewritten target, or None if no rule applies.
 
-        It is the path that chose the route, or who spells it /%61pi or /x/../api goes around. Who
-        spells it /api;x does not either, and only then loses what some take for a part of names.
+        Rules match the normalised path, as routing does, so /%61pi or /x/../api cannot bypass them.
+        `paths` holds that path with and without parameters. The second form catches /api;x, and
+        parameters are dropped only if the first form does not match.
         """
         tail = f"?{query}" if query else ""
         prefix = self._strip

@@ -1,11 +1,12 @@
 """
 Provides sticky sessions (session affinity) with a signed cookie.
 
-The cookie holds a keyed digest of the endpoint's name. Without the secret, nobody can read an
-address from it or choose an endpoint by writing one.
+The cookie holds a keyed digest of the endpoint's name. Without the secret, a client can neither
+learn an address from it nor forge one to choose an endpoint.
 
-Clients without cookies may have a session in a header, which a backend's answer names and all their
-later requests repeat. There the digest stands behind the session's name, and backends never see it.
+Clients without cookies may use a session header, which the backend sets in a response and the
+client repeats in later requests. The digest is then appended to the session ID, and removed again
+before a request is forwarded.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ from lb.plugin import (
 )
 
 TOKEN_BYTES: Final = 18
-MARK: Final = ".lb-"  # Between a session's name and our token.
-TOKENS_KEPT_MAX: Final = 65_536  # Of endpoints, each with each secret.
+MARK: Final = ".lb-"  # Separates the session ID from the affinity token.
+TOKENS_KEPT_MAX: Final = 65_536  # There is one token per endpoint and secret.
 SECRET_MIN: Final = 16
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
 class Sticky(Plugin["Sticky.Config"]):
-    """Prefers the backend that a cookie stands for, and gives cookies."""
+    """Issues affinity cookies, and prefers the endpoint that a request's cookie identifies."""
 
     name = "sticky"
 
@@ -81,24 +82,24 @@ class Sticky(Plugin["Sticky.Config"]):
                 raise ValueError(f"{self.cookie!r} is not a valid cookie name")
 
     def start(self) -> None:
-        """Work out what stands in every cookie."""
+        """Precompute the keys and the cookie attributes."""
         config = self.config
         self._keys = [each.encode() for each in config.secret]
         self._tokens: dict[tuple[int, str, str], str] = {}
-        # Looked up by a hash that is salted in each process: its time says nothing of a token.
+        # Dictionary hashes are salted per process, so lookup times reveal nothing about a token.
         self._known: dict[tuple[str, str], tuple[bool, str]] = {}
         self._learned_of: dict[str, tuple[str, ...]] = {}
         age = f"; Max-Age={ceil(config.max_age)}" if config.max_age else ""
         rest = f"; Path={config.path}{age}; HttpOnly; SameSite={config.same_site}"
         self._rest = {"http": rest, "https": f"{rest}; Secure"}
         if config.same_site == "None":
-            self._rest["http"] = f"{rest}; Secure"  # Browsers drop it otherwise.
+            self._rest["http"] = f"{rest}; Secure"  # Browsers reject SameSite=None without Secure.
         self._state = f"sticky/{config.cookie}"
         self._header = config.header
         self.session_headers = (config.header,)
 
     def on_request(self, req: Request) -> None:
-        """Go to the backend that the session or the cookie stands for, if it may take this."""
+        """Prefer the endpoint that the session header or the cookie identifies."""
         token = self._token_of_session(req) or req.cookie(self.config.cookie)
         if token is None or not token.isascii():
             return
@@ -110,8 +111,8 @@ class Sticky(Plugin["Sticky.Config"]):
                 req.state[self._state] = key
 
     def on_response(self, req: Request, res: Response) -> None:
-        """Give a cookie to whoever has none for the backend that answered, and mark its session."""
-        if res.backend[:1] in ("", "/"):  # Ours, or of a folder.
+        """Set the cookie unless it already names this endpoint, and tag the session header."""
+        if res.backend[:1] in ("", "/"):  # A generated response or a static file.
             return
         session = res.headers.get(self._header)
         if session:
@@ -124,7 +125,7 @@ class Sticky(Plugin["Sticky.Config"]):
             _keep_private(res.headers)
 
     def _token_of_session(self, req: Request) -> str | None:
-        """Return what we wrote behind a session's name, and have the backend see the name alone."""
+        """Remove the affinity token from the session header and return it, or return None."""
         name, mark, token = (req.headers.get(self._header) or "").rpartition(MARK)
         if not mark:
             return None
@@ -133,13 +134,14 @@ class Sticky(Plugin["Sticky.Config"]):
 
     def _learned(self, req: Request, token: str) -> tuple[bool, str] | None:
         """
-        Compute the tokens of all endpoints, unless that was done for these.
+        Look up an unknown token, after recomputing all tokens if the endpoints have changed.
 
-        Returns whether `token` is the one we would issue now, and its endpoint; None if unknown.
+        Return whether `token` is the one that would be issued now, and its endpoint. Return None if
+        the token is still unknown.
         """
         endpoints = req.endpoints
         if endpoints == self._learned_of.get(req.upstream):
-            return None  # Whoever makes cookies up is not to cost much.
+            return None  # Forged cookies must be cheap to reject.
         names = {each: each for each in endpoints}
         for each in endpoints:
             # Earlier versions signed the backend's key and sent such clients to its first endpoint.
@@ -166,7 +168,7 @@ class Sticky(Plugin["Sticky.Config"]):
 
 
 def _keep_private(headers: Headers) -> None:
-    """Have no cache that others use keep an answer: it would hand one's cookie to all."""
+    """Prevent shared caches from storing a response, which would give its cookie to all clients."""
     values = headers.all("cache-control")
     said = [each.strip() for value in values for each in value.split(",") if each.strip()]
     words = [each.partition("=")[0].strip().lower() for each in said]
@@ -178,7 +180,7 @@ def _keep_private(headers: Headers) -> None:
         headers.remove(name)
 
 
-# These count for more than Cache-Control, each to some (RFC 9213).
+# Some shared caches give these precedence over Cache-Control (RFC 9213).
 _FOR_SHARED_CACHES: Final = (
     "cdn-cache-control",
     "cloudflare-cdn-cache-control",

@@ -1,8 +1,8 @@
 """
 Propagates W3C trace context, and exports sampled spans to an OpenTelemetry collector.
 
-Spans go by OpenTelemetry's protocol over HTTP in its JSON form, which every collector takes at
-port 4318: so no library is needed, and a worker does a microsecond's work for a sampled request.
+Spans are exported as OTLP/HTTP with JSON encoding, which collectors accept on port 4318. This needs
+no OpenTelemetry library, and costs a worker about a microsecond per sampled request.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import Any, Final
 from lb.plugin import Plugin, Request, Result, Share, option
 from lb.plugin.external import Web, check_url
 
-SPANS_MAX: Final = 4096  # That wait for the collector; more are dropped, and counted.
+SPANS_MAX: Final = 4096  # Spans queued for export. Further spans are dropped and counted.
 BATCH_MAX: Final = 512
 EVERY_S: Final = 1.0
 TIMEOUT_S: Final = 10.0
 SAID_EVERY_S: Final = 10.0
-SERVER, CLIENT, ERROR = 2, 3, 2  # Of the protocol's numbers for kinds and for statuses.
+SERVER, CLIENT, ERROR = 2, 3, 2  # OTLP's values for two span kinds and the error status.
 
-# Version, trace, parent, flags. A later version may have more behind a dash (W3C, 4.3).
+# Version, trace ID, parent ID and flags. Later versions may append fields (W3C Trace Context 4.3).
 _PARENT: Final = re.compile(
     r"(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?"
 )
@@ -34,7 +34,7 @@ SAMPLED: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """Where a request is in a trace; `parent` is "" where it is the first."""
+    """A request's trace context. `parent` is "" for a root span."""
 
     trace: str
     parent: str
@@ -42,7 +42,7 @@ class Context:
 
 
 class Trace(Plugin["Trace.Config"]):
-    """Gives each request a span of its own, and the backend that span for a parent."""
+    """Creates a span for each request, and passes it to the backend as the parent span."""
 
     name = "trace"
 
@@ -68,7 +68,7 @@ class Trace(Plugin["Trace.Config"]):
                 check_url(self.endpoint, "http://127.0.0.1:4318/v1/traces")
 
     def start(self) -> None:
-        """Count from nothing; a connection comes with the first spans."""
+        """Create the span queue and the counters. The connection is opened on first use."""
         self._state = f"trace/{self.ctx.config_path}"
         self._spans: deque[dict[str, Any]] = deque()
         self._web = Web(1, TIMEOUT_S)
@@ -80,11 +80,11 @@ class Trace(Plugin["Trace.Config"]):
             self.ctx.every(EVERY_S, self._flush)
 
     def stop(self) -> None:
-        """Close what is open."""
+        """Close the connection to the collector."""
         self._web.close()
 
     def on_request(self, req: Request) -> None:
-        """Put our span between the client's and the backend's, if somebody records it."""
+        """Insert the proxy's span between the client's and the backend's, if spans are exported."""
         if not self.config.endpoint:
             self._pass_on(req)
             return
@@ -95,7 +95,9 @@ class Trace(Plugin["Trace.Config"]):
             req.state[self._state] = context, span
 
     def _pass_on(self, req: Request) -> None:
-        """Leave it to the services: a trace that nobody records here would switch off theirs."""
+        """
+        Only forward a valid context. Starting an unsampled trace would disable backend tracing.
+        """
         if self._given(req) is None:
             req.headers.remove("traceparent")
             req.headers.remove("tracestate")
@@ -110,12 +112,12 @@ class Trace(Plugin["Trace.Config"]):
     def _context_of(self, req: Request) -> Context:
         if (given := self._given(req)) is not None:
             return given
-        req.headers.remove("tracestate")  # It belongs to the trace that we do not go on with.
+        req.headers.remove("tracestate")  # It belongs to a trace that is not continued.
         rng = self.ctx.rng
         return Context(f"{rng.getrandbits(128) or 1:032x}", "", rng.random() < self.config.sample)
 
     def _record(self, req: Request, result: Result) -> None:
-        """Remember a span for the request, and one for each try, until the next batch."""
+        """Queue one span for the request and one for each attempt."""
         if (found := req.state.get(self._state)) is None:
             return
         if len(self._spans) + len(result.tries) >= SPANS_MAX:
@@ -176,7 +178,7 @@ class Trace(Plugin["Trace.Config"]):
             self.ctx.spawn(self._send())
 
     async def _send(self) -> None:
-        """Send what there is, a batch after the other; what a collector refuses is gone."""
+        """Export the queued spans in batches. A batch that fails is dropped."""
         try:
             session = await self._web.session()
             while self._spans:
@@ -225,7 +227,7 @@ def span_of(
     error: str,
     about: Mapping[str, str | int],
 ) -> dict[str, Any]:
-    """Write a span as the protocol has it; `time` is when it began, and how long it took."""
+    """Encode a span as OTLP JSON. `time` is its Unix start time and its duration, in seconds."""
     began, seconds = time
     return {
         "traceId": context.trace,
@@ -241,7 +243,7 @@ def span_of(
 
 
 def attributes(values: Mapping[str, str | int]) -> list[dict[str, Any]]:
-    """Write attributes as the protocol has them; those that are empty are left out."""
+    """Encode attributes as OTLP JSON, omitting empty strings."""
     return [
         {
             "key": key,

@@ -1,12 +1,13 @@
 """
-What a cache that many share may keep of an answer, for how long, and whom it may give it to.
+Cacheability, freshness, cache keys and invalidation for a shared cache (RFC 9111).
 
-RFC 9111, and stricter where a mistake would show somebody another's page: nothing is kept but what
-its backend says may be, and what was asked by somebody whom the backend knows only if it is marked
-as everybody's (`public`, `s-maxage`). No lifetime is guessed from Last-Modified.
+The rules are stricter than the RFC where a mistake would show one user's page to another. A
+response is stored only if the backend or the route gives it a freshness lifetime. A response to a
+request with credentials is stored only if it has `public` or `s-maxage`. There is no heuristic
+freshness from Last-Modified.
 
-An answer's `lines` are those of its fields that go on, each led by CRLF. Where we keep nothing the
-reason is said in words, for whoever wonders.
+Throughout this module, `lines` are the forwarded header lines of a message, each preceded by CRLF.
+If a response is not cacheable, the reason is returned as text for the operator.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from lb.http1.conditional import read_date
 from lb.http1.head import NAME_KEPT_BYTES_MAX, NAMES_KEPT_MAX, field_values
 from lb.http1.identity import folded, tells_place, tells_user
 
-SECONDS_MAX: Final = 2**31  # RFC 9111 1.2.2: what is more is this
-TAGS_MAX: Final = 2_000  # of an answer: a shop's category has one for each of its products
-VARY_MAX: Final = 16  # fields that an answer may vary by
+SECONDS_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
+TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
+VARY_MAX: Final = 16  # Header names in Vary.
 
 # The roles of a request header, as bits. Names are compared after `folded`, because many backends
 # read `X.Name` and `X_Name` as `X-Name`.
@@ -57,7 +58,7 @@ _CREDENTIALS: Final = (
     b"cookie", b"auth", b"token", b"apikey", b"api-key", b"session", b"secret", b"credential",
     b"signature", b"password", b"jwt",
 )  # fmt: skip
-_roles_by_name: Final[dict[bytes, int]] = {}  # at most NAMES_KEPT_MAX, as they were spelled
+_roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_KEPT_MAX.
 # A translation table that applies `folded` to a whole header block and keeps its delimiters.
 _FOLD: Final = bytes(
     byte if byte in b"\r\n:" else folded(bytes([byte]).lower())[0] for byte in range(256)
@@ -68,7 +69,7 @@ _CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*"
 _DIRECTIVE: Final = re.compile(
     rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+)(?:=(\"(?:[^\"\\]|\\.)*\"?|[^\s,]*))?"
 )
-# A dictionary of structured fields without inner lists (RFC 8941 3.2).
+# A Structured Fields dictionary without inner lists (RFC 8941 3.2).
 _ITEM: Final = (
     rb'(?:-?\d{1,15}(?:\.\d{1,3})?|"(?:[ !#-\[\]-~]|\\["\\])*"|\?[01]'
     rb"|[A-Za-z*][!#$%&'*+.^_`|~:/0-9A-Za-z-]*)"
@@ -77,54 +78,58 @@ _NAMED: Final = rb"([a-z*][a-z0-9_.*-]*)(?:=(" + _ITEM + rb"))?"
 _MEMBER: Final = re.compile(_NAMED + rb"(?:; *[a-z*][a-z0-9_.*-]*(?:=" + _ITEM + rb")?)*")
 _DICTIONARY: Final = re.compile(_MEMBER.pattern + rb"(?:[ \t]*,[ \t]*" + _MEMBER.pattern + rb")*")
 
-# What we write anew for each client, or request.
+# Headers that the proxy generates for each client or request.
 _EACH_ITS_OWN: Final = frozenset(
     {b"forwarded", b"x-client-cert-subject", b"x-forwarded-for", b"x-real-ip", b"x-request-id"}
 )
-_KEPT_AS_THEY_ARE: Final = frozenset(  # of an answer whose 304 says otherwise (RFC 9111 3.2)
+_KEPT_AS_THEY_ARE: Final = frozenset(  # A 304 does not update these (RFC 9111 3.2).
     {b"content-encoding", b"content-length", b"content-range", b"content-type"}
 )
-# Cloudflare's, Fastly's, Varnish's, and what API Platform, Symfony, Drupal and Magento call them.
+# The cache tag headers of Cloudflare, Fastly, Varnish, API Platform, Symfony, Drupal and Magento.
 _TAGS_LINE: Final = re.compile(
     rb"\r\n(?:cache-tag|surrogate-key|xkey|(?:x-|purge-)?cache-tags|x-magento-tags):([^\r]*)", re.I
 )
 _AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
 
 KEPT_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
-GUESSED_STATUSES: Final = frozenset({200, 301})  # which `lifetime` is for
+GUESSED_STATUSES: Final = frozenset({200, 301})  # A route's default `lifetime` applies to these.
 
 
 class Terms(NamedTuple):
     """
-    On which an answer is kept, in seconds.
+    How long a stored response may be reused (RFC 9111 4.2), in seconds.
 
-    `lifetime` counts from when the answer was made, which is `age` before it was asked for. Past
-    its end it may stand in for `while_asked`, while a new one is fetched, and for `if_failed`, if
-    that fails.
+    Attributes:
+        lifetime: The freshness lifetime, counted from when the response was generated.
+        age: The response's Age when it was fetched.
+        for_all: The response has `public` or `s-maxage`, so it is shared across users.
+        while_asked: The stale-while-revalidate period (RFC 5861 3).
+        if_failed: The stale-if-error period (RFC 5861 4).
     """
 
     lifetime: float
     age: float = 0.0
-    for_all: bool = False  # whoever asks, and whoever has asked
+    for_all: bool = False
     while_asked: float = 0.0
     if_failed: float = 0.0
 
 
 class Limits(NamedTuple):
-    """What a route adds: see `lb.model.RouteCache`."""
+    """A route's default lifetime and stale period, in seconds. See `lb.model.RouteCache`."""
 
     lifetime: float = 0.0
     stale: float = 0.0
 
 
 class Question(NamedTuple):
-    """What a request's fields say that matters here."""
+    """The properties of a request's headers that affect caching."""
 
-    told: bool = False  # The backend may know by them who asks.
-    selects: bool = False  # Less than all may do: the client has an answer, or wants a part.
-    # By what it says that it wants a piece of a page, or a proxy that it was asked for elsewhere.
+    told: bool = False  # The request has credentials or otherwise identifies a user.
+    selects: bool = False  # The request is conditional or has a Range.
+    # Header lines that become part of the cache key: those that request a page fragment, and those
+    # in which a proxy gives the original URL.
     script: bytes = b""
-    foreign: bool = False  # A page of another site asks, and may need leave to read the answer.
+    foreign: bool = False  # The request has an Origin, so CORS headers may apply.
 
 
 def question_in(received: bytes, forwarded: bytes) -> Question | None:
@@ -173,9 +178,14 @@ def _role_of(name: bytes) -> int:
 
 def judge(status: int, lines: bytes, limits: Limits, *, told: bool, now: float) -> Terms | str:
     """
-    Return the terms on which an answer may be kept, or why it may not.
+    Return the freshness of a cacheable response, or the reason why it is not cacheable.
 
-    `told`: the backend knows who asked. `now`: seconds since 1970, for an Expires without a Date.
+    Args:
+        status: The response's status code.
+        lines: The response's header lines.
+        limits: The route's defaults.
+        told: The request had credentials or otherwise identified a user.
+        now: Unix time in seconds, used if the response has Expires but no Date.
     """
     said, targeted = _directives(lines)
     barred = _bar(status, lines, said)
@@ -195,7 +205,9 @@ def judge(status: int, lines: bytes, limits: Limits, *, told: bool, now: float) 
 
 
 def _bar(status: int, lines: bytes, said: dict[str, bytes]) -> str:
-    """Return what forbids to keep an answer whatever else is said, "" for nothing."""
+    """
+    Return the reason why a response must not be stored regardless of its lifetime, or "" if none.
+    """
     if status not in KEPT_STATUSES:
         return f"status {status}"
     if field_values(lines, b"set-cookie") or field_values(lines, b"set-cookie2"):
@@ -206,13 +218,13 @@ def _bar(status: int, lines: bytes, said: dict[str, bytes]) -> str:
     if not _EACH_ITS_OWN.isdisjoint(map(folded, varies)):
         return "Vary lists a header that differs for each client"
     if len(tags_of(lines)) > TAGS_MAX:
-        return f"more than {TAGS_MAX} tags"  # It could not be purged by the others.
+        return f"more than {TAGS_MAX} tags"  # A purge by an excess tag would miss it.
     words = (word for word in ("no-store", "private", "no-cache") if word in said)
     return next((f"Cache-Control: {word}" for word in words), "")
 
 
 def _terms(said: dict[str, bytes], lines: bytes, limits: Limits, now: float) -> Terms | None:
-    """Return what a backend's words come to, None where it says nothing of a time."""
+    """Compute freshness from the directives and Expires. Return None if no lifetime is given."""
     shared = "s-maxage" in said
     if shared or "max-age" in said:
         lifetime = _seconds(said["s-maxage" if shared else "max-age"])
@@ -225,7 +237,9 @@ def _terms(said: dict[str, bytes], lines: bytes, limits: Limits, now: float) -> 
     for_all = shared or "public" in said
     if "must-revalidate" in said or "proxy-revalidate" in said:
         return Terms(lifetime, 0.0, for_all)
-    ours = 0.0 if shared else limits.stale  # RFC 9111 5.2.2.10; unless the backend says itself:
+    # s-maxage implies proxy-revalidate (RFC 9111 5.2.2.10), so only the backend's own directives
+    # can then allow stale responses.
+    ours = 0.0 if shared else limits.stale
     while_asked = max(_seconds(said.get("stale-while-revalidate", b"")), ours)
     return Terms(
         lifetime, 0.0, for_all, while_asked, max(_seconds(said.get("stale-if-error", b"")), ours)
@@ -233,7 +247,7 @@ def _terms(said: dict[str, bytes], lines: bytes, limits: Limits, now: float) -> 
 
 
 def _directives(lines: bytes) -> tuple[dict[str, bytes], bool]:
-    """Return what a backend says to caches, and whether only to those like us (RFC 9213)."""
+    """Return the cache directives, and whether they come from CDN-Cache-Control (RFC 9213)."""
     targeted = b", ".join(field_values(lines, b"cdn-cache-control"))
     if targeted and _DICTIONARY.fullmatch(targeted) is not None:
         members = _MEMBER.findall(targeted)
@@ -245,12 +259,12 @@ def _directives(lines: bytes) -> tuple[dict[str, bytes], bool]:
     said: dict[str, bytes] = {}
     for value in field_values(lines, b"cache-control"):
         for name, argument in _DIRECTIVE.findall(value):
-            said.setdefault(name.decode().lower(), argument)  # RFC 9111 4.2.1: the first counts.
+            said.setdefault(name.decode().lower(), argument)  # The first one wins (RFC 9111 4.2.1).
     return said, False
 
 
 def _seconds(value: bytes) -> float:
-    """Return a directive's seconds; what is no number is over (RFC 9111 4.2.1)."""
+    """Parse delta-seconds. An invalid value gives 0, which means stale (RFC 9111 4.2.1)."""
     digits = value.strip(b'"')
     if not digits.isdigit():
         return 0.0
@@ -258,23 +272,23 @@ def _seconds(value: bytes) -> float:
 
 
 def _age(lines: bytes) -> float:
-    """Return the Age that an answer came with: the first that stands there, 0 if that is none."""
+    """Return the first Age value in seconds, or 0 if it is missing or invalid."""
     values = field_values(lines, b"age")
     return _seconds(values[0].partition(b",")[0].strip(b" \t")) if values else 0.0
 
 
 def _until(expires: list[bytes], dates: list[bytes], now: float) -> float:
-    """Return the seconds from Date to Expires; one that is no date has passed."""
+    """Return the seconds from Date to Expires. An invalid Expires counts as already expired."""
     end = read_date(expires[0]) if len(expires) == 1 else None
     begin = read_date(dates[0]) if dates else None
     return 0.0 if end is None else max(0.0, end - (now if begin is None else begin))
 
 
-# Which requests an answer is for.
+# Variant selection (RFC 9111 4.1).
 
 
 def vary_of(lines: bytes) -> tuple[bytes, ...] | None:
-    """Return the fields by which answers differ, in lower case; None where we can't go by them."""
+    """Return the lower-case names in Vary, or None for `*` or more than `VARY_MAX` names."""
     names: set[bytes] = set()
     for value in field_values(lines, b"vary"):
         names.update(name.strip(b" \t").lower() for name in value.split(b","))
@@ -284,10 +298,11 @@ def vary_of(lines: bytes) -> tuple[bytes, ...] | None:
 
 def differs_by(lines: bytes, *, foreign: bool) -> tuple[bytes, ...]:
     """
-    Return the fields by which an answer differs from others that its URL has.
+    Return the request headers that select this response among the variants of its URL.
 
-    What is compressed is not for all, nor is leave for one other site for the next, though many
-    servers forget to say so in Vary.
+    Many servers send an incomplete Vary. So an encoded response always varies by Accept-Encoding,
+    and a response to a request with an Origin (`foreign`) varies by Origin unless it allows all
+    origins.
     """
     names = {*(vary_of(lines) or ())}
     if field_values(lines, b"content-encoding"):
@@ -324,34 +339,34 @@ def variant(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
     return tuple(items)
 
 
-# What becomes of an answer's fields.
+# Stored headers, revalidation and invalidation.
 
 
 def kept_lines(lines: bytes) -> bytes:
-    """Return an answer's fields as they are kept: its Age is given anew each time."""
+    """Return the header lines to store, without cache tags and Age. Each hit gets a new Age."""
     return _AGE_LINE.sub(b"", without_tags(lines))
 
 
 def without_tags(lines: bytes) -> bytes:
-    """Return an answer's fields as clients see them: tags are between a backend and us."""
+    """Remove the cache tag headers, which are meant for the proxy and not for clients."""
     return _TAGS_LINE.sub(b"", lines)
 
 
 def tags_of(lines: bytes) -> frozenset[str]:
-    """Return the tags by which an answer may be purged."""
+    """Return the cache tags by which a response can be purged."""
     tags: list[bytes] = []
-    for value in field_values(lines, b"cache-groups"):  # RFC 9875: strings
+    for value in field_values(lines, b"cache-groups"):  # A list of strings (RFC 9875).
         # The closing quote is optional, so that no match fails and no byte is scanned twice.
         tags += re.findall(rb'"((?:[^"\\]|\\.)*+)"?', value)
     for value in field_values(lines, b"cache-tag"):
-        tags += value.split(b",")  # In this one a tag may hold blanks;
+        tags += value.split(b",")  # A Cache-Tag item may contain spaces.
     for value in _TAGS_LINE.findall(lines):
-        tags += value.replace(b",", b" ").split()  # some write blanks for commas, or both.
+        tags += value.replace(b",", b" ").split()  # Separators may be commas, spaces or both.
     return frozenset(tag.strip().decode("latin-1") for tag in tags if tag.strip())
 
 
 def renewed(lines: bytes, newer: bytes) -> bytes:
-    """Return an answer's fields once a 304 has confirmed it: the 304's stand for those before."""
+    """Update stored header lines with those of a 304, given in `newer` (RFC 9111 3.2)."""
     fresh = [
         line
         for line in newer.split(b"\r\n")[1:]
@@ -363,7 +378,7 @@ def renewed(lines: bytes, newer: bytes) -> bytes:
 
 
 def conditions(lines: bytes) -> bytes:
-    """Return the fields by which a backend is asked whether an answer still holds."""
+    """Return the conditional header lines that revalidate a stored response (RFC 9111 4.3.1)."""
     asked = b""
     for value in field_values(lines, b"etag")[:1]:
         asked += b"\r\nIf-None-Match: " + value
@@ -373,20 +388,24 @@ def conditions(lines: bytes) -> bytes:
 
 
 def without_conditions(lines: bytes) -> bytes:
-    """Return a request's fields without what its client has already."""
+    """Remove If-None-Match and If-Modified-Since from a request's header lines."""
     return _CONDITIONAL.sub(b"", lines)
 
 
 def changed_by(host: bytes, target: bytes, lines: bytes) -> list[bytes]:
-    """Return which targets of a host were changed by a write to one, by its answer."""
+    """
+    Return the targets on `host` that an unsafe request invalidates (RFC 9111 4.4).
+
+    These are the request's own target and those in the response's Location and Content-Location.
+    """
     here = b"//" + host.lower()
     changed = {target}
     for name in (b"location", b"content-location"):
         for value in field_values(lines, name)[:1]:
-            named = quote(value.partition(b"#")[0], safe=punctuation)  # As it will be asked for.
+            named = quote(value.partition(b"#")[0], safe=punctuation)  # As a client would send it.
             try:
                 where = urljoin(here + target, named.encode())
-            except ValueError:  # It is no URL, and so none of ours.
+            except ValueError:  # An invalid URL cannot name a stored response.
                 continue
             authority, slash, rest = where.partition(b"//")[2].partition(b"/")
             if authority.lower() == here[2:]:

@@ -1,10 +1,10 @@
 """
-Whom a request comes from: the other end of its connection, or whom trusted proxies name.
+Determines the client of a request: the connection's peer, or the client that trusted proxies
+report.
 
-Nobody is believed by default: what a client says of X-Forwarded-* is dropped and ours is
-written. A proxy in `trusted_proxies` is believed about the address before its own, and that
-one, if it is trusted too, about the one before: the first that is not is the client, however
-much more the field claims (walked from the right, since only the right end is our friends').
+By default no peer is trusted, and its X-Forwarded-* headers are replaced. If the peer is in
+`trusted_proxies`, X-Forwarded-For is read from right to left, and the first untrusted address is
+the client. Entries further to the left are ignored, because the client could have forged them.
 """
 
 from __future__ import annotations
@@ -24,20 +24,27 @@ ENTRY_CHARS_MAX: Final = 128  # An IPv6 address with brackets, a zone and a port
 
 _PORT = re.compile(r"\[([0-9A-Fa-f:.]+(?:%[^\]]*)?)\](?::\d{1,5})?|([0-9.]+):\d{1,5}")
 _PROTO = re.compile(rb"https?|wss?")
-_PROTO_OF_WEBSOCKET = {b"ws": b"http", b"wss": b"https"}  # Traefik's words for them.
+_PROTO_OF_WEBSOCKET = {b"ws": b"http", b"wss": b"https"}  # Traefik sends these.
 _REQUEST_ID = re.compile(rb"[!-~]{1,128}")
 _HOST = re.compile(rb"[A-Za-z0-9._~:\[\]-]{1,255}")
 
 
 class ClientInfo:
     """
-    Whom a request comes from: never changed, and no dataclass, as each connection makes one.
+    The origin of a request. Treat it as immutable.
 
-    `address` is the client's, for logs and balancing; `chain` is what X-Forwarded-For says to
-    the backend, and `real_ip` the whole line that gives the address alone, b"" for a client on a
-    socket file: who reads that one takes all of it for an address. `host` and `request_id` are
-    what a trusted proxy said, None where none did. `subject` is whose certificate the other end of
-    the connection showed, b"" for none. `believed`: the other end is a trusted proxy.
+    This is not a dataclass, for speed: every connection creates one.
+
+    Attributes:
+        address: The client's address, for logs and load balancing.
+        chain: The X-Forwarded-For value for the backend.
+        proto: The X-Forwarded-Proto value for the backend.
+        real_ip: The complete X-Real-IP line. It is b"" for a Unix socket client, because backends
+            expect an IP address in this header.
+        host: The X-Forwarded-Host from a trusted proxy, or None.
+        request_id: The X-Request-Id from a trusted proxy, or None.
+        subject: The subject of the peer's client certificate, or b"".
+        believed: The peer is a trusted proxy.
     """
 
     __slots__ = (
@@ -55,20 +62,20 @@ class ClientInfo:
         self.believed = False
 
     def who_asked(self, host: bytes | None) -> ClientInfo:
-        """Return it with what the client asked for, where a plugin has another host asked."""
+        """Return a copy that records the original host, for use when a plugin rewrites Host."""
         info = ClientInfo(self.address, self.chain, self.proto, self.subject)
         info.host, info.request_id, info.believed = host, self.request_id, self.believed
         return info
 
 
 def direct(address: str, proto: bytes = b"http", subject: bytes = b"") -> ClientInfo:
-    """Return whom a connection itself comes from."""
+    """Return the client info for a connection's direct peer."""
     chain = b"unknown" if address == UNIX else address.encode()
     return ClientInfo(address, chain, proto, subject)
 
 
 def behind(block: bytes, client: ClientInfo, trust: Networks) -> ClientInfo:
-    """Return whom a request with these fields comes from, if its connection is a proxy's."""
+    """Return the client info for a request from the trusted proxy `client`, given its headers."""
     chain = b", ".join(field_values(block, b"x-forwarded-for"))
     address = client.address
     entries = chain.decode("latin-1").rsplit(",", HOPS_MAX) if chain else []
@@ -79,12 +86,12 @@ def behind(block: bytes, client: ClientInfo, trust: Networks) -> ClientInfo:
         entry = entries[place].strip(" \t")
         parsed = _address(entry)
         if parsed is None:
-            break  # Whatever stands to its left cannot be told from an invention.
+            break  # Entries to the left of an invalid one could be forged.
         address = named = str(parsed)
         trusted = trust.has_address(parsed)
         if named != entry:
-            # Many a backend takes `203.0.113.5:4711`, as Azure's gateway writes it, for an address
-            # as it stands: another for each connection.
+            # Azure's gateway writes `203.0.113.5:4711`. Many backends treat that whole string as
+            # the address, and would see a new client for each connection.
             entries[place] = f" {named}" if place else named
             rewritten = True
     if rewritten:
@@ -112,6 +119,6 @@ def _address(entry: str) -> IPv4Address | IPv6Address | None:
 
 
 def _one(block: bytes, name: bytes, form: re.Pattern[bytes]) -> bytes | None:
-    """Return a field's value, if there is exactly one and it has the form."""
+    """Return a header's value if it occurs exactly once and matches `form`, otherwise None."""
     values = field_values(block, name)
     return values[0] if len(values) == 1 and form.fullmatch(values[0]) else None

@@ -7,7 +7,7 @@ from typing import Final
 
 from lb.http1.head import field_values
 
-_GRPC: Final = b"grpc-timeout"  # also gRPC-Web's
+_GRPC: Final = b"grpc-timeout"  # Also used by gRPC-Web.
 _GRPC_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _ENVOY: Final = b"x-envoy-"
 # Seconds per unit of each other header.

@@ -1,13 +1,12 @@
 """
-What a client's conditions and its range make of an answer that we have ourselves.
+Evaluates conditional and range requests (RFC 9110 13 and 14) for static files and cached responses.
 
-For a GET or HEAD whose answer is known: a file, or one that was kept (RFC 9110 13 and 14).
-Of several ranges the first is answered, as RFC 9110 15.3.7 allows: `multipart/byteranges` is a way
-to make small requests cost much. Who asks for several, as zsync and zchunk do, asks again for the
-others. Given the whole instead, zsync fails.
+If a request has several ranges, only the first is served, as RFC 9110 15.3.7 allows, because
+`multipart/byteranges` lets a small request cause a lot of work. Clients such as zsync and zchunk
+then request the remaining ranges. zsync fails if it receives the whole representation instead.
 
-Not here: conditions on an answer that a backend is to give; those are the backend's to judge. But
-many do not know If-Range, so what comes of it is looked at.
+Backends evaluate the preconditions of forwarded requests. Many of them ignore If-Range, however, so
+`is_of_another` checks their 206 responses.
 """
 
 from __future__ import annotations
@@ -24,15 +23,15 @@ PART: Final = 206
 NOT_MODIFIED: Final = 304
 FAILED: Final = 412
 BEYOND: Final = 416
-TAGS_MAX: Final = 100  # that are looked at of what a client has already
+TAGS_MAX: Final = 100  # Entity tags that are examined in one conditional header.
 
-# What stands without quotes is no tag, and is sent back so by clients that were given it so.
+# An unquoted entity tag is invalid, but clients send it back as they received it.
 _TAGS: Final = re.compile(rb'[\s,]*+((?:[Ww]/)?"[^"]*+"|[^\s,]+|\Z)')
 _RANGE: Final = re.compile(
     rb"bytes=[ \t,]*+([0-9]{0,99})-([0-9]{0,99})[ \t]*+(?:,([0-9 \t,-]*+))?", re.IGNORECASE
 )
 _OF_PARTS: Final = re.compile(rb"\r\n(?:if-)?range:[^\r]*", re.IGNORECASE)
-# Fields that say what the body is like, which a 304 has none of (RFC 9110 15.4.5).
+# Headers that describe the content, which a 304 omits (RFC 9110 15.4.5).
 _OF_BODY: Final = re.compile(
     rb"\r\ncontent-(?:type|encoding|language|length|range|disposition|md5|digest):[^\r]*",
     re.IGNORECASE,
@@ -58,15 +57,16 @@ _DATES: Final = tuple(
 
 class Conditions:
     """
-    What a request says of the answer that its client has, and which part it wants.
+    The preconditions and the Range of a request.
 
-    Each is a field's value, None without; those of several fields of a name are parted by LF.
+    Each attribute is a header value, or None if the header is absent. The values of repeated
+    headers are joined with LF.
     """
 
     __slots__ = ("if_match", "if_modified", "if_none_match", "if_range", "if_unmodified", "range")
 
     def __init__(self, lines: bytes) -> None:
-        """Read them from among lines, each led by CRLF."""
+        """Parse header lines, each preceded by CRLF."""
         self.if_match: bytes | None = None
         self.if_none_match: bytes | None = None
         self.if_modified: bytes | None = None
@@ -101,10 +101,10 @@ UNCONDITIONAL: Final = Conditions(b"")
 
 class Selection:
     """
-    What of an answer goes out: its octets from `start` up to `end`, with this status.
+    The status to send, and the byte range [`start`, `end`) of the content.
 
-    `content_range` is the value that Content-Range has in a 206 and a 416, b"" in others. What is
-    said of it is in `head_of_part`.
+    `content_range` is the Content-Range value for a 206 or 416, and b"" otherwise. `head_of_part`
+    builds the matching response head.
     """
 
     __slots__ = ("content_range", "end", "start", "status")
@@ -117,7 +117,7 @@ class Selection:
 
 
 def conditions_of(fields: RequestFields) -> Conditions:
-    """Read a request's conditions, once: the fields of a connection's next one may be the same."""
+    """Return a request's conditions, memoised on `fields`, which later requests may share."""
     if len(fields.conditions) == 0:
         return UNCONDITIONAL
     known = fields.memo_key
@@ -131,23 +131,28 @@ def select(
     method: bytes, asked: Conditions, *, etag: bytes, modified: bytes, size: int, placed: int = 0
 ) -> Selection:
     """
-    Judge a request's conditions and its range, in the order of RFC 9110 13.2.2.
+    Evaluate preconditions and Range in the order of RFC 9110 13.2.2.
 
-    `etag` and `modified` are the values of the answer's ETag and Last-Modified, b"" where it has
-    none; `size` is its body's. What was `placed` here, in seconds since 1970, may be older, and
-    still news to who asked before.
+    Args:
+        method: The request method. Range applies only to GET.
+        asked: The request's conditions.
+        etag: The representation's ETag, or b"".
+        modified: Its Last-Modified, or b"".
+        size: Its length in bytes.
+        placed: The Unix time at which it appeared on this server. It may have an older
+            Last-Modified and still be new to a client that last checked before this time.
     """
     status = _judge_conditions(asked, etag, modified, placed)
     if status != WHOLE:
         return Selection(status, 0, 0)
-    # An empty body has no part; whoever asks for one gets it whole.
+    # An empty representation has no ranges, so Range is ignored.
     if asked.range is not None and method == b"GET" and size:
         return _judge_range(asked.range, asked.if_range, etag, modified, size)
     return Selection(WHOLE, 0, size)
 
 
 def head_of_part(whole: ResponseHead, chosen: Selection) -> ResponseHead:
-    """Return the head that goes with what is left of an answer, by that of the whole."""
+    """Derive the head of a 206, 304, 412 or 416 from the head of the full response."""
     lines, length = whole.fields.kept, chosen.end - chosen.start
     if chosen.status == NOT_MODIFIED:
         lines, length = _OF_BODY.sub(b"", lines), -1
@@ -159,9 +164,9 @@ def head_of_part(whole: ResponseHead, chosen: Selection) -> ResponseHead:
 
 def is_of_another(asked: bytes, lines: bytes) -> bool:
     """
-    Whether a part is none of the answer that its client has the beginning of.
+    Whether a backend ignored If-Range and sent a range of a different representation.
 
-    `asked` is the request's fields, `lines` those of the 206.
+    `asked` holds the header lines of the request, and `lines` those of the 206.
     """
     conditions = field_values(asked, b"if-range")
     if len(conditions) != 1:
@@ -175,15 +180,15 @@ def is_of_another(asked: bytes, lines: bytes) -> bool:
 
 
 def wanting_all(lines: bytes) -> bytes:
-    """Return a request's fields without what asks for a part."""
+    """Remove Range and If-Range from a request's header lines."""
     return _OF_PARTS.sub(b"", lines)
 
 
 def read_date(value: bytes) -> int | None:
     """
-    Return the seconds since 1970 of a date in one of HTTP's three forms; None for others.
+    Parse an HTTP-date in any of its three formats into Unix time. Return None if it is invalid.
 
-    Two digits of a year are those of 1970 to 2069 (RFC 9110 5.6.7 counts from today).
+    Two-digit years map to 1970-2069, whereas RFC 9110 5.6.7 counts from the current date.
     """
     for form in _DATES:
         found = form.fullmatch(value)
@@ -215,7 +220,7 @@ def _seconds(year: int, month: int, day: int, hour: int, minute: int, second: in
 
 
 def _judge_conditions(asked: Conditions, etag: bytes, modified: bytes, placed: int) -> int:
-    """Return 200 where they let the answer through, else 304 or 412."""
+    """Return 200 if the request should be served normally, otherwise 304 or 412."""
     if asked.if_match is not None:
         if not _names(asked.if_match, etag, strong=True):
             return FAILED
@@ -229,14 +234,14 @@ def _judge_conditions(asked: Conditions, etag: bytes, modified: bytes, placed: i
     changed = read_date(modified) if since is not None else None
     if since is None or changed is None:
         return WHOLE
-    # Some tools say when they asked last, not the date that they were told.
+    # Some clients send the time of their last request instead of the Last-Modified value.
     return NOT_MODIFIED if since == changed or since > max(changed, placed) else WHOLE
 
 
 def _judge_range(
     asked: bytes, condition: bytes | None, etag: bytes, modified: bytes, size: int
 ) -> Selection:
-    """Return the first part that is asked for; the whole if that is none, or of an older answer."""
+    """Select the first range, or the whole content if Range is invalid or If-Range fails."""
     whole = Selection(WHOLE, 0, size)
     found = _RANGE.fullmatch(asked)
     if found is None or not (condition is None or _is_of_this(condition, etag, modified)):
@@ -245,20 +250,20 @@ def _judge_range(
     if first:
         start, end = int(first), min(int(last) + 1, size) if last else size
         if last and int(last) < int(first):
-            return whole  # Nobody's range: as if it were not there (RFC 9110 14.1.1).
+            return whole  # An invalid range is ignored (RFC 9110 14.1.1).
     elif last:
         start, end = max(size - int(last), 0), size
     else:
         return whole
     if start >= size and others and others.strip(b" \t,"):
-        return whole  # One of them may be there.
+        return whole  # One of the other ranges may be satisfiable.
     if start >= size:
         return Selection(BEYOND, 0, 0, b"bytes */%d" % size)
     return Selection(PART, start, end, b"bytes %d-%d/%d" % (start, end - 1, size))
 
 
 def _is_of_this(condition: bytes, etag: bytes, modified: bytes) -> bool:
-    """Whether what a client has a part of, by its If-Range, is this answer to the octet."""
+    """Whether If-Range matches this representation exactly (RFC 9110 13.1.5)."""
     if b'"' in condition:
         return b"\n" not in condition and _names(condition, etag, strong=True)
     date = read_date(condition)
@@ -266,12 +271,12 @@ def _is_of_this(condition: bytes, etag: bytes, modified: bytes) -> bool:
 
 
 def _names(tags: bytes, etag: bytes, *, strong: bool) -> bool:
-    """Whether a list of tags has this one, or is `*` (RFC 9110 8.8.3.2)."""
+    """Whether a list of entity tags is `*` or contains `etag` (RFC 9110 8.8.3.2)."""
     if tags == b"*":
         return True
     if len(etag) == 0 or (strong and _is_weak(etag)):
         return False
-    if tags == etag:  # As browsers ask: by the tag that they were given.
+    if tags == etag:  # Fast path: browsers send back the tag that they received.
         return True
     ours = _opaque(etag)
     if ours in tags:
@@ -283,7 +288,7 @@ def _names(tags: bytes, etag: bytes, *, strong: bool) -> bool:
 
 
 def _is_weak(tag: bytes) -> bool:
-    return tag.startswith(b"W/") or tag.startswith(b"w/")  # noqa: PIE810 - compiled, it is quicker
+    return tag.startswith(b"W/") or tag.startswith(b"w/")  # noqa: PIE810  # faster when compiled
 
 
 def _opaque(tag: bytes) -> bytes:

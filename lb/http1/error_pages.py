@@ -1,4 +1,4 @@
-"""An operator's own page in the place of the few words that an answer of ours has."""
+"""Custom error pages, which replace the plain-text body of a response that the proxy generates."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ CONTENT_TYPE: Final = ("Content-Type", "text/html; charset=utf-8")
 
 
 def on_page(reply: Reply, page: str, request_id: str, upstream: str) -> Reply:
-    """Return the answer with `page` for its body, where that names them: status, reason, ..."""
+    """Return `reply` with the template `page` as its body. Substituted values are HTML-escaped."""
     for word, value in (
         ("{status}", str(reply.status)),
         ("{reason}", REASONS.get(reply.status, b"").decode()),
         ("{id}", request_id),
         ("{upstream}", upstream),
-        ("{detail}", reply.detail),  # Last: it may hold what the client sent.
+        ("{detail}", reply.detail),  # Last, because it may contain client input.
     ):
         if word in page:
             page = page.replace(word, escape(value))

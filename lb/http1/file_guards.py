@@ -119,7 +119,7 @@ class FileGuards:
         return None
 
     def _urls(self, host: str, name: str, real: str) -> dict[str, str]:
-        """Map the file's URL under each route that serves it to that of our directory there."""
+        """Map the file's URL under each route that serves it to this directory's URL there."""
         places = [root + each for root in self._roots for each in (name, real) if each[:1] != "/"]
         if real[:1] == "/":
             places.append(real)

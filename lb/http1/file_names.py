@@ -1,8 +1,9 @@
 """
-Which file a path asks for, what it is, and in which coding a client takes it.
+Maps a request path to a static file's name, MIME type and precompressed variants.
 
-A name is what follows the route's own path, decoded once: below its folder, and nowhere else.
-Types are ours and not the machine's, whose /etc/mime.types differ.
+The file name is the path after the route's prefix, percent-decoded once. It cannot leave the
+route's directory. MIME types come from a built-in table, because /etc/mime.types differs between
+machines.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ from lb.http1.paths import normalise, percent_decoded
 from lb.http1.routing import normal_pattern
 
 INDEX: Final = "index.html"
-PAGE: Final = ".html"  # which the addresses of many sites leave out
-NOT_FOUND: Final = "404.html"  # so builders of sites call the page that says so
+PAGE: Final = ".html"  # Many sites omit this extension from their URLs.
+NOT_FOUND: Final = "404.html"  # The name that static site generators use.
 UNKNOWN_TYPE: Final = "application/octet-stream"
-# In our order: `br` is the smaller one.
+# Content codings and their file extensions, in order of preference: Brotli files are smaller.
 CODINGS: Final = (("br", ".br"), ("gzip", ".gz"))
-_SHOWN: Final = ".well-known"  # the one name with a dot that is meant for everybody (RFC 8615)
+_SHOWN: Final = ".well-known"  # The only dot-prefixed name that is served (RFC 8615).
 _UTF8: Final = "; charset=utf-8"
 
-# What browsers, phones and clients of logins ask for below `.well-known`, and want as JSON: these
-# follow the last dot of their names.
+# Files under `.well-known` that have no extension but must be served as JSON. They are listed by
+# the text after the last dot in their path, so that they can be looked up like extensions.
 _JSON_BY_NAME: Final = "".join(
     f" well-known/{name}"
     for name in (
@@ -128,7 +129,7 @@ _TYPES: Final = {
 
 
 def type_of(name: str, more: Mapping[str, str]) -> str:
-    """Return a file's type by what its name ends in; `more` goes first, by endings without dot."""
+    """Return a file's MIME type. `more` holds overrides, keyed by extension without the dot."""
     _, dot, ending = name.rpartition(".")
     ending = ending.lower() if dot else ""
     return more.get(ending) or _TYPES.get(ending, UNKNOWN_TYPE)
@@ -136,9 +137,9 @@ def type_of(name: str, more: Mapping[str, str]) -> str:
 
 def prefix_of(pattern: str | None) -> str:
     """
-    Return what is taken off a path before a name is looked for in a route's folder.
+    Return the prefix to strip from a request path before the file lookup.
 
-    Of an exact path, or a regular expression, all is looked for there.
+    It is empty for an exact path or a regular expression, so the whole path is looked up.
     """
     path = normal_pattern(pattern)
     return path if path and path[0] == "/" and path != "/" else ""
@@ -146,24 +147,29 @@ def prefix_of(pattern: str | None) -> str:
 
 def name_below(target: bytes, prefix: str) -> str | None:
     """
-    Return the name of the file that a target asks for, below the folder that `prefix` stands for.
+    Return the file name that a request target refers to, relative to the route's directory.
 
-    "" is the folder itself, and a name that ends with a slash one below it. None where no file can
-    be meant: the target is spelt so that it could lead elsewhere, or has a name with a dot in
-    front. `prefix` is a route's path in its normal form, "" where there is none to be taken off.
+    Args:
+        target: The request target, with or without a query.
+        prefix: The route's normalised path prefix, or "" if there is nothing to strip.
+
+    Returns:
+        The name. "" is the directory itself, "." is the directory requested without its trailing
+            slash, and a name that ends with a slash is a subdirectory. None means that the target
+            could escape the directory or names a dotfile.
     """
     try:
         path = normalise(target.partition(b"?")[0].decode("ascii"))
     except (ClientError, UnicodeDecodeError):
         return None
     if path == prefix:
-        return "."  # The folder, without the slash that it wants.
+        return "."
     if not path.startswith(prefix + "/"):
         return None
     name = path[len(prefix) + 1 :]
     if "%" in name:
         if "%2F" in name or "%00" in name:
-            return None  # No name has these in it.
+            return None  # A file name cannot contain a slash or NUL.
         name = percent_decoded(name).decode(errors="surrogateescape")
     for at, part in enumerate(name.split("/") if "." in name else ()):
         if part[:1] == "." and (at or part != _SHOWN):
@@ -173,9 +179,9 @@ def name_below(target: bytes, prefix: str) -> str | None:
 
 def with_slash(target: bytes) -> str:
     """
-    Return where a folder is that was asked for without its slash, as a Location.
+    Return the Location that adds the missing trailing slash to a directory's URL.
 
-    By its normal path: what a client spelt with two slashes would lead to another host.
+    The path is normalised first, because a leading `//` would redirect to another host.
     """
     path, mark, query = target.partition(b"?")
     plain = quote(percent_decoded(normalise(path.decode("ascii"))), safe="/!$&'()*+,;=:@-._~")
@@ -183,7 +189,7 @@ def with_slash(target: bytes) -> str:
 
 
 def codings_taken(values: list[bytes]) -> tuple[str, ...]:
-    """Return which of `CODINGS` a client takes, by its Accept-Encoding (RFC 9110 12.5.3)."""
+    """Return the names in `CODINGS` that Accept-Encoding allows (RFC 9110 12.5.3)."""
     said = b",".join(values)
     taken = _taken.get(said)
     if taken is None:
@@ -201,13 +207,15 @@ def _takes(weights: dict[bytes, bytes], coding: str) -> bool:
 
 
 def takes_pages(values: list[bytes]) -> bool:
-    """Whether a client asks for a page, and says so: a script, a picture or a program does not."""
+    """
+    Whether Accept explicitly lists HTML, as page loads do but script, image or API requests do not.
+    """
     return any(
         each.partition(b";")[0].strip() in (b"text/html", b"application/xhtml+xml")
         for each in list_items(values)
     )
 
 
-ACCEPTED_KEPT_MAX: Final = 32  # values of Accept-Encoding: all browsers together have a handful
+ACCEPTED_KEPT_MAX: Final = 32  # Memoised Accept-Encoding values. Browsers use only a few.
 _taken: Final[dict[bytes, tuple[str, ...]]] = {}
 _NONE: Final = re.compile(rb"\s*+q\s*+=\s*+0(?:\.0{0,3})?\s*+")

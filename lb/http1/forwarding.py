@@ -1,9 +1,9 @@
 """
-What changes between the head that came in and the head that goes out.
+Serialises the heads and trailers of forwarded messages.
 
-A message is always framed anew in canonical form: one start line of ours, the fields that
-may pass as they came, then the fields that we own. Field order among the kept ones never
-changes (RFC 9110 5.3).
+Every message is reframed in canonical form: a new start line, the end-to-end headers as received,
+and then the headers that the proxy generates. The order of the received headers is preserved (RFC
+9110 5.3).
 """
 
 from __future__ import annotations
@@ -17,21 +17,23 @@ from lb.http1.head import RequestFields, RequestHead, ResponseFields, ResponseHe
 from lb.http1.identity import DROPPED_FROM_REQUEST, folded, tells_who
 
 COUNTS_HOPS: Final = frozenset({b"TRACE", b"OPTIONS"})  # RFC 9110 7.6.2
-# What frames, routes, authenticates or explains a message has to come before it (RFC 9110 6.5.1).
+# Fields for framing, routing, authentication or content metadata must precede the content (RFC 9110
+# 6.5.1).
 NOT_IN_TRAILERS: Final = DROPPED_FROM_REQUEST | frozenset(
     b"age alt-svc authorization cache-control content-encoding content-length content-range"
     b" content-type cookie date expect expires host if-match if-modified-since if-none-match"
     b" if-range if-unmodified-since location max-forwards origin pragma range retry-after"
     b" set-cookie vary via www-authenticate".split()
 )
-VIA_LOOPS_MAX: Final = 4  # An instance may rightly route to its own listener once or twice.
+VIA_LOOPS_MAX: Final = 4  # An instance may legitimately route to its own listener once or twice.
 
-# RFC 9110 9.2.2; an allow-list, since an unknown method promises nothing. The last four only read:
-# file servers, calendars and address books are asked by them (RFC 4918, 3253, 5323).
+# RFC 9110 9.2.2. This is an allow-list, because an unknown method may not be idempotent. The last
+# four are read-only methods, used by WebDAV, CalDAV and CardDAV (RFC 4918, 3253, 5323).
 IDEMPOTENT: Final = frozenset(
     b"GET HEAD OPTIONS TRACE PUT DELETE PROPFIND REPORT SEARCH QUERY".split()
 )
-# Content means nothing there (RFC 9110 9.3), so some servers take it for the next request.
+# Content has no defined semantics for these methods (RFC 9110 9.3), so some servers parse it as the
+# next request.
 WITHOUT_CONTENT: Final = frozenset({b"GET", b"HEAD", b"DELETE"})
 
 
@@ -39,15 +41,20 @@ def request_block(
     head: RequestHead, host: bytes, client: ClientInfo, via: bytes, upgrade: bytes = b""
 ) -> bytes:
     """
-    Return all that follows a forwarded request's request line, from CRLF to the empty line.
+    Return a forwarded request's header section, from the request line's CRLF to the empty line.
 
-    `host` is what the backend sees; X-Forwarded-Host carries what the client asked for. The
-    client's own X-Forwarded-* are gone already: `client` has what of them is believed. `via` is
-    our name there, b"" to have none. `upgrade` is the protocol to ask for, if any. The fields keep
-    the block: those of a connection's next request may be the same, and with them `client`.
+    The result is memoised on `head.fields`. The connection's next request may share those fields,
+    and then has the same `client`.
+
+    Args:
+        head: The request. The client's own X-Forwarded-* headers have already been removed.
+        host: The Host for the backend. X-Forwarded-Host carries the original one.
+        client: The source of the new X-Forwarded-* headers.
+        via: This proxy's name in Via, or b"" to omit it.
+        upgrade: The protocol to request in Upgrade, or b"".
     """
     fields = head.fields
-    # Most blocks follow from the host alone; the others from these too.
+    # Usually the host is enough for the memo key.
     odd = fields.expects_continue or fields.hops >= 0 or upgrade or not via
     key = (host, head.method, head.minor, upgrade, via) if odd else host
     if fields.memo_key == key:
@@ -59,7 +66,7 @@ def request_block(
         framing = b"\r\nContent-Length: %d" % fields.length
     if fields.hops >= 0:
         framing += b"\r\nMax-Forwards: %d" % (fields.hops - (head.method in COUNTS_HOPS))
-    if fields.expects_continue and head.minor:  # RFC 9110 10.1.1: not from HTTP/1.0.
+    if fields.expects_continue and head.minor:  # Ignored in HTTP/1.0 (RFC 9110 10.1.1).
         framing += b"\r\nExpect: 100-continue"
     if upgrade or fields.te:
         framing += _options(fields, upgrade)
@@ -77,7 +84,7 @@ def request_block(
 
 
 def _options(fields: RequestFields, upgrade: bytes) -> bytes:
-    """Return what we say to the next hop alone, where there is something."""
+    """Return the hop-by-hop Upgrade and TE lines, and the Connection line that lists them."""
     lines = []
     if upgrade:
         lines.append(b"Upgrade: " + upgrade)
@@ -88,7 +95,7 @@ def _options(fields: RequestFields, upgrade: bytes) -> bytes:
 
 
 def _via_line(before: bytes, ours: bytes, minor: int) -> bytes:
-    """Return the line that names who has passed a request on, b"" if nobody is to be named."""
+    """Return the Via line with this proxy appended, or b"" if it would be empty."""
     if not ours:
         return b"\r\nVia: " + before if before else b""
     line = b"\r\nVia: " + before + b", " if before else b"\r\nVia: "
@@ -96,7 +103,7 @@ def _via_line(before: bytes, ours: bytes, minor: int) -> bytes:
 
 
 def host_for(policy: str, asked: bytes | None, authority: str) -> bytes:
-    """Return the Host that a backend sees: the client's, its own address, or a fixed name."""
+    """Return the Host for the backend: the client's, the backend's address, or a fixed name."""
     if policy == "preserve" and asked:
         return asked
     if policy in ("preserve", "backend"):
@@ -105,7 +112,7 @@ def host_for(policy: str, asked: bytes | None, authority: str) -> bytes:
 
 
 def loops(fields: RequestFields, via: bytes) -> bool:
-    """Whether a request has come through us too often (RFC 9110 7.6)."""
+    """Whether Via shows that a request is in a forwarding loop (RFC 9110 7.6)."""
     return fields.via.count(via) >= VIA_LOOPS_MAX
 
 
@@ -119,10 +126,15 @@ def response_head(
     close: bool,
 ) -> bytes:
     """
-    Return the whole head of a forwarded final response, and what is there of its body.
+    Serialise the head of a forwarded final response, followed by `payload`.
 
-    `status_text` is code and reason as they came, `framing` is what `response_framing`
-    returned, `date` is used where the backend sent none (RFC 9110 6.6.1).
+    Args:
+        status_text: The status code and reason phrase, as received.
+        fields: The response's headers.
+        framing: The result of `response_framing`.
+        date: The Date value to add if the backend sent none (RFC 9110 6.6.1).
+        payload: The part of the body that is already available.
+        close: Add `Connection: close`.
     """
     if not fields.dated:
         framing = b"%b\r\nDate: %b" % (framing, date)
@@ -132,9 +144,9 @@ def response_head(
 
 def ready_head(head: ResponseHead, date: bytes) -> bytes:
     """
-    Return the head of an answer of known length, or none, for a client whose connection stays.
+    Serialise the head of a response with a known length or no body, for a persistent connection.
 
-    What answers inside us has the same head again and again: it is written once a date.
+    Responses that the proxy serves itself reuse their head, so the result is memoised per `date`.
     """
     if head.memo_key is not date:
         framing = response_framing(head.status, head.fields, 1, open_ended=False)
@@ -144,12 +156,12 @@ def ready_head(head: ResponseHead, date: bytes) -> bytes:
 
 
 def interim_head(status_text: bytes, fields: ResponseFields) -> bytes:
-    """Return the whole head of a forwarded 1xx response."""
+    """Serialise the head of a forwarded 1xx response."""
     return b"HTTP/1.1 %b%b\r\n\r\n" % (status_text, fields.kept)
 
 
 def switching_head(status_text: bytes, fields: ResponseFields) -> bytes:
-    """Return the whole head of a 101 that was asked for."""
+    """Serialise the head of a 101 response to an Upgrade request."""
     return b"HTTP/1.1 %b%b\r\nConnection: Upgrade\r\nUpgrade: %b\r\n\r\n" % (
         status_text,
         fields.kept,
@@ -163,10 +175,11 @@ CHUNKED: Final = b"\r\nTransfer-Encoding: chunked"
 
 def response_framing(status: int, fields: ResponseFields, minor: int, open_ended: bool) -> bytes:
     """
-    Return the line that tells the client where the body ends, b"" where it needs none.
+    Return the Content-Length or Transfer-Encoding line for a response, or b"" if it needs none.
 
-    `minor` is the client's HTTP version: 1.0 never gets the chunked coding (RFC 9112 6.1) and
-    learns the end from the close. No length goes with 1xx and 204 (RFC 9110 8.6).
+    `minor` is the client's minor HTTP version. An HTTP/1.0 client never receives the chunked coding
+    (RFC 9112 6.1), and its body is delimited by closing the connection. A 204 must not have
+    Content-Length (RFC 9110 8.6).
     """
     if status == 204:
         return b""
@@ -178,15 +191,16 @@ def response_framing(status: int, fields: ResponseFields, minor: int, open_ended
 
 
 def announced(trailer: bytes) -> bytes:
-    """Return the line that says which trailers follow a body in chunks, b"" for none."""
+    """Return the Trailer header line for a chunked body, or b"" if no trailers are announced."""
     return b"\r\nTrailer: " + trailer if trailer else b""
 
 
 def request_trailers(lines: bytes, claimed: Iterable[str]) -> bytes:
     """
-    Return those of a request's trailers that a backend may see; each line ends with CRLF.
+    Return the request trailer lines that may be forwarded. Each line ends with CRLF.
 
-    `claimed`: fields that plugins write, or have taken out.
+    `claimed` names the headers that plugins have set or removed. Trailers with those names are
+    dropped.
     """
     ended = {folded(name.encode("latin-1")) for name in claimed} | NOT_IN_TRAILERS
     kept = []
@@ -199,7 +213,7 @@ def request_trailers(lines: bytes, claimed: Iterable[str]) -> bytes:
 
 
 def last_chunk(trailers: bytes) -> bytes:
-    """Return the end of a body in chunks, with those of the trailers that may pass."""
+    """Return the last chunk of a chunked body, with the trailers that may be forwarded."""
     if not trailers:
         return LAST_CHUNK
     lines = [

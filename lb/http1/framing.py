@@ -1,14 +1,14 @@
 """
-Where a body ends.
+Message body framing for requests and responses (RFC 9112 6 and 7).
 
-httptools is not asked: it reports a POST with Upgrade and a length as complete without its
-body, which then parses as a second request; a reply to HEAD swallows the next reply; and a
-chunk extension of a megabyte passes. Whoever decides where a message ends decides what the
-next one is, so that is decided here, once, for both directions (RFC 9112 6 and 7).
+httptools is not used for bodies. It reports a POST with Upgrade and Content-Length as complete
+without its body, which then parses as a second request. It lets a response to HEAD consume the next
+response, and it accepts a chunk extension of a megabyte. The end of one message determines the
+start of the next, so framing is decided only here.
 
-A reader's `take(data)` returns `(payload, rest)`: the body's own octets in `data`, and None
-while the body goes on, else what follows it (perhaps b""). `FramingError` says that the
-octets are no body; what came before it must not be reused.
+A reader's `take(data)` returns `(payload, rest)`. `payload` is the body content in `data`. `rest`
+is None while the body is incomplete, and otherwise the bytes after it (possibly b""). After a
+`FramingError`, the connection must not be reused.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from lb.http1.head import RequestFields, ResponseFields
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
-CHUNK_LINE_MAX: Final = 256  # size and extensions; extensions are dropped (RFC 9112 7.1.1)
+CHUNK_LINE_MAX: Final = 256  # Size and extensions. Extensions are dropped (RFC 9112 7.1.1).
 TRAILERS_BYTES_MAX: Final = 8 * 1024
 TRAILER_FIELDS_MAX: Final = 128
 
 LAST_CHUNK: Final = b"0\r\n\r\n"
-_PLAIN_DIGITS_MAX: Final = 7  # of a plain chunk's size: more octets than one read brings
+_PLAIN_DIGITS_MAX: Final = 7  # Chunk size digits on the fast path: enough for any single read.
 _CR: Final = 0x0D
 _LF: Final = 0x0A
 _NO_DIGIT: Final = 16
-# What an octet is worth as a digit of a size.
+# The value of each byte as a hexadecimal digit.
 _DIGITS: Final = bytes(
     int(chr(octet), 16) if octet in b"0123456789abcdefABCDEF" else _NO_DIGIT for octet in range(256)
 )
@@ -40,18 +40,19 @@ _CHUNK_LINE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[\t -~\x80-\xff]*)?")
 _TRAILER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t -~\x80-\xff]*")
 
 
-Octets = bytes | memoryview  # views spare big bodies a copy
+Octets = bytes | memoryview  # A memoryview avoids copying large bodies.
 
 
 class FramingError(Exception):
-    """The octets received cannot be part of the body that was announced."""
+    """The received bytes violate the framing of the message body."""
 
 
 class BodyReader(Protocol):
     """
-    Finds a body's end; `open_ended` bodies end with their connection.
+    An incremental decoder that finds the end of a message body.
 
-    `trailers`: the lines that came after it, each with its CRLF.
+    `open_ended` is true if the body is delimited by closing the connection. `trailers` holds the
+    trailer lines, each ending with CRLF.
     """
 
     open_ended: bool
@@ -60,11 +61,13 @@ class BodyReader(Protocol):
     def trailers(self) -> bytes: ...
 
     def take(self, data: Octets) -> tuple[Octets, Octets | None]:
-        """Return the body's octets in `data`, and what follows it or None. FramingError."""
+        """
+        Return the content in `data`, and the bytes after the body or None. May raise FramingError.
+        """
         ...
 
     def ends_in(self, data: bytes) -> bool:
-        """Whether the next octets, not taken yet, hold the body's end. FramingError."""
+        """Whether `data` would complete the body. Consumes nothing. May raise FramingError."""
         ...
 
 
@@ -109,10 +112,11 @@ class CloseBody:
 
 class ChunkedBody:
     """
-    The chunked coding (RFC 9112 7.1), decoded.
+    A decoder for the chunked transfer coding (RFC 9112 7.1).
 
-    Extensions are dropped (RFC 9112 7.1.1), trailers are kept apart. Both are bounded and must be
-    well-formed, or another reader might see a different end.
+    Chunk extensions are dropped (RFC 9112 7.1.1), and trailers are stored separately. Both are
+    limited in size and must be well-formed, because another parser might otherwise find a different
+    end.
     """
 
     __slots__ = ("_fields", "_held", "_left", "_want", "trailers")
@@ -120,7 +124,7 @@ class ChunkedBody:
 
     def __init__(self) -> None:
         self._held = b""  # an incomplete line
-        self._left = 0  # octets left of the present chunk
+        self._left = 0  # bytes remaining in the current chunk
         self._want = _SIZE
         self._fields = 0  # lines in `trailers`
         self.trailers = b""
@@ -139,7 +143,7 @@ class ChunkedBody:
         return b"".join(pieces), rest
 
     def _take_lines(self, data: bytes, at: int, pieces: list[bytes]) -> bytes | None:
-        """Take what stands from `at` on, line by line; return what follows the body, or None."""
+        """Decode from offset `at` into `pieces`. Return the bytes after the body, or None."""
         size = len(data)
         while True:
             if self._want is _DATA:
@@ -189,11 +193,11 @@ class ChunkedBody:
             raise FramingError("the trailers are malformed or too large")
 
     def _line_max(self) -> int:
-        """Return how long the present line may be: a trailer is a field, and may say much."""
+        """Return the length limit of the current line. Trailers may be longer than size lines."""
         return TRAILERS_BYTES_MAX if self._want is _TRAILERS else CHUNK_LINE_MAX
 
     def _hold(self, line: bytes, size: int) -> None:
-        """Keep an unfinished line for the next call, if it can still become a good one."""
+        """Buffer an incomplete line. Raise FramingError if it can no longer become valid."""
         limit = 1 if self._want is _DATA_END else self._line_max() + 1
         if size > limit:
             raise FramingError("a chunk size line is too long")
@@ -205,7 +209,7 @@ class ChunkedBody:
 
 
 def _take_plain(data: bytes, pieces: list[bytes]) -> int:
-    """Cut whole chunks without extensions off the start of `data`; return where the rest begins."""
+    """Fast path: decode leading complete chunks without extensions. Return the bytes consumed."""
     start: i64 = 0
     whole: i64 = len(data)
     while True:
@@ -231,7 +235,7 @@ _TRAILERS: Final = "trailers"
 
 
 def request_body(fields: RequestFields) -> BodyReader | None:
-    """Return the reader of a request's body, None where it has none (RFC 9112 6.3)."""
+    """Return a reader for a request's body, or None if it has no body (RFC 9112 6.3)."""
     if fields.chunked:
         return ChunkedBody()
     if fields.length > 0:
@@ -240,7 +244,7 @@ def request_body(fields: RequestFields) -> BodyReader | None:
 
 
 def response_body(method: bytes, status: int, fields: ResponseFields) -> BodyReader | None:
-    """Return the reader of a final response's body, None where it has none (RFC 9112 6.3)."""
+    """Return a reader for a final response's body, or None if it has no body (RFC 9112 6.3)."""
     if method == b"HEAD" or status in (204, 304):
         return None
     if fields.chunked:

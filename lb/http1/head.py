@@ -1,13 +1,13 @@
 """
-Request and response heads: from octets to facts.
+Parses and validates request and response heads (the start line and the header section).
 
-Nothing here trusts one parser alone, since parsers differ and each difference is a way to
-smuggle. httptools judges a whole head (and nothing but the head: `framing` says why); the
-start line and the fields are then read by our own rules, which are the stricter ones.
+Every difference between HTTP parsers can enable request smuggling, so each head is checked twice.
+httptools validates it first, and then this module parses it with stricter rules. httptools never
+sees a body; `framing` explains why.
 
-A client that keeps its connection mostly repeats its fields to the byte, and often its whole
-head; so does a backend within one second. What is read here depends on the octets alone, so
-a connection may keep its last head and use that, or its fields, again for equal octets.
+On a persistent connection, clients usually repeat their headers byte for byte, and often the whole
+head. Backends do the same within one second. The result of parsing depends only on the bytes, so a
+connection may reuse its previous head or fields if the bytes are equal.
 """
 
 from __future__ import annotations
@@ -34,55 +34,56 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 END_OF_HEAD: Final = b"\r\n\r\n"
-HEAD_REMEMBERED_MAX: Final = 4096  # octets: a longer one is read anew each time
+HEAD_REMEMBERED_MAX: Final = 4096  # Bytes. A longer head is parsed again each time.
 REPLY_HEAD_BYTES_MAX: Final = 64 * 1024
 REPLY_FIELDS_MAX: Final = 256
 CONNECTION_OPTIONS_MAX: Final = 128  # In all Connection headers of one message together.
-LENGTH_DIGITS_MAX: Final = 18  # 10**18 octets: more than anyone has, less than 2**63.
+LENGTH_DIGITS_MAX: Final = 18  # Allows any realistic length, and stays below 2**63.
 
 _NAME = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-# A path with one of these may have other spellings; past `?` none counts.
+# A path with one of these may need normalising. A match of `?` ends the search at the query.
 _SPELT = re.compile(rb"\?|%|;|\\|//|/\.")
-# Schemes that log a connection in, not a request: NTLM, Negotiate (and Nego2), Kerberos.
+# Schemes that authenticate a connection instead of a request: NTLM, Negotiate, Nego2, Kerberos.
 _CONNECTION_LOGIN = re.compile(rb"(?i)(?:ntlm|nego|kerberos)")
 _TIMEOUT = re.compile(rb"timeout=([0-9]{1,6})")
 
 
 class _Sink:
-    """httptools looks its callbacks up on this; none means that it only judges."""
+    """A protocol object without callbacks, so that httptools only validates."""
 
 
 _SINK = _Sink()
 
-# Fields that Connection may name without losing them: they frame or route the message.
-# The last three are no fields: two options, and what stands between two commas.
+# Headers that are not removed when Connection lists them, because they frame or route the message.
+# The last three are not headers: two connection options and the empty list item.
 _NEVER_NOMINATED: Final = frozenset(
     {b"host", b"content-length", b"transfer-encoding", b"via", b"close", b"keep-alive", b""}
 )
-# Methods that end an answer otherwise than others do (RFC 9112 6.3), and the one that begins
-# HTTP/2. A server that folds case takes `head` for HEAD: only we would wait for a body.
+# Methods that change response framing (RFC 9112 6.3), and the method of the HTTP/2 preface. A
+# case-insensitive server would treat `head` as HEAD, while the proxy would wait for a body.
 _ENDS_OTHERWISE: Final = frozenset({b"CONNECT", b"HEAD", b"PRI"})
-# gRPC's statuses, from 0 on. Whoever set a deadline knows what it is for: 408, not 504.
+# HTTP equivalents of the gRPC status codes. The client chooses the deadline, so DEADLINE_EXCEEDED
+# maps to 408 and not to 504.
 _CALLS: Final = {
     b"%d" % status: same
     for status, same in enumerate(
         (200, 499, 500, 400, 408, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401)
     )
 }
-# By which a client says what it has of an answer, and wants (RFC 9110 13.1 and 14.2).
+# The precondition and range headers (RFC 9110 13.1 and 14.2).
 CONDITIONS: Final = (
     b"if-match", b"if-modified-since", b"if-none-match", b"if-range", b"if-unmodified-since",
     b"range",
 )  # fmt: skip
-NAMES_KEPT_MAX: Final = 1024  # field names whose rule is remembered
-NAME_KEPT_BYTES_MAX: Final = 128  # The rule for a longer name is not remembered.
-ANY_NAME: Final = -1  # all bits: nobody knows which names there are
+NAMES_KEPT_MAX: Final = 1024  # Header names whose rule is memoised.
+NAME_KEPT_BYTES_MAX: Final = 128  # The rule for a longer name is not memoised.
+ANY_NAME: Final = -1  # A name bitmask with all bits set: any header may be present.
 
 R = TypeVar("R")
 
 
 def bit_of(first: i64, length: i64) -> i64:
-    """Return the bit of a field's name, by its first letter in either case, and its length."""
+    """Hash a header name to one of 64 bits, from its first byte (in either case) and its length."""
     return 1 << ((first & 31) + 7 * length & 63)
 
 
@@ -94,11 +95,11 @@ REQUEST_FIELDS: Final = (
 
 class RequestFields:
     """
-    What the field block of a request says, and what of it goes on.
+    The parsed header section of a request.
 
-    `length` is -1 without Content-Length. `kept` holds the lines that go on to the backend,
-    each led by CRLF, without Host, Content-Length, Via and what ends here. `claims` holds those
-    that only a trusted proxy may say (`identity`). `memo` belongs to whoever keeps the fields.
+    `length` is the Content-Length, or -1. `kept` holds the lines to forward, each preceded by CRLF,
+    without Host, Content-Length, Via and hop-by-hop headers. `claims` holds the identity headers,
+    which only a trusted proxy may send (see `identity`). `memo` is a cache for this object's owner.
     """
 
     __slots__ = REQUEST_FIELDS
@@ -110,28 +111,28 @@ class RequestFields:
         self.chunked = False
         self.close = False
         self.expects_continue = False
-        self.hops = -1  # Max-Forwards, -1 without
-        self.te = b""  # `trailers`, if they are welcome
-        self.trailer = b""  # which trailers are to come
-        self.login = b""  # the scheme, if it logs in the connection and not only this request
-        self.upgrade = b""  # the token, in lower case, if Connection names Upgrade too
+        self.hops = -1  # Max-Forwards, or -1
+        self.te = b""  # `trailers` if the client accepts them
+        self.trailer = b""  # the Trailer header
+        self.login = b""  # the authentication scheme, if it is connection-based
+        self.upgrade = b""  # the lower-case protocol, if Connection also lists Upgrade
         self.via = b""
         self.kept = b""
         self.claims = b""
-        self.conditions = block  # lines that hold all `CONDITIONS`, with no others if it is plain
+        self.conditions = block  # includes all `CONDITIONS` lines, and only those if `plain`
         self.memo = b""
         self.memo_key: object = None
-        self.plain = False  # no name in it may pass for another
-        self.names: i64 = ANY_NAME  # those in `kept`, by `bit_of`: what has no bit is not there
+        self.plain = False  # no name can be mistaken for another, as X_Name for X-Name
+        self.names: i64 = ANY_NAME  # `bit_of` mask of `kept`; a clear bit means absent
 
     def believe(self) -> None:
-        """Let pass what was claimed: it comes from a trusted proxy, as all of its connection."""
+        """Forward the identity headers too. Call this only on a connection from a trusted proxy."""
         self.kept += self.claims
         self.names = ANY_NAME
         self.claims = b""
 
     def copy(self) -> RequestFields:
-        """Return fields that may be changed: those of a head are its next one's too."""
+        """Return a mutable copy. The original may be shared with the connection's next request."""
         fields = RequestFields(self.block)
         fields.kept, fields.claims, fields.plain = self.kept, self.claims, self.plain
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
@@ -143,9 +144,10 @@ class RequestFields:
 
 class RequestHead:
     """
-    A whole request head, read and judged. `minor` is 0 or 1, and 2 for HTTP/2.
+    A parsed and validated request head.
 
-    `normal`: the target is a path that `routing.normalise` would leave as it is.
+    `minor` is the minor HTTP version (0 or 1), or 2 for HTTP/2. `normal` is true if the target is a
+    path that `paths.normalise` would not change.
     """
 
     __slots__ = ("fields", "method", "minor", "normal", "octets", "target")
@@ -157,7 +159,7 @@ class RequestHead:
         target: bytes,
         minor: int,
         fields: RequestFields,
-        normal: bool = False,  # Not by name, which costs a tenth of reading a head.
+        normal: bool = False,  # Positional: a keyword would add 10% to the parse time.
     ) -> None:
         self.normal = normal
         self.octets = octets
@@ -167,7 +169,7 @@ class RequestHead:
         self.fields = fields
 
     def with_authority(self, authority: bytes, target: bytes) -> RequestHead:
-        """Return it in origin-form, its Host the target's authority (RFC 9112 3.2.2)."""
+        """Return a copy in origin-form, with the target's authority as Host (RFC 9112 3.2.2)."""
         fields = self.fields.copy()
         fields.host = authority
         return RequestHead(self.octets, self.method, target, self.minor, fields)
@@ -175,9 +177,10 @@ class RequestHead:
 
 class ResponseHead:
     """
-    A whole response head, read and judged. `text` is code and reason as they came.
+    A parsed and validated response head.
 
-    `verdict` is the status by which its backend is judged: gRPC says 200 whatever has happened.
+    `text` is the status code and reason phrase, as received. `verdict` is the status for passive
+    health checks. It differs from `status` for gRPC, which returns 200 even for errors.
     """
 
     __slots__ = ("fields", "memo", "memo_key", "minor", "octets", "status", "text", "verdict")
@@ -191,10 +194,12 @@ class ResponseHead:
         self.text = text
         self.fields = fields
         self.verdict = fields.call or status
-        self.memo = self.memo_key = b""  # `forwarding.ready_head`'s
+        self.memo = self.memo_key = b""  # used by `forwarding.ready_head`
 
     def with_length(self, length: int) -> ResponseHead:
-        """Return it with a length in place of chunks, once those have all come."""
+        """
+        Return a copy with Content-Length instead of chunked coding, for a fully received body.
+        """
         fields = self.fields.copy()
         fields.length, fields.chunked, fields.names = length, False, self.fields.names
         return ResponseHead(self.octets, self.minor, self.status, self.text, fields)
@@ -208,10 +213,10 @@ RESPONSE_FIELDS: Final = (
 
 class ResponseFields:
     """
-    What the field block of a response says, and what of it goes on.
+    The parsed header section of a response. `kept` is as in `RequestFields`, but includes Via.
 
-    `keep_alive` is the backend's own `timeout=` in seconds, or -1. `call` is the `status_of_call`
-    that a gRPC call has ended with, 0 for others. `kept` as for requests, without Content-Length.
+    `keep_alive` is the `timeout=` of the backend's Keep-Alive header in seconds, or -1. `call` is
+    the HTTP equivalent of `grpc-status` (see `status_of_call`), or 0.
     """
 
     __slots__ = RESPONSE_FIELDS
@@ -221,18 +226,18 @@ class ResponseFields:
         self.length = -1
         self.chunked = False
         self.close = False
-        self.persists = False  # Connection: keep-alive, which HTTP/1.0 needs to say
+        self.persists = False  # Connection: keep-alive, which HTTP/1.0 needs for persistence
         self.dated = False
         self.call = 0
         self.keep_alive = -1
         self.kept = b""
-        self.plain = False  # as for requests
-        self.names: i64 = ANY_NAME  # likewise
+        self.plain = False  # see RequestFields
+        self.names: i64 = ANY_NAME  # see RequestFields
         self.trailer = b""
         self.upgrade = b""
 
     def copy(self) -> ResponseFields:
-        """Return fields that may be changed: those of a head are its next one's too."""
+        """Return a mutable copy. The original may be shared with the connection's next response."""
         fields = ResponseFields(self.block)
         fields.kept, fields.plain, fields.dated = self.kept, self.plain, self.dated
         fields.length, fields.chunked, fields.close = self.length, self.chunked, self.close
@@ -245,9 +250,11 @@ def read_request_head(
     octets: bytes, before: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead:
     """
-    Read a head that ends with an empty line; `before` is the connection's last one, if any.
+    Parse and validate a request head, given with its final empty line.
 
-    ClientError with the status to answer by, and the limit met in its hint.
+    `before` is the connection's previous head, whose fields are reused if their bytes are equal.
+    `line_max` limits the request line in bytes, and `fields_max` the number of header lines. An
+    invalid head raises ClientError with the status to return; its hint names any exceeded limit.
     """
     method, target, minor, line_end = read_request_line(octets)
     if not target.isascii():
@@ -260,9 +267,7 @@ def read_request_head(
         raise ClientError(414, "the request line is too long", "limits.request_line")
     judge_request(octets, method)
     if method == b"CONNECT":
-        raise ClientError(
-            501, "the CONNECT method is not supported"
-        )  # Whatever its target looks like.
+        raise ClientError(501, "the CONNECT method is not supported")  # Regardless of the target.
     block = octets[line_end:-2]
     if before is not None and before.fields.block == block:
         fields = before.fields
@@ -278,7 +283,7 @@ def read_request_head(
 
 
 def read_response_head(octets: bytes, before: ResponseHead | None) -> ResponseHead:
-    """Read a head that ends with an empty line; `before` as for requests. BackendError."""
+    """Parse a response head, like `read_request_head`. Raise BackendError if it is invalid."""
     judge_response(octets)
     minor, status, line_end = read_status_line(octets)
     block = octets[line_end:-2]
@@ -292,7 +297,7 @@ def read_response_head(octets: bytes, before: ResponseHead | None) -> ResponseHe
 def altered(
     head: RequestHead, *, target: bytes, kept: bytes, host: bytes | None, length: int, chunked: bool
 ) -> RequestHead:
-    """Return a head in which these are others; what it was read from stays as it is."""
+    """Return a copy of `head` with the given target, headers and framing."""
     fields = head.fields.copy()
     fields.kept, fields.host = kept, host
     fields.length, fields.chunked = length, chunked
@@ -301,14 +306,14 @@ def altered(
 
 
 def with_fields(head: RequestHead, kept: bytes) -> RequestHead:
-    """Return a head with other fields, which say the same of body, host and login."""
+    """Return a copy of `head` with new header lines. Framing, host and login are unchanged."""
     fields = head.fields.copy()
     fields.kept = kept
     return RequestHead(head.octets, head.method, head.target, head.minor, fields)
 
 
 def counted(head: RequestHead, length: int) -> RequestHead:
-    """Return a head whose body has this length, -1 for one in chunks, and is on its way."""
+    """Return a copy of `head` with this body length (-1 for chunked) and without Expect."""
     fields = head.fields.copy()
     fields.length, fields.chunked = length, length < 0
     fields.expects_continue = False
@@ -316,16 +321,16 @@ def counted(head: RequestHead, length: int) -> RequestHead:
 
 
 def made_head(status: int, named: Iterable[tuple[str, str]], length: int) -> ResponseHead:
-    """Return the head of an answer of our own, with these fields."""
+    """Build the head of a locally generated response from (name, value) pairs."""
     lines = "".join(f"\r\n{name}: {value}" for name, value in named).encode("latin-1")
     return head_of(status, b"", lines, length, dated=False)
 
 
 def head_of(status: int, text: bytes, lines: bytes, length: int, *, dated: bool) -> ResponseHead:
     """
-    Return the head of an answer that is here; each of its `lines` is led by CRLF.
+    Build the head of a locally served response from header lines, each preceded by CRLF.
 
-    `length` is -1 where none is said, `dated` whether a Date is among the lines.
+    `length` is the Content-Length, or -1 to omit it. `dated` is true if `lines` includes Date.
     """
     framing = b"\r\nContent-Length: %d" % length if length >= 0 else b""
     fields = ResponseFields(lines + framing + b"\r\n")
@@ -334,15 +339,16 @@ def head_of(status: int, text: bytes, lines: bytes, length: int, *, dated: bool)
 
 
 def judge_request(head: bytes, method: bytes) -> None:
-    """Let httptools object to a whole request head: ClientError 400, or 501 for a method."""
+    """Validate a request head with httptools. Raise ClientError 400, or 501 for a bad method."""
     try:
         httptools.HttpRequestParser(_SINK).feed_data(head)
     except httptools.HttpParserUpgrade:
-        pass  # Means nothing by itself: `forwarding` decides on Upgrade.
+        pass  # Not an error: `forwarding` handles Upgrade.
     except httptools.HttpParserError as error:
         if method == b"POST":
             raise ClientError(400, f"malformed request: {error}") from None
-        # It knows some methods, and HTTP any number (RFC 9110 9.1): the rest is what counts.
+        # httptools knows a fixed set of methods, but HTTP allows any token (RFC 9110 9.1). Validate
+        # the rest of the head with a known method.
         judge_request(b"POST" + head[len(method) :], b"POST")
         if method.upper() in _ENDS_OTHERWISE:
             name = method.decode()
@@ -352,21 +358,23 @@ def judge_request(head: bytes, method: bytes) -> None:
 
 
 def judge_response(head: bytes) -> None:
-    """Let httptools object to a whole response head: BackendError."""
+    """Validate a response head with httptools. Raise BackendError if it is invalid."""
     try:
         httptools.HttpResponseParser(_SINK).feed_data(head)
     except httptools.HttpParserUpgrade:
         pass
     except httptools.HttpParserError as error:
-        judge_response_begun(head)  # It may know better what this is.
+        judge_response_begun(head)  # This may raise a more specific error.
         raise BackendError(f"malformed response: {error}") from None
 
 
 def read_request_fields(block: bytes, fields_max: int) -> RequestFields:
     """
-    Read the lines between request line and empty line; `block` starts and ends with CRLF.
+    Parse a request's header section (RFC 9112 5 and 6). `block` starts and ends with CRLF.
 
-    ClientError 400, 431 or 501, by RFC 9112 5 and 6 and `RequestFields`.
+    Raises:
+        ClientError: The headers are malformed (400), too many (431), or have an unsupported
+            expectation (417) or transfer coding (501).
     """
     fields = RequestFields(block)
     lines = _lines(block)
@@ -410,7 +418,7 @@ def _apply_hop_by_hop(fields: RequestFields, connection: set[bytes]) -> set[byte
 
 
 def read_response_fields(block: bytes) -> ResponseFields:
-    """Read a response's lines between status line and empty line. BackendError."""
+    """Parse a response's header section. Raise BackendError if it is invalid."""
     fields = ResponseFields(block)
     lines = _lines(block)
     if lines is None:
@@ -457,13 +465,13 @@ def _claims_in(lines: list[bytes]) -> list[bytes]:
 
 
 def connection_login(authorization: bytes) -> bytes:
-    """Return the scheme of an Authorization that logs in a connection, b"" for any other."""
+    """Return the scheme of an Authorization value if it is connection-based, otherwise b""."""
     match = _CONNECTION_LOGIN.match(authorization)
     return b"" if match is None else match[0]
 
 
 def field_values(block: bytes, name: bytes) -> list[bytes]:
-    """Return the values of every field `name` in a block, in order; for routing and hashing."""
+    """Return the values of all headers called `name` in a block of lines, in order."""
     values: list[bytes] = []
     begins, lower = b"\r\n%b:" % name.lower(), block.lower()
     at = lower.find(begins)
@@ -478,24 +486,24 @@ def field_values(block: bytes, name: bytes) -> list[bytes]:
 
 
 def status_of_call(value: bytes) -> int:
-    """Return the HTTP status that says the same as a `grpc-status`, by google/rpc/code.proto."""
-    return _CALLS.get(value, 500)  # What is none is UNKNOWN to gRPC's clients as well.
+    """Return the HTTP equivalent of a `grpc-status` value (google/rpc/code.proto)."""
+    return _CALLS.get(value, 500)  # gRPC clients also treat an invalid code as UNKNOWN.
 
 
 def cookie_value(block: bytes, name: bytes) -> bytes | None:
-    """Return the first cookie `name` that the block's Cookie fields hold (RFC 6265 5.4)."""
+    """Return the value of the first cookie `name` in the Cookie headers (RFC 6265 5.4), or None."""
     return find_cookie(field_values(block, b"cookie"), name)
 
 
 def _lines(block: bytes) -> list[bytes] | None:
-    """Cut a block into lines; None where an octet could pass for a line end elsewhere."""
-    # At a bare CR or LF, too: then there are more of them.
+    """Split a header block into lines. Return None if it has a bare CR, a bare LF or a NUL."""
+    # splitlines() also splits at a bare CR or LF, which gives more lines than there are CRLFs.
     lines = block[2:-2].splitlines() if len(block) > 2 else []
     return lines if len(lines) == block.count(b"\r\n") - 1 and 0 not in block else None
 
 
 def _join_kept(kept: list[bytes], nominated: set[bytes]) -> bytes:
-    """Join lines, each led by CRLF, without those that Connection named (RFC 9110 7.6.1)."""
+    """Join lines, each preceded by CRLF, except those that Connection lists (RFC 9110 7.6.1)."""
     leaving = nominated - _NEVER_NOMINATED
     if leaving:
         kept = [line for line in kept if line.partition(b":")[0].lower() not in leaving]
@@ -503,8 +511,8 @@ def _join_kept(kept: list[bytes], nominated: set[bytes]) -> bytes:
 
 
 def _read_length(known: int, value: bytes) -> int:
-    """Return a Content-Length, -1 if it is none or differs from the one `known`."""
-    # int() would take +5, 1_0 and odd spaces.
+    """Parse a Content-Length. Return -1 if it is invalid or conflicts with the `known` one."""
+    # int() would accept +5, 1_0 and surrounding whitespace.
     if not value.isdigit() or len(value) > LENGTH_DIGITS_MAX:
         return -1
     length = int(value)
@@ -520,7 +528,7 @@ def _request_host(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _request_length(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    # A repeated length is refused even where equal: the other parser may take another one.
+    # Reject a repeated Content-Length even if it is equal: another parser may read it differently.
     if fields.length >= 0 or (length := _read_length(-1, value)) < 0:
         raise ClientError(400, "malformed Content-Length")
     fields.length = length
@@ -531,13 +539,13 @@ def _request_coding(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
         raise ClientError(400, "more than one Transfer-Encoding")
     if value.lower() != b"chunked":
         last = value.lower().rpartition(b",")[2].strip(b" \t")
-        # RFC 9112 6.3: without chunked at the end the length is unknowable.
+        # If chunked is not the final coding, the length cannot be determined (RFC 9112 6.3).
         raise ClientError(501 if last == b"chunked" else 400, "Transfer-Encoding is not chunked")
     fields.chunked = True
 
 
 def _request_connection(fields: RequestFields, value: bytes, nominated: set[bytes]) -> None:
-    if value != b"keep-alive":  # As nearly all say: it is so anyway.
+    if value != b"keep-alive":  # The most common value, and already the default.
         nominated.add(value)
 
 
@@ -564,7 +572,7 @@ def _request_expect(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _request_authorization(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    fields.login = fields.login or connection_login(value)  # The line goes on as well.
+    fields.login = fields.login or connection_login(value)  # The line is also forwarded.
 
 
 def _request_hops(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
@@ -598,18 +606,18 @@ def _response_keep_alive(fields: ResponseFields, value: bytes, _: set[bytes]) ->
 
 
 def read_keep_alive(fields: ResponseFields, value: bytes) -> None:
-    """Take in for how long a backend keeps its connection, if it says so."""
+    """Record the backend's idle timeout from a Keep-Alive value, if it has one."""
     match = _TIMEOUT.search(value.lower())
     if match is not None:
         fields.keep_alive = int(match[1])
 
 
 def _response_date(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
-    fields.dated = True  # The line goes on as well.
+    fields.dated = True  # The line is also forwarded.
 
 
 def _response_call(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
-    fields.call = status_of_call(value)  # The line goes on as well.
+    fields.call = status_of_call(value)  # The line is also forwarded.
 
 
 def _keep(fields: Any, value: bytes, _: set[bytes]) -> None:
@@ -617,11 +625,11 @@ def _keep(fields: Any, value: bytes, _: set[bytes]) -> None:
 
 
 def _drop(fields: Any, value: bytes, _: set[bytes]) -> None:
-    """Let a field end here."""
+    """Drop the header."""
 
 
 def _claim(fields: RequestFields, value: bytes, _: set[bytes]) -> None:
-    """Have a field put aside, once all are read."""
+    """Flag that there are identity headers. They are collected after all lines have been read."""
     fields.claims = b"some"
 
 
@@ -641,7 +649,7 @@ _REQUEST_RULES: Final[dict[bytes, _RequestRule]] = {
     b"upgrade": _request_upgrade,
     b"via": _request_via,
 }
-# Names of the fields of a request that do not just go on as they came.
+# Request headers that are parsed or dropped, and not simply forwarded.
 WITH_RULES: Final = DROPPED_FROM_REQUEST | frozenset(_REQUEST_RULES)
 _RESPONSE_RULES: Final[dict[bytes, _ResponseRule]] = {
     b"connection": _response_connection,
@@ -657,26 +665,26 @@ _RESPONSE_RULES: Final[dict[bytes, _ResponseRule]] = {
 WITH_RULES_IN_RESPONSES: Final = ENDS_HERE | frozenset(_RESPONSE_RULES)
 
 
-# What was found for names, as they were written.
+# Memoised rules, keyed by the header name as it was spelled.
 _rules_of_requests: Final[dict[bytes, _RequestRule]] = {}
 _rules_of_responses: Final[dict[bytes, _ResponseRule]] = {}
 
 
 def _request_rule(name: bytes) -> _RequestRule | None:
-    """Find and remember what happens to a request's field `name`, None where that is no name."""
+    """Look up and memoise the rule for a request header. Return None if the name is invalid."""
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()
     plain = folded(lower)
     passes_for_another = plain != lower and (plain in WITH_RULES or tells_who(plain))
-    # Metadata (x-amz-meta-my_key) are signed.
+    # Underscores are allowed in metadata keys (x-amz-meta-my_key), because those are signed.
     dropped = lower in DROPPED_FROM_REQUEST or b"_" in lower.partition(b"-meta-")[0]
     other = _drop if dropped or passes_for_another else _claim if tells_who(lower) else _keep
     return _remember(_rules_of_requests, name, _REQUEST_RULES.get(lower, other))
 
 
 def _response_rule(name: bytes) -> _ResponseRule | None:
-    """Find and remember what happens to a response's field `name`, None where that is no name."""
+    """Look up and memoise the rule for a response header. Return None if the name is invalid."""
     if _NAME.fullmatch(name) is None:
         return None
     lower = name.lower()

@@ -1,8 +1,7 @@
 """
-The fields of a message, to be read and changed by name.
+A mutable view of a message's headers, for plugins.
 
-Made for who is asked of a request (plugins); what changes on every message, and costs every
-message, is `forwarding`.
+The changes that apply to every message are in `forwarding`, which is on the hot path.
 """
 
 from __future__ import annotations
@@ -37,9 +36,9 @@ FRAMING: Final = frozenset(
         "via",
     }
 )
-"""Fields that frame or route a message: plugins may read them, and we write them."""
+"""Headers that frame or route a message. Plugins may read them, but only the proxy writes them."""
 FRAMING_OF_RESPONSES: Final = FRAMING - {"via"}
-"""The same in a response, where a Via is the backend's: we write none."""
+"""The same for responses. The proxy adds no Via to a response, so plugins may change it."""
 OURS: Final = frozenset(
     {
         "x-client-cert-subject",
@@ -50,7 +49,7 @@ OURS: Final = frozenset(
         "x-request-id",
     }
 )
-"""Fields in which we speak: a client's own are dropped, see `ClientInfo`."""
+"""Headers that the proxy generates. A client's own values are dropped; see `ClientInfo`."""
 
 OF_REQUESTS: Final = FRAMING | OURS
 
@@ -75,9 +74,14 @@ class Headers:
         names: i64 = ANY_NAME,
     ) -> None:
         """
-        `block` is what came, `kept` what of it goes on: lines, each led by CRLF.
+        Wrap the header lines of one message.
 
-        `plain`: no name among them may pass for another. `names`: which there may be, by `bit_of`.
+        Args:
+            block: All received lines, each preceded by CRLF.
+            kept: The lines to forward, in the same format.
+            owned: The lower-case names that cannot be changed.
+            plain: No name can be mistaken for another, as X_Name for X-Name.
+            names: The `bit_of` mask of the names that may be in `kept`.
         """
         self._block = block
         self._owned = owned
@@ -85,7 +89,7 @@ class Headers:
         self._names: i64 = names
         self.kept = kept
         self.changed = False
-        self.claimed: tuple[str, ...] = ()  # Names that were written or taken out, there or not.
+        self.claimed: tuple[str, ...] = ()  # Names that were set or removed, even if absent.
 
     def get(self, name: str, default: str | None = None) -> str | None:
         """Return the first value of a header, or `default` if it is missing."""
@@ -102,11 +106,11 @@ class Headers:
         return [value.decode("latin-1") for value in values]
 
     def __contains__(self, name: str) -> bool:
-        """Whether there is such a field."""
+        """Return whether the header is present."""
         return bool(self.all(name))
 
     def __iter__(self) -> Iterator[tuple[str, str]]:
-        """Yield name and value of each field that goes on, in order."""
+        """Yield the name and value of each forwarded header, in order."""
         for line in self.kept.split(b"\r\n")[1:]:
             yield line.partition(b":")[0].decode("latin-1"), _value_of(line).decode("latin-1")
 
@@ -137,11 +141,11 @@ class Headers:
         self._write(places, [new.begins + _value_of(self.kept[at:end]) for at, end in places])
 
     def _places(self, name: str) -> list[tuple[int, int]]:
-        """Return where the lines of a name begin and end; it is in lower case."""
+        """Return the start and end offsets in `kept` of the lines with this lower-case name."""
         places: list[tuple[int, int]] = []
-        if not self._names & _bit(name):  # Mostly, and sooner known than looked for.
+        if not self._names & _bit(name):  # The common case, and faster than a search.
             return places
-        kept, wanted = self.kept, name.encode("latin-1", "replace")  # A `?` is in no name.
+        kept, wanted = self.kept, name.encode("latin-1", "replace")  # No header name contains `?`.
         if b"\r\n%b:" % wanted not in kept.lower():
             return places
         at: i64 = 0
@@ -162,7 +166,7 @@ class Headers:
         self.changed = True
 
     def _write(self, places: list[tuple[int, int]], lines: list[bytes]) -> None:
-        """Have these lines in the first of those places, and nothing in the others."""
+        """Replace the first `places` with `lines`, and delete the remaining places."""
         if not places:
             return
         pieces = []
@@ -176,7 +180,9 @@ class Headers:
         self.changed = True
 
     def _claim(self, name: str) -> _Name:
-        """Return a name that may be written, and have it be nobody else's."""
+        """
+        Reserve a name and drop its look-alikes. Raise ValueError if it is invalid or read-only.
+        """
         field = _names.get(name) or _remember(name)
         if field.lower in self._owned:
             raise ValueError(f"{name} cannot be changed, because Accord manages this header")
@@ -186,13 +192,13 @@ class Headers:
         return field
 
     def _has_odd_names(self) -> bool:
-        """Whether there are names that some take for others, like X.User for X-User."""
+        """Whether a backend could mistake any name for another, such as X.User for X-User."""
         if self._odd is None:
             self._odd = _ODD_NAME.search(self.kept) is not None
         return self._odd
 
     def _drop_doubles(self, name: str) -> None:
-        """Take out the fields that some take for those of a name."""
+        """Remove the headers that a backend could mistake for `name`."""
         own = name.encode()
         plain = folded(own)
         lines = self.kept.split(b"\r\n")
@@ -209,7 +215,7 @@ class Headers:
 
 
 class _Name:
-    """The name of a header, as somebody writes it. ValueError if it can be none."""
+    """A validated header name. The constructor raises ValueError if the name is invalid."""
 
     __slots__ = ("begins", "bit", "lower")
 
@@ -221,17 +227,17 @@ class _Name:
         self.begins = f"\r\n{name}: ".encode()
 
     def line(self, value: str) -> bytes:
-        """Return the line that says a value. ValueError if none may say it."""
+        """Return the header line for `value`. Raise ValueError if the value is invalid."""
         if not (value.isascii() and value.isprintable()) and _VALUE.fullmatch(value) is None:
             name = self.begins[2:-2].decode()
             raise ValueError(
                 f"the value of {name} contains a character that is not allowed in a header"
             )
-        # No other blank: in UTF-8 those are parts of letters.
+        # Strip only spaces and tabs. Other Latin-1 whitespace bytes occur inside UTF-8 characters.
         return self.begins + value.strip(" \t").encode("latin-1")
 
 
-_names: Final[dict[str, _Name]] = {}  # that were written before
+_names: Final[dict[str, _Name]] = {}  # Memo of validated names.
 
 
 def _remember(name: str) -> _Name:
@@ -242,12 +248,12 @@ def _remember(name: str) -> _Name:
 
 
 def _bit(lower: str) -> i64:
-    """Return the bit of a name; one that is none has any."""
+    """Return the `bit_of` hash of a name, or all bits for an empty name."""
     return bit_of(ord(lower[0]), len(lower)) if lower else ANY_NAME
 
 
 def can_be_field(name: str, value: str) -> bool:
-    """Whether these may stand in a head: a token, and text without line ends (RFC 9110 5.5)."""
+    """Whether a header name and value are syntactically valid (RFC 9110 5.1 and 5.5)."""
     return _NAME.fullmatch(name) is not None and _VALUE.fullmatch(value) is not None
 
 

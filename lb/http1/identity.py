@@ -1,9 +1,9 @@
 """
-Fields that end here; of clients, above all, those by which applications know who somebody is.
+Lists the headers that are not forwarded: hop-by-hop headers and identity headers.
 
-Whoever stands in front of an application tells it by such fields whom it serves, and from where:
-an address, a certificate, a user and his groups. From clients none reaches a backend, but for
-those of proxies that `trusted_proxies` names. Some fields we write ourselves.
+Reverse proxies use identity headers to tell an application about the client's address, certificate,
+user name or groups. Clients could forge them, so they are forwarded only from peers in
+`trusted_proxies`. The proxy generates some of them itself.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-# Fields that end at us (RFC 9110 7.6.1), whatever Connection says; HTTP2-Settings because h2c
-# never passes. What TE and Trailer say of trailers we say anew.
+# These are hop-by-hop even if Connection does not list them (RFC 9110 7.6.1). HTTP2-Settings is
+# included because h2c upgrades are never forwarded. TE and Trailer are regenerated.
 HOP_BY_HOP: Final = frozenset(
     {
         b"connection",
@@ -27,7 +27,7 @@ HOP_BY_HOP: Final = frozenset(
         b"upgrade",
     }
 )
-# What a client may not say in our name: we write most of these ourselves, plugins the others.
+# Clients must not set these. The proxy generates most of them, and plugins the others.
 _OURS: Final = frozenset(
     {
         b"forwarded",
@@ -39,8 +39,8 @@ _OURS: Final = frozenset(
         b"x-request-id",
     }
 )
-# Other words for X-Forwarded-Proto. Rack and Tornado believe some of them before ours, and
-# gunicorn refuses a request in which one of them says otherwise.
+# Alternatives to X-Forwarded-Proto. Rack and Tornado prefer some of them to it, and gunicorn
+# rejects a request in which they disagree.
 _OTHER_PROTOS: Final = frozenset(
     {
         b"front-end-https",
@@ -50,15 +50,16 @@ _OTHER_PROTOS: Final = frozenset(
         b"x-scheme",
     }
 )
-# CGI makes HTTP_PROXY of it, through which some libraries then send all that they ask for.
+# CGI turns this into HTTP_PROXY, which some libraries use as their outbound proxy (httpoxy).
 _CGI_PROXY: Final = frozenset({b"proxy"})
 DROPPED_FROM_REQUEST: Final = HOP_BY_HOP | _OURS | _OTHER_PROTOS | _CGI_PROXY
-# What names a server's own ports (RFC 7838): clients would go there, past us. Plugins may set it.
+# These advertise a backend's own ports (RFC 7838), so clients would bypass the proxy. Plugins may
+# set them.
 _LEADS_PAST_US: Final = frozenset({b"alt-svc", b"alternate-protocol"})
-ENDS_HERE: Final = HOP_BY_HOP | _LEADS_PAST_US  # Of a response.
+ENDS_HERE: Final = HOP_BY_HOP | _LEADS_PAST_US  # Dropped from responses.
 
-# What begins so says nothing else. No honest client's own fields do, like X-User-Id (Rocket.Chat),
-# X-Auth-User (Swift) or X-Client-Data (Chrome).
+# Prefixes that are used only for identity headers. They must not match headers that legitimate
+# clients send, such as X-User-Id (Rocket.Chat), X-Auth-User (Swift) or X-Client-Data (Chrome).
 FAMILIES: Final = (
     b"mellon-",  # SAML
     b"oidc-claim-",  # mod_auth_openidc
@@ -89,7 +90,7 @@ FAMILIES: Final = (
     b"x-vouch-",
     b"x-webauth-",  # Grafana
 )
-# Addresses: what Rails and others look at, and those of networks in front.
+# Client address headers that frameworks such as Rails read, or that CDNs set.
 _ADDRESSES: Final = frozenset(
     b"client-ip x-client-ip x-cluster-client-ip x-originating-ip true-client-ip cf-connecting-ip"
     b" cf-connecting-ipv6 fastly-client-ip x-azure-clientip x-azure-socketip"
@@ -99,7 +100,7 @@ _ADDRESSES: Final = frozenset(
     b" ali-cdn-real-ip cdn-src-ip incap-client-ip x-sucuri-clientip x-original-for"
     b" x-original-remote-addr".split()
 )
-# Another path, host or scheme than that which was asked for: IIS, Symfony, Laminas, gunicorn.
+# Headers that override the request's path, host or scheme: IIS, Symfony, Laminas, gunicorn.
 _PLACES: Final = frozenset(
     b"x-original-host x-original-uri x-original-url x-rewrite-url x-script-name script-name"
     b" path-info x-host x-http-host-override x-original-prefix x-ingress-path x-url-scheme"
@@ -116,17 +117,17 @@ NAMES: Final = frozenset(
     b" x-endpoint-api-userinfo x-apigateway-api-userinfo x-userinfo x-jwt-assertion"
     b" x-anonymous-consumer kubeflow-userid oidc-access-token oidc-id-token shib-session-id"
     b" shib-identity-provider"
-    # That somebody in front has looked already, or takes files from a disk: Envoy, Next.js, Rack.
+    # Markers of internal requests, and sendfile controls: Envoy, Next.js, Rack.
     b" x-envoy-internal x-middleware-subrequest x-sendfile-type x-accel-mapping".split()
 ).union(_ADDRESSES, _PLACES)
-# Those of a family that say where something was asked for, or from where.
+# Members of the prefix families that give the original URL or the client address.
 _FORWARDED_PLACES: Final = re.compile(
     rb"x-forwarded-(?:host|path|port|prefix|proto|scheme|server|ssl|uri|url|method)"
 )
 _FORWARDED_ADDRESSES: Final = re.compile(
     rb"x-forwarded-for|remote-(?:addr|port)|x-remote-(?:addr|ip)"
 )
-# By the first letter, which most names share with none or one.
+# Prefixes indexed by first letter, so that most names are compared with one prefix at most.
 _FAMILIES_OF: Final = {
     first: tuple(family for family in FAMILIES if family[:1] == first)
     for first in {family[:1] for family in FAMILIES}
@@ -137,12 +138,12 @@ _FOLDING: Final = bytes(
 
 
 def tells_who(name: bytes) -> bool:
-    """Whether a field, in lower case, is one by which applications know who somebody is."""
+    """Whether a lower-case name is an identity header."""
     return name in NAMES or name.startswith(_FAMILIES_OF.get(name[:1], ()))
 
 
 def tells_user(name: bytes) -> bool:
-    """Whether such a field names somebody, rather than an address or what was asked for."""
+    """Whether a lower-case name is an identity header for a user, not for an address or a URL."""
     return (
         tells_who(name)
         and name not in _ADDRESSES
@@ -152,14 +153,15 @@ def tells_user(name: bytes) -> bool:
 
 
 def tells_place(name: bytes) -> bool:
-    """Whether a field, in lower case, says otherwise what was asked for, or by which way."""
+    """Whether a lower-case name is a header that overrides the request's URL or method."""
     return name in _PLACES or _FORWARDED_PLACES.fullmatch(name) is not None
 
 
 def folded(name: bytes) -> bytes:
     """
-    Return a name, in lower case, as others may take it.
+    Replace the punctuation in a lower-case header name with `-`.
 
-    To WSGI, CGI and PHP `_`, `.` and the like are `-`, as in X_Forwarded_For.
+    WSGI, CGI and PHP do not distinguish `_`, `.` and similar characters from `-`, so they read
+    X_Forwarded_For as X-Forwarded-For.
     """
     return name.translate(_FOLDING)

@@ -1,4 +1,4 @@
-"""Lists of networks: whom a listener trusts, who is blocked, whom a plugin lets pass."""
+"""Sets of IP networks, used for trusted proxies, client blocks and plugin allow-lists."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from typing import Final
 
 from lb.http1.ip import UNIX, client_ip, unmapped_network
 
-CLIENTS_KEPT_MAX: Final = 4096  # Addresses whose verdict is remembered, a list of networks.
-NETWORKS_KEPT_MAX: Final = 16_384  # As read: lists of thousands are made anew when one changes.
+CLIENTS_KEPT_MAX: Final = 4096  # Memoised lookups per set.
+# Memoised parsed networks: a large set is rebuilt on every change.
+NETWORKS_KEPT_MAX: Final = 16_384
 
 
 class Networks:
@@ -22,8 +23,9 @@ class Networks:
 
     def __init__(self, networks: Iterable[str]) -> None:
         words = set(networks)
-        self._has_unix = "unix" in words  # `_unix` would be a word of the C compiler's.
-        # How they begin, by family and by how many bits follow: thousands cost what one does.
+        self._has_unix = "unix" in words  # `_unix` is reserved by the C compiler.
+        # Network prefixes, keyed by IP version and number of host bits. A lookup costs one set test
+        # per prefix length, regardless of the number of networks.
         self._heads: dict[tuple[int, int], set[int]] = {}
         for word in words - {"unix"}:
             length, head = _head_of(word)
@@ -31,11 +33,11 @@ class Networks:
         self._known: dict[str, bool] = {}
 
     def __bool__(self) -> bool:
-        """Whether there are any."""
+        """Return whether the set is non-empty."""
         return self._has_unix or bool(self._heads)
 
     def __contains__(self, client: str) -> bool:
-        """Whether a client's address is in one of them."""
+        """Return whether a client's address is in one of the networks."""
         known = self._known.get(client)
         if known is None:
             if len(self._known) >= CLIENTS_KEPT_MAX:
@@ -62,7 +64,7 @@ class Networks:
 
 @lru_cache(maxsize=NETWORKS_KEPT_MAX)
 def _head_of(word: str) -> tuple[tuple[int, int], int]:
-    """Return a network's family and how many bits follow its head; and that head, as a number."""
+    """Parse a network into ((IP version, number of host bits), prefix as an integer)."""
     network = unmapped_network(ip_network(word, strict=False))
     free = network.max_prefixlen - network.prefixlen
     return (network.version, free), int(network.network_address) >> free

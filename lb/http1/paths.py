@@ -1,10 +1,10 @@
 """
-What a path means: the forms by which all decide who look at paths.
+Path normalisation for routing and access control.
 
-A backend, a redirect and the log get a path as it came. Routes, plugins and whoever is asked
-whether a request may pass see its normal form, so that no spelling gets around a rule. What is
-left is what servers read in different ways: parameters, encoded slashes, backslashes. So there is
-a second form, `plainest`, in which all of that is read as the most eager ones do.
+Backends, redirects and logs get the path as received. Routes, plugins and external authorisation
+services see its normal form, so that an alternative spelling cannot bypass a rule. Servers still
+differ in how they read path parameters, encoded slashes and backslashes. A second form, `plainest`,
+interprets all of those as the most aggressive servers do.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 
 from lb.errors import ClientError
 
-# What an authority asks for: 16 octets of chance or more, and no other letters (RFC 8555 8.1, 8.3).
+# An ACME HTTP-01 challenge. The token is base64url with at least 128 bits (RFC 8555 8.1, 8.3).
 ACME_QUESTION: Final = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,128})")
 # Routing, each plugin and static files all ask for the forms of the same path, one after the other.
 PATHS_KEPT_MAX: Final = 4
@@ -48,9 +48,10 @@ _PUNCTUATION_ESCAPES: Final = [(f"%{ord(char):02X}", char) for char in "!$&'()*+
 
 def normalise(target_path: str) -> str:
     """
-    Return a path as rules see it: unreserved octets decoded, dot segments resolved, slashes merged.
+    Return a path's normal form: unreserved bytes decoded, dot segments resolved, slashes merged.
 
-    What one server would read as this path and another as that one is nobody's: ClientError.
+    Raises:
+        ClientError: The path is malformed, or servers would resolve it in different ways.
     """
     if target_path[:1] != "/":
         raise ClientError(400, "the path does not begin with /")
@@ -84,14 +85,14 @@ def _replaced(path: str, table: dict[str, str]) -> str:
 
 
 def _without_dot_segments(path: str) -> str:
-    """Resolve `.` and `..`. An empty segment stays, to be seen by `..`."""
+    """Resolve `.` and `..`. Empty segments are preserved, so that a following `..` is detected."""
     kept: list[str] = []
     for segment in path[1:].split("/"):
         if segment == "..":
             if not kept:
                 raise ClientError(400, "the path uses .. to go above the root")
             if not kept.pop():
-                # With slashes merged first this leads elsewhere than with dots resolved first.
+                # The result would depend on whether a server merges slashes or resolves dots first.
                 raise ClientError(400, "the path has .. after an empty segment")
         elif segment != ".":
             kept.append(segment)
@@ -116,9 +117,9 @@ def percent_decoded(text: str) -> bytes:
 
 
 def has_other_readings(path: str) -> bool:
-    """Whether some servers may read a path in its normal form otherwise than it stands."""
+    """Whether some servers may interpret a normalised path as a different path."""
     if "%" in path and _READ_IN_TWO_WAYS.search(path):
-        return True  # Not for each letter of another alphabet.
+        return True  # Escapes of ordinary non-ASCII letters do not match.
     return ";" in path or "\\" in path or "./" in path or path[-1:] == "."
 
 
@@ -130,17 +131,17 @@ def with_decoded_punctuation(path: str) -> str:
 
 
 def without_parameters(path: str) -> str:
-    """Return a normal path as servlet containers read it: `/a;b=c/d` is `/a/d`."""
+    """Strip parameters from a normalised path as servlet containers do: `/a;b=c/d` gives `/a/d`."""
     return _merged(_PARAMETERS.sub("", path)) if ";" in path else path
 
 
 def plainest(path: str) -> str:
     """
-    Return what the most eager server would make of a path in its normal form.
+    Return the most aggressive interpretation of a normalised path.
 
-    It decodes until nothing is left, overlong UTF-8 too, takes `\\` for `/`, and knows no
-    parameters, nor dots (Windows) and blanks (many a `$` and `strip`) at a name's end. Only
-    `/a%2Fb` and the like have such a reading.
+    This decodes nested escapes and overlong UTF-8, treats a backslash as `/`, and removes
+    parameters. It also removes trailing dots (as Windows does) and trailing whitespace (as `$` and
+    `strip` often do) from each segment. Only unusual paths such as `/a%2Fb` change.
     """
     return _plainest(path) if has_other_readings(path) else path
 

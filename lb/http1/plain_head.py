@@ -1,15 +1,15 @@
 """
-Heads as nearly all clients and servers write them, read in one pass; all others are `head`'s.
+A single-pass fast path for parsing common ("plain") heads. `head` parses all others.
 
-What is plain in a request: one of the methods below, a target that begins with `/`, HTTP/1.1, and
-fields that go on as they came, beside one Host, a length, and a Connection of one usual word. In a
-response: a final status, HTTP/1.1, and the same of its fields. Each octet is looked at once or
-twice, which pays only where this is compiled: as plain Python it is slower.
+A plain request has a method in `_METHODS`, an origin-form target and HTTP/1.1. Its headers are
+forwarded unchanged, except for one Host, a Content-Length, and a Connection with one common option.
+A plain response has a final status, HTTP/1.1 and similarly simple headers. The parser examines each
+byte once or twice, so it is faster only when compiled with mypyc.
 
-Where a head ends shows as it is read, so more may stand behind it.
+The parser finds the end of the head itself, so the input may continue beyond it.
 
-`head` has the rules, and is what tests hold this one to: where this returns something, `head`
-returns the same, for whatever octets.
+`head` is the reference implementation. Tests check that, for any input that this module accepts,
+`head` returns the same result.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 COMPILED: Final = not isinstance(read_request_line, FunctionType)
 _METHODS: Final = frozenset({b"GET", b"HEAD", b"POST", b"PUT", b"DELETE", b"OPTIONS", b"PATCH"})
 
-# What a field is, by its name. Up to `_NOTED` it goes on as it came.
+# Header categories. Those up to `_NOTED` are forwarded unchanged.
 _OTHER: Final = 1
 _AUTHORIZATION: Final = 2
 _DATE: Final = 3
@@ -56,7 +56,7 @@ _CONNECTION: Final = 6
 _HOST_NAME: Final = 7
 _KEEP_ALIVE: Final = 8
 _LENGTH: Final = 9
-_ODD: Final = 10  # `head` knows.
+_ODD: Final = 10  # Needs the full parser in `head`.
 _IN_REQUESTS: Final = {
     **dict.fromkeys(CONDITIONS, _CONDITION),
     b"authorization": _AUTHORIZATION,
@@ -72,12 +72,12 @@ _IN_RESPONSES: Final = {
     b"transfer-encoding": _CODING,
 }
 
-# What an octet may be part of.
+# Character classes, as bit flags.
 _TOKEN: Final = 1
 _TARGET: Final = 2
 _VALUE: Final = 4
 _HOST: Final = 8
-_SEGMENT: Final = 16  # of a path in its normal form
+_SEGMENT: Final = 16  # allowed in a segment of a normalised path
 _LF: Final = 0x0A
 _CR: Final = 0x0D
 _SPACE: Final = 0x20
@@ -90,7 +90,7 @@ _QUERY: Final = 0x3F
 
 
 def _kinds() -> bytes:
-    # Names with other octets may pass for others.
+    # A name with any other byte could be mistaken for another name.
     tokens = b"-0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
     hosts = b".-0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
     return bytes(
@@ -106,7 +106,7 @@ def _kinds() -> bytes:
 _KINDS: Final = _kinds()
 
 
-_NAME_USUAL_MAX: Final = 64  # longer ones are looked at
+_NAME_USUAL_MAX: Final = 64  # Longer names bypass the filter and are always looked up.
 
 
 def _places(names: Iterable[bytes], families: Iterable[bytes] = ()) -> bytes:
@@ -119,18 +119,19 @@ def _places(names: Iterable[bytes], families: Iterable[bytes] = ()) -> bytes:
     return bytes(places)
 
 
-# Whether a field may have a rule: by its name's length and first letter, a bit for the third.
+# Filters for names that may have a rule. The index is the name's length and first letter, and the
+# third letter selects the bit.
 _PLACES: Final = _places((*WITH_RULES, *NAMES, *CONDITIONS), FAMILIES)
 _PLACES_IN_RESPONSES: Final = _places(WITH_RULES_IN_RESPONSES)
 
 
-# What was found for names, as they were written.
+# Memoised categories, keyed by the header name as it was spelled.
 _known_in_requests: Final[dict[bytes, int]] = {}
 _known_in_responses: Final[dict[bytes, int]] = {}
 
 
 def _sort_of(name: bytes, asks: bool) -> int:
-    """Find out what a field is, of a request or a response, and remember it."""
+    """Look up and memoise a header's category. `asks` is true for a request header."""
     known = _known_in_requests if asks else _known_in_responses
     what = known.get(name, 0)
     if not what:
@@ -150,7 +151,7 @@ def _sort_of(name: bytes, asks: bool) -> int:
 def read_request(
     octets: bytes, before: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead:
-    """Read a head as `read_request_head` does."""
+    """Parse a head like `read_request_head`, trying the fast path first."""
     head = begun_request(octets, before, line_max, fields_max)
     return read_request_head(octets, before, line_max, fields_max) if head is None else head
 
@@ -158,17 +159,19 @@ def read_request(
 def begun_request(
     octets: bytes, before: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead | None:
-    """Return the head that octets begin with, if that is plain and whole, and it pays to look."""
+    """Call `read_plain` in a compiled build. Otherwise return None."""
     return read_plain(octets, before, line_max, fields_max) if COMPILED else None
 
 
 def read_plain(
     octets: bytes, before: RequestHead | None, line_max: int, fields_max: int
 ) -> RequestHead | None:
-    """Return the head that octets begin with, None where it is not plain, or not whole."""
+    """
+    Parse the request head at the start of `octets`. Return None unless it is plain and complete.
+    """
     try:
         return _read_plain(octets, before, line_max, fields_max)
-    except IndexError:  # They end before it does.
+    except IndexError:  # The head is incomplete.
         return None
 
 
@@ -191,31 +194,31 @@ def _read_plain(
         fields.kept, fields.names, end = _read_lines(fields, octets, line_end, fields_max)
         if not end or fields.host is None:
             return None
-        fields.block = octets[line_end:end]  # Compiled, one that ends before it begins is an error.
+        fields.block = octets[line_end:end]  # After the check: compiled, a reversed slice fails.
     target = octets[space + 1 : target_end]
     whole = octets[: line_end + len(fields.block) + 2]
     return RequestHead(whole, method, target, 1, fields, _is_normal(octets, space + 1))
 
 
 def _comes_again(block: bytes, octets: bytes, at: i64) -> bool:
-    """Whether these fields stand there, and no more."""
+    """Whether the header section at offset `at` is exactly `block`."""
     end: i64 = at + len(block)
     return octets[at:end] == block and octets[end] == _CR and octets[end + 1] == _LF
 
 
 def read_response(octets: bytes, before: ResponseHead | None) -> ResponseHead:
-    """Read a head as `read_response_head` does."""
+    """Parse a head like `read_response_head`, trying the fast path first."""
     head = begun_response(octets, before)
     return read_response_head(octets, before) if head is None else head
 
 
 def begun_response(octets: bytes, before: ResponseHead | None) -> ResponseHead | None:
-    """Return the head that octets begin with, if that is plain and whole, and it pays to look."""
+    """Call `read_plain_response` in a compiled build. Otherwise return None."""
     return read_plain_response(octets, before) if COMPILED else None
 
 
 def read_plain_response(octets: bytes, before: ResponseHead | None) -> ResponseHead | None:
-    """Return the head that octets begin with, None where it is not plain, or not whole."""
+    """Parse the response head at the start of `octets`. Return None unless plain and complete."""
     try:
         return _read_plain_response(octets, before)
     except IndexError:
@@ -246,17 +249,18 @@ def _read_lines(
     fields: RequestFields | ResponseFields, octets: bytes, start: i64, most: int
 ) -> tuple[bytes, i64, i64]:
     """
-    Read the lines that begin there, with the CRLF before, up to the empty one.
+    Parse at most `most` header lines into `fields`, starting at the CRLF at offset `start`.
 
-    Return those that go on, the bits of their names, and where the last one ends, its CRLF
-    included: 0 if one is not plain.
+    Returns:
+        The lines to forward, the `bit_of` mask of their names, and the offset after the last line's
+            CRLF. The offset is 0 if a line is not plain.
     """
     asks = isinstance(fields, RequestFields)
     places = _PLACES if asks else _PLACES_IN_RESPONSES
     names: i64 = 0
     kept = b""
-    run = start  # Where the lines begin that go on, since the last that does not.
-    line = start  # Where the present one begins, its CRLF included.
+    run = start  # Start of the current run of forwarded lines.
+    line = start  # Start of the current line, including its leading CRLF.
     left: i64 = most
     if octets[line] != _CR or octets[line + 1] != _LF:
         return kept, 0, 0
@@ -288,7 +292,7 @@ def _read_lines(
 def _take(
     fields: RequestFields | ResponseFields, what: int, octets: bytes, start: i64, end: i64
 ) -> bool:
-    """Take in a value that begins after the usual space; return whether it is a plain one."""
+    """Record a header value in `fields`. Return whether it is plain and preceded by a space."""
     if octets[start - 1] != _SPACE:
         return False
     if isinstance(fields, RequestFields):
@@ -331,12 +335,14 @@ def _take_answered(fields: ResponseFields, what: int, octets: bytes, start: i64,
 
 
 def _keeps(value: bytes) -> bool:
-    """Whether a Connection says that it stays, as nearly all write it."""
-    return value == b"keep-alive" or value == b"Keep-Alive"  # noqa: PLR1714 - a set costs more
+    """Whether a Connection value is `keep-alive` in one of its two common spellings."""
+    return value == b"keep-alive" or value == b"Keep-Alive"  # noqa: PLR1714  # a set is slower
 
 
 def _end_of(octets: bytes, start: i64, what: i64) -> i64:
-    """Return where the first octet from `start` on stands that is none of these."""
+    """
+    Return the offset of the first byte from `start` that is not in the character class `what`.
+    """
     at = start
     octet: i64 = octets[at]
     kind: i64 = _KINDS[octet]
@@ -348,7 +354,7 @@ def _end_of(octets: bytes, start: i64, what: i64) -> i64:
 
 
 def _is_normal(octets: bytes, start: i64) -> bool:
-    """Whether the path that begins there has no other spelling; its target ends at a space."""
+    """Whether the path at `start` is already normalised. The target must end with a space."""
     at = start
     while octets[at] == _SLASH and octets[at + 1] != _SLASH and octets[at + 1] != _DOT:
         at = _end_of(octets, at + 1, _SEGMENT)
@@ -364,7 +370,7 @@ def _may_have_rule(places: bytes, first: i64, third: i64, length: i64) -> bool:
 
 
 def _is_plain_host(block: bytes, start: i64, end: i64) -> bool:
-    """Whether what stands there is a name or an IPv4 address, with a port or without."""
+    """Whether the range holds a host name or IPv4 address, with an optional port."""
     name_end = _end_of(block, start, _HOST)
     if name_end == end:
         return True
@@ -378,7 +384,7 @@ def _is_plain_host(block: bytes, start: i64, end: i64) -> bool:
 
 
 def _length_at(octets: bytes, start: i64, end: i64) -> i64:
-    """Return the number that stands there, -1 where it is none, or a longer one than any length."""
+    """Parse the range as a decimal number. Return -1 if it is invalid or has too many digits."""
     if start >= end or end - start > LENGTH_DIGITS_MAX:
         return -1
     length: i64 = 0

@@ -1,12 +1,12 @@
 """
-The PROXY protocol, versions 1 and 2: who a connection is from, said before its first octet.
+Parses and writes PROXY protocol headers (versions 1 and 2), which carry a client's address.
 
-Both directions are here: reading what a trusted proxy says of a client, and saying it to a
-backend. Whoever reads must be sure that the other side writes it: anybody could claim anything.
-Nothing is guessed: a connection that does not begin with a whole, well-formed header is none.
+Headers are read from trusted proxies and written to backends. Anyone can forge a header, so the
+caller must know that the peer is supposed to send one. There is no auto-detection: a connection
+that does not begin with a complete, well-formed header is rejected.
 
-Not here: TLVs of version 2 but for the one about TLS, of which only the lengths are checked;
-addresses of socket files and of datagrams.
+Of the version 2 TLVs, only the TLS one is interpreted; the others are only checked for length. Unix
+socket and datagram addresses are not supported.
 
 https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt
 """
@@ -21,8 +21,8 @@ from typing import Final
 
 from lb.http1.ip import unmapped
 
-V1_BYTES_MAX: Final = 107  # the longest that the protocol has, CRLF included
-V2_BYTES_MAX: Final = 4096  # with all TLVs; addresses take 52 of them
+V1_BYTES_MAX: Final = 107  # The protocol's maximum, including CRLF.
+V2_BYTES_MAX: Final = 4096  # Including TLVs. The fixed part and the addresses take up to 52.
 TLVS_MAX: Final = 128  # Proxies send fewer than ten.
 V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
 V1_WORD: Final = b"PROXY "
@@ -31,21 +31,23 @@ LOCAL: Final = V2_SIGNATURE + b"\x20\x00\x00\x00"
 
 _V2_HEAD = struct.Struct("!12sBBH")
 _V1 = re.compile(rb"PROXY (TCP4|TCP6) ([0-9A-Fa-f:.]+) ([0-9A-Fa-f:.]+) ([0-9]{1,5}) ([0-9]{1,5})")
-_STREAMS: Final = {0x11: (4, 12), 0x21: (16, 36)}  # family: octets of an address, and of all
-_UNTOLD: Final = frozenset({0x00, 0x31})  # unspecified, and socket files: accepted, says nothing
+# family: bytes per address, and of the address block
+_STREAMS: Final = {0x11: (4, 12), 0x21: (16, 36)}
+# Unspecified and Unix socket: accepted, without addresses.
+_UNTOLD: Final = frozenset({0x00, 0x31})
 _TLV_OF_TLS: Final = 0x20
-_SPOKE_TLS: Final = 0x01  # in the first octet of that
+_SPOKE_TLS: Final = 0x01  # PP2_CLIENT_SSL, in the first byte of that TLV.
 
 Address = tuple[str, int]
 
 
 class ProxyHeaderError(Exception):
-    """What came is no header: the text says what it is."""
+    """The data is not a valid PROXY header. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ends:
-    """Where a client's connection came from, and where to; `tls`: it was ended before us."""
+    """A client connection's source and destination. `tls` is true if the proxy terminated TLS."""
 
     source: Address
     target: Address
@@ -54,14 +56,19 @@ class Ends:
 
 @dataclass(frozen=True, slots=True)
 class ProxyHeader:
-    """A whole header. `ends` is None where the sender speaks for itself; `size` in octets."""
+    """A parsed header of `size` bytes. `ends` is None if it carries no client address."""
 
     ends: Ends | None
     size: int
 
 
 def read_proxy_header(data: bytes) -> ProxyHeader | None:
-    """Read the header that a connection begins with; None: more is needed. ProxyHeaderError."""
+    """
+    Parse the header at the start of `data`. Return None if it is incomplete.
+
+    Raises:
+        ProxyHeaderError: The data does not start with a valid header.
+    """
     if data[:12] == V2_SIGNATURE[: len(data)]:
         return _read_v2(data) if len(data) >= _V2_HEAD.size else None
     if data[:6] == V1_WORD[: len(data)]:
@@ -70,11 +77,11 @@ def read_proxy_header(data: bytes) -> ProxyHeader | None:
 
 
 def write_proxy_header(version: str, ends: Ends | None) -> bytes:
-    """Return a header of version `v1` or `v2`; None: this connection is nobody's but ours."""
+    """Serialise a `v1` or `v2` header. Pass None for a connection that has no client."""
     if ends is None:
         return UNKNOWN if version == "v1" else LOCAL
     source, target = ip_address(ends.source[0]), ip_address(ends.target[0])
-    if source.version != target.version:  # One word says what both are.
+    if source.version != target.version:  # The header has one address family for both.
         source, target = _as_ipv6(source), _as_ipv6(target)
     ports = ends.source[1], ends.target[1]
     if version == "v1":
@@ -136,7 +143,7 @@ def _read_v2(data: bytes) -> ProxyHeader | None:
 
 
 def _tell_of_tls(data: bytes) -> bool:
-    """Whether one of the TLVs says that the client spoke TLS with the proxy."""
+    """Whether the TLVs report that the client connected to the proxy over TLS."""
     tls, at, count = False, 0, 0
     while at < len(data):
         count += 1

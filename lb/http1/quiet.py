@@ -1,9 +1,9 @@
 """
-Which answers may be long in coming, or pause for long: quiet is not dead.
+Detects long-polling requests and streaming responses, which may legitimately be idle for long.
 
-What a request or an answer shows comes first: what it accepts, its type, that it is a call. Where
-nothing shows, the paths of well-known APIs decide. No body is read for it, and nobody asks before
-a deadline has passed, so whatever is looked at here costs no other request anything.
+Headers are the main evidence: Accept, Content-Type and RPC markers. Otherwise the path is compared
+with those of well-known APIs. Bodies are never inspected. The checks run only after a timeout has
+expired, so they add no cost to other requests.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Final
 from lb.http1.head import RequestHead, ResponseHead, field_values
 from lb.http1.lists import list_items
 
-MEDIA_TYPE_BYTES_MAX: Final = 256  # Examined of one media type, with its parameters.
+MEDIA_TYPE_BYTES_MAX: Final = 256  # Bytes examined per media type, including parameters.
 PATH_TAIL_MAX: Final = 512  # Bytes at the end of a path that are searched for a well-known API.
 
-# Types of bodies that are messages, one after the other, as something happens.
+# Media types for streams of messages or events.
 _MESSAGES: Final = re.compile(
     rb"(?:(?:text|application)/(?:x-)?(?:dom-)?event-stream|multipart/(?:x-mixed-replace|mixed)|application/(?:grpc|connect\+"
     rb"|vnd\.amazon\.eventstream|vnd\.docker\.|stream\+json|(?:[\w.-]+\+)?(?:x-)?(?:json|cbor)-seq)"
@@ -34,9 +34,8 @@ _CONSULS: Final = re.compile(rb"/v1/(?:kv/|health/|catalog/(?:services?|nodes?)(
 _POLLED: Final = re.compile(
     rb"/(?:http-bind|bosh|cometd(?:/[\d.]+)?(?:/connect)?|longpolling/poll|api/v4/jobs/request)/?\Z"
 )
-# How the paths end by which language models and their like are asked, wherever these APIs begin:
-# OpenAI's, Anthropic's, Ollama's, llama.cpp's, vLLM's, Hugging Face's, Google's, Amazon's,
-# KServe's, LangGraph's, Dify's, Flowise's, ElevenLabs'.
+# Path suffixes of LLM and other inference APIs, under any prefix: OpenAI, Anthropic, Ollama,
+# llama.cpp, vLLM, Hugging Face, Google, Amazon, KServe, LangGraph, Dify, Flowise and ElevenLabs.
 _MODELS: Final = re.compile(
     rb"(?:/(?:completions?|complete|responses(?:/compact)?|(?:chat-|completion-)?messages"
     rb"|embeddings?|rerank(?:ing)?|infill|generate(?:[_/]stream)?|inference|ocr|pooling|classify|score"
@@ -51,9 +50,9 @@ _MODELS: Final = re.compile(
 
 
 def brings_messages(head: ResponseHead) -> bool:
-    """Whether an answer says that it tells what happens, as it happens."""
+    """Whether a response's headers mark it as a stream of messages or events."""
     lines = head.fields.kept
-    # X-Accel-Buffering is how an application says so for a response of any type.
+    # With X-Accel-Buffering, an application can mark a response of any type as a stream.
     return _names_messages(field_values(lines, b"content-type")) or b"no" in list_items(
         field_values(lines, b"x-accel-buffering")
     )
@@ -64,14 +63,14 @@ def _names_messages(values: list[bytes]) -> bool:
 
 
 def may_pause(request: RequestHead, head: ResponseHead) -> bool:
-    """Whether an answer may say nothing for long; a download that stands still may not."""
+    """Whether a response body may be idle for long, as opposed to being a stalled download."""
     return brings_messages(head) or (
         head.fields.length < 0 and (follows(request.target) or _asks_a_model(request))
     )
 
 
 def may_be_late(request: RequestHead) -> bool:
-    """Whether a request may be answered only once something happens, or all is written."""
+    """Whether the response head may be delayed until an event occurs or generation finishes."""
     lines = request.fields.kept.lower()
     return (
         _names_messages(field_values(lines, b"accept"))
@@ -81,7 +80,7 @@ def may_be_late(request: RequestHead) -> bool:
         )
         or b"\r\nconnect-protocol-version:" in lines
         or any(_WAITS.search(value) for value in field_values(lines, b"prefer"))
-        or b": microsoft signalr/" in lines  # SignalR may use any path; its clients name it.
+        or b": microsoft signalr/" in lines  # SignalR may use any path, but clients name it.
         or polls(request.target)
         or _asks_a_model(request)
     )
@@ -94,11 +93,11 @@ def _asks_a_model(request: RequestHead) -> bool:
 
 def follows(target: bytes) -> bool:
     """
-    Whether Kubernetes, Docker, CouchDB or Syncthing is asked for news: their answers don't say.
+    Whether the target is a watch or follow request to Kubernetes, Docker, CouchDB or Syncthing.
 
-    That is `kubectl get -w` and `logs -f`; `docker run`, `logs -f`, `wait` and `events`; feeds of
-    changes and Syncthing's events, which say something once a minute, just too late for
-    `timeouts.stall`.
+    Their response headers do not identify them as streams. This covers `kubectl get -w` and `logs
+    -f`, and `docker run`, `logs -f`, `wait` and `events`. It also covers CouchDB change feeds and
+    Syncthing events, which send data once a minute, just too late for `timeouts.stall`.
     """
     path, _, query = target.partition(b"?")
     if b"/api/" in path or b"/apis/" in path:
@@ -112,11 +111,11 @@ def follows(target: bytes) -> bool:
 
 def polls(target: bytes) -> bool:
     """
-    Whether a backend is asked to answer only once something happens.
+    Whether the target is a long-polling request to a well-known API.
 
-    That is Consul, Nomad and Matrix; by their paths XMPP over HTTP (BOSH), CometD, Odoo and GitLab,
-    which runners ask for jobs; and Elasticsearch and OpenSearch by `wait_for_`.
-    A number called `index` may be a page's elsewhere; `wait` beside it, or Consul's paths, tell.
+    This covers Consul, Nomad and Matrix by their queries; BOSH (XMPP over HTTP), CometD, Odoo and
+    GitLab runners by their paths; and Elasticsearch and OpenSearch by `wait_for_`. Other APIs use
+    `index` for pagination, so it counts only together with `wait` or a Consul path.
     """
     path, _, query = target.partition(b"?")
     if _POLLED.search(path[-PATH_TAIL_MAX:]):

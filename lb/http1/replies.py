@@ -1,8 +1,9 @@
 """
-Our own answers: short, valid, and clear about whose fault it is and what to change.
+Responses that the proxy generates itself.
 
-`Proxy-Status` (RFC 9209) names the error by its registered type, and in `details` the reason
-and the setting, so that nobody needs to guess which of our bounds was met.
+An error response has a `Proxy-Status` header (RFC 9209) with the registered error type. Its
+`details` parameter gives the reason and the relevant setting, so that the operator can see which
+limit was reached.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 RETRY_AFTER_S: Final = 1
 BODILESS: Final = frozenset({204, 304})  # RFC 9110 15.3.5, 15.4.5
 
-# RFC 9209 2.3, by the word that the access log uses for the same end.
+# Proxy error types (RFC 9209 2.3), keyed by the access log's `outcome`.
 PROXY_ERRORS: Final = {
     "backend_refused": "connection_refused",
     "backend_connect_timeout": "connection_timeout",
@@ -67,10 +68,10 @@ NO_BACKEND: Final = Reply(503, "no_backend", "no backend is available")
 
 def ends_events(reply: Reply, head: RequestHead) -> bool:
     """
-    Whether this answer would keep a page from ever hearing of an event again.
+    Whether sending this error would permanently stop a browser's EventSource.
 
-    A browser's EventSource comes back after a connection that ends, as after a backend that
-    refuses it, and never after an answer that is no 200.
+    An EventSource reconnects after a closed or refused connection, but never after a status other
+    than 200.
     """
     return (
         reply.status in (502, 503, 504)
@@ -81,7 +82,7 @@ def ends_events(reply: Reply, head: RequestHead) -> bool:
 
 
 def render(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes) -> bytes:
-    """Return the whole answer; `name` is this instance's word in Proxy-Status."""
+    """Serialise a complete response. `name` identifies this instance in Proxy-Status."""
     reason = REASONS.get(reply.status, b"Unknown")
     body = body_of(reply)
     given = {key.lower() for key, _ in reply.headers}
@@ -94,7 +95,7 @@ def render(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes
         details = b'; details="%b"' % _quoted(reply) if reply.detail else b""
         lines.append(b"Proxy-Status: %b; error=%b%b" % (name, error, details))
     if reply.status >= 400 and reply.outcome != "ok" and "cache-control" not in given:
-        lines.append(b"Cache-Control: no-store")  # Caches may keep a 404 for as long as they like.
+        lines.append(b"Cache-Control: no-store")  # Caches may otherwise store a 404 indefinitely.
     if reply.status in (502, 503, 504) and "retry-after" not in given:
         lines.append(b"Retry-After: %d" % RETRY_AFTER_S)
     if body and "content-type" not in given:
@@ -108,12 +109,12 @@ def render(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes
 
 
 def has_body(reply: Reply, method: bytes) -> bool:
-    """Whether an answer goes with its body (RFC 9110 9.3.2, 15.3.5, 15.4.5)."""
+    """Whether the response is sent with its body (RFC 9110 9.3.2, 15.3.5, 15.4.5)."""
     return method != b"HEAD" and reply.status not in BODILESS
 
 
 def body_of(reply: Reply) -> bytes:
-    """Return its body; one that was given none says its status in words."""
+    """Return the body of `reply`. The default is its status, reason phrase and detail."""
     if reply.body is not None:
         return reply.body if isinstance(reply.body, bytes) else reply.body.encode()
     text = b"%d %b" % (reply.status, REASONS.get(reply.status, b"Unknown"))
@@ -121,7 +122,7 @@ def body_of(reply: Reply) -> bytes:
 
 
 def _quoted(reply: Reply) -> bytes:
-    """Return the detail as the inside of a Structured Field string (RFC 8941 3.3.3)."""
+    """Escape the detail for use inside a Structured Field string (RFC 8941 3.3.3)."""
     plain = reply.detail.encode("ascii", "replace")
     safe = bytes(octet if 0x20 <= octet <= 0x7E else 0x3F for octet in plain)
     return safe.replace(b"\\", b"\\\\").replace(b'"', b'\\"')

@@ -1,15 +1,19 @@
 """
-Which upstream a request is for, by what its head says.
+Selects the route for a request from its listener, host, path, method and headers.
 
-The most specific route wins among those that match as a whole: exact host, longest wildcard,
-none; then exact path, longest prefix, longest regular expression, "/", none; then more conditions
-(a listener, methods, each header); then the name. "/" stands last of the prefixes, for it takes
-everything: before them it would leave regular expressions nothing. All of that is decided when
-the router is made: routes lie in the order in which they are asked, and the first that matches
-is the one. A path is looked up, not compared with every route; only regular expressions are
-tried in turn.
+The most specific matching route wins. Routes are ranked by these criteria, in order:
 
-Paths are matched in their normal form (`paths`), so that no spelling gets around a rule.
+1. Host: exact, longest wildcard, none.
+2. Path: exact, longest prefix, longest regular expression, "/", none.
+3. The number of other conditions (listener, methods, each header).
+4. Name.
+
+"/" ranks after regular expressions because it matches every path and would shadow them. Routes are
+sorted when the router is built, so the first match wins. Exact paths and prefixes are dictionary
+lookups; only regular expressions are tried one by one.
+
+Paths are matched in their normal form (see `paths`), so that an alternative spelling cannot bypass
+a rule.
 """
 
 from __future__ import annotations
@@ -38,8 +42,8 @@ TWO_ROUTES: Final = (
 )
 ENCODED_ROUTE: Final = "the path matches a different route if its punctuation is percent-decoded"
 _SPELT: Final = re.compile(r";|%2[5F]|%5C", re.IGNORECASE)
-PROOF_LENGTH = 16  # What has fewer characters could be guessed.
-HOST_LENGTH_MAX: Final = 255  # no longer name has an address (RFC 1035), so no wildcard is tried
+PROOF_LENGTH = 16  # A shorter header value is guessable, so it is not treated as a secret.
+HOST_LENGTH_MAX: Final = 255  # The DNS limit (RFC 1035). Longer hosts match no wildcard.
 
 
 class Kind(Enum):
@@ -54,9 +58,9 @@ class Kind(Enum):
 @dataclass(frozen=True, slots=True)
 class Match:
     """
-    Where a request goes. One for each route, made beforehand: a look-up makes nothing.
+    The result of routing. Each route has a prebuilt instance, so a lookup allocates nothing.
 
-    `upstream` is None where the route has a split: see `pick_share`.
+    `upstream` is None if the route has a traffic split; see `pick_share`.
     """
 
     kind: Kind
@@ -65,7 +69,9 @@ class Match:
     allow: tuple[str, ...] = ()
 
     def leads_as(self, other: Match) -> bool:
-        """Whether both are the same answer: a route is there once for each of its paths."""
+        """
+        Whether both matches are equivalent. Routes compare by name: each path has its own copy.
+        """
         one, two = (
             (each.kind, each.upstream, each.allow, each.route and each.route.name)
             for each in (self, other)
@@ -74,7 +80,9 @@ class Match:
 
     @property
     def is_spelt(self) -> bool:
-        """Whether the route's own path has what some read otherwise: then it is meant."""
+        """
+        Whether the route's own path has `;` or an ambiguous escape, which is then intentional.
+        """
         path = self.route.path if self.route is not None else None
         return path is not None and _SPELT.search(path) is not None
 
@@ -85,7 +93,7 @@ class Match:
         return with_decoded_punctuation(path) != path
 
     def asks_more_than(self, other: Match) -> bool:
-        """Whether a request would pass a plugin here, and not there, on its way to a backend."""
+        """Whether `other` would forward the request without a plugin that this route applies."""
         if self.route is None or other.kind is not Kind.FORWARD:
             return False
         passed = other.route.plugins if other.route is not None else ()
@@ -95,7 +103,7 @@ class Match:
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """Why a route takes a request, or the first of its conditions that stands against it."""
+    """Why a route matches a request, or the first of its conditions that fails."""
 
     route: str
     matches: bool
@@ -106,7 +114,7 @@ NOT_FOUND: Final = Match(Kind.NOT_FOUND)
 
 
 class Router:
-    """Finds the route of a request. Made once for each config; reads nothing else."""
+    """Finds the route for a request. A router is built once per config and has no other input."""
 
     __slots__ = ("_routes", "_tables")
 
@@ -125,11 +133,18 @@ class Router:
 
     def route(self, listener: str, host: str, path: str, method: str, headers: Headers) -> Match:
         """
-        Return what to do with a request.
+        Route a request, and reject it if a backend could read it as belonging to another route.
 
-        `host` is lower case and without port, `path` normal and without query, `headers` gives
-        the values of all fields of a lower-case name. ClientError where the path is two routes',
-        see `reading`, or where the method is, for a server that folds its case.
+        Args:
+            listener: The name of the listener.
+            host: The lower-case host, without a port.
+            path: The normalised path, without a query.
+            method: The method, as received.
+            headers: Returns all values of a header, given its lower-case name.
+
+        Raises:
+            ClientError: Another interpretation of the path (see `reading`), or the upper-case
+                method, would select a different route.
         """
         if has_other_readings(path):
             path = self.reading(listener, host, path, method, headers)
@@ -149,11 +164,14 @@ class Router:
 
     def reading(self, listener: str, host: str, path: str, method: str, headers: Headers) -> str:
         """
-        Return the path by which a request finds its route, of those that servers read in it.
+        Choose which interpretation of an ambiguous path to route by.
 
-        Parameters belong to who is named before them: `/shop;jsessionid=1` is the route's of
-        `/shop`. ClientError where somebody may read another route's path, or one that more is
-        asked of.
+        Path parameters belong to the preceding segment, so `/shop;jsessionid=1` is routed as
+        `/shop`.
+
+        Raises:
+            ClientError: A server could read the path as that of another route, or removing the
+                parameters would bypass a plugin.
         """
         match = self.find(listener, host, path, method, headers)
         if match.is_spelt:
@@ -185,19 +203,19 @@ class Router:
         return table.default
 
     def single(self, listener: str) -> Match | None:
-        """Return the one answer to all requests of a listener, None if there are several."""
+        """Return the match that applies to every request on a listener, or None if it varies."""
         table = self._tables.get(listener)
         return NOT_FOUND if table is None else table.single
 
     def looks_at_headers(self, listener: str) -> bool:
-        """Whether more than host, path and method may decide on a request."""
+        """Whether any route on the listener has a header condition."""
         table = self._tables.get(listener)
         return table is not None and table.has_headers
 
     def explain(
         self, listener: str, host: str, path: str, method: str, headers: Headers
     ) -> list[Reason]:
-        """Say of each route why it takes this request or does not, the likeliest first."""
+        """Explain why each route does or does not match a request, in order of precedence."""
         name = host.removesuffix(".")
         return [
             _reason(route, listener, name, path, method, headers)
@@ -207,25 +225,25 @@ class Router:
 
 def pick_share(route: Route, key: bytes) -> str:
     """
-    Return the upstream of a split that `key` belongs to, the same in every worker and instance.
+    Return the upstream of a traffic split for `key`, consistently across workers and instances.
 
-    As a share grows it keeps its keys: shares lie end to end in the file's order.
+    The shares are consecutive intervals in config order, so a growing share retains its keys.
     """
-    # The `hash` policy stirs the same checksum in another way: were the two alike, one
-    # percent of the clients would all meet on one backend.
+    # The `hash` policy mixes the same checksum differently. With the same mixing, all clients in a
+    # 1% share would go to one backend.
     place = ((crc32(key) ^ 0x5BD1E995) * 0xD6E8FEB86659FD93 >> 32 & 0xFFFFFFFF) / 2**32
     for upstream, share in route.split:
         place -= share
         if place < 0:
             return upstream
-    return route.split[-1][0]  # shares of 1 may sum to a hair under it
+    return route.split[-1][0]  # Rounding can make the shares sum to slightly less than 1.
 
 
 def conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
     """
-    Return pairs that nothing but their names could tell apart: each is an error.
+    Return the pairs of route names whose conditions are identical, which is a config error.
 
-    Of each route at most one pair, with the first like it: a thousand alike are not
+    Each route is paired only with its first duplicate, so 1,000 identical routes do not produce
     half a million errors.
     """
     found = []
@@ -240,7 +258,7 @@ def conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
         others = alike.setdefault(conditions, [])
         for other in others:
             if other.name == route.name:
-                continue  # One path, written twice in its list.
+                continue  # The route lists the same path twice.
             shared = set(route.listeners) & set(other.listeners)
             if shared or not route.listeners or not other.listeners:
                 found.append((other.name, route.name))
@@ -251,9 +269,10 @@ def conflicts(routes: Sequence[Route]) -> list[tuple[str, str]]:
 
 def normal_pattern(pattern: str | None) -> str | None:
     """
-    Return a route's path in its normal form; `/v1/` becomes `/v1`, for both mean the same.
+    Normalise a route's path pattern. The prefix `/v1/` becomes the equivalent `/v1`.
 
-    ClientError if the pattern is a path that no request can have.
+    Raises:
+        ClientError: No valid request can have this path.
     """
     if pattern is None or pattern[:1] == "~":
         return pattern
@@ -266,7 +285,7 @@ def normal_pattern(pattern: str | None) -> str | None:
 
 
 class _Rule:
-    """What is left to ask of a request whose host and path fit."""
+    """The method and header conditions of a route, checked after host and path have matched."""
 
     __slots__ = ("headers", "match", "methods", "open", "rank")
 
@@ -318,7 +337,7 @@ class _Paths:
                 prefixes.setdefault(path, []).append(rule)
         self._exact = {path: _ordered(rules) for path, rules in exact.items()}
         self._prefixes = {path: _ordered(rules) for path, rules in prefixes.items()}
-        # Not the path's own segments, of which a client may send thousands.
+        # Iterate over the configured prefix lengths, because a path may have thousands of segments.
         self._lengths = tuple(sorted({len(path) for path in prefixes}, reverse=True))
         patterns.sort(key=lambda pair: (-len(pair[0]), pair[1].rank))
         self._patterns = tuple((re.compile(pattern), rule) for pattern, rule in patterns)
@@ -331,7 +350,7 @@ class _Paths:
             if match is not None:
                 return match
         for length in self._lengths:
-            # The cut falls before a slash, or at the path's end.
+            # A prefix must end before a slash or at the end of the path.
             if path[length : length + 1] in "/":
                 rules = self._prefixes.get(path[:length])
                 if rules is not None:
@@ -354,7 +373,7 @@ class _Paths:
         yield from self._any
 
     def single(self) -> Match | None:
-        """Return the match of every path, None if there is no such."""
+        """Return the match that applies to every path, or None if there is none."""
         if self._exact or self._patterns or self._prefixes:
             return None
         return self._any[0].match if self._any[0].open else None
@@ -408,7 +427,7 @@ class _HostTable:
         return self._any.find(path, method, headers) if self._any is not None else None
 
     def allowed(self, host: str, path: str, headers: Headers) -> tuple[str, ...]:
-        """Return the methods of all routes that match but for their methods."""
+        """Return the methods of all routes whose other conditions match, for the Allow header."""
         name = host.removesuffix(".")
         places = [self._exact.get(name), *self._wildcards(name), self._any]
         methods: set[str] = set()
@@ -420,7 +439,7 @@ class _HostTable:
         return tuple(sorted(methods))
 
     def _wildcards(self, host: str) -> Iterator[_Paths]:
-        """Yield what may hold for a host, the longest first."""
+        """Yield the path tables of the wildcards that match `host`, longest first."""
         dot = host.find(".", 1) if len(host) <= HOST_LENGTH_MAX else -1
         while dot > 0:
             paths = self._suffixes.get(host[dot:])
@@ -456,7 +475,7 @@ def _conditions(route: Route) -> int:
 
 
 def _rank_of_route(route: Route) -> tuple[int, int, int, int, int, str]:
-    """Order routes as they would be asked, were each host of a route its most specific one."""
+    """Return a sort key for precedence, assuming that the route's most specific host matches."""
     longest = max((len(host) for host in route.hosts if host[:2] == "*."), default=0)
     exact = any(host[:2] != "*." for host in route.hosts)
     host_class = 0 if exact else 1 if route.hosts else 2
@@ -484,7 +503,7 @@ def _reason(
 def _against(
     route: Route, listener: str, host: str, path: str, method: str, headers: Headers
 ) -> str:
-    """Say which of a route's conditions does not hold; nothing if all do."""
+    """Describe the first condition of a route that fails, or return "" if all of them hold."""
     if not _serves(route, listener):
         return f"the route requires listener {' or '.join(route.listeners)}, not {listener}"
     if route.hosts and not any(host_fits(pattern, host) for pattern in route.hosts):
@@ -503,18 +522,18 @@ def _against(
 
 
 def told(value: str) -> str:
-    """Repeat what a route expects in a header, unless it is long enough to prove who asks."""
+    """Return a route's expected header value for display, masked if it could be a secret."""
     return value if len(value) < PROOF_LENGTH else "***"
 
 
 def host_in(value: bytes | None) -> str:
-    """Return whom a Host names, as routes know it: in lower case and without a port."""
+    """Return a Host value in the form used for routing: lower case and without the port."""
     host = (value or b"").decode("latin-1").lower()
     return host[: host.find("]") + 1] if host[:1] == "[" else host.partition(":")[0]
 
 
 def host_fits(pattern: str, host: str) -> bool:
-    """Whether a host is a name, or below `*.` and a name."""
+    """Whether a host matches an exact name or a `*.` wildcard."""
     host = host.removesuffix(".")
     if pattern[:2] == "*.":
         return len(pattern) <= len(host) <= HOST_LENGTH_MAX and host.endswith(pattern[1:])
@@ -522,7 +541,7 @@ def host_fits(pattern: str, host: str) -> bool:
 
 
 def path_fits(pattern: str | None, path: str) -> bool:
-    """Whether a path in its normal form is one that a route of this path would take."""
+    """Whether a normalised path matches a route's path pattern."""
     normal = normal_pattern(pattern)
     if normal is None:
         return True

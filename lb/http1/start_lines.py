@@ -1,8 +1,8 @@
 """
-Where a head begins: what its first line says, and whether octets can still become a head.
+Parses request lines and status lines, and checks incomplete heads.
 
-What never can is refused at once, by either side, with what to do instead: who waits for the
-rest of a TLS hello waits in vain.
+Data that can never become a valid head is rejected immediately, with a hint about the likely cause.
+For example, waiting for the end of the head after a TLS ClientHello would only time out.
 """
 
 from __future__ import annotations
@@ -12,31 +12,32 @@ from typing import Final
 
 from lb.errors import BackendError, ClientError
 
-HOST = re.compile(  # RFC 3986 3.2.2, and a zone
+HOST = re.compile(  # RFC 3986 3.2.2, plus an IPv6 zone
     rb"(?:\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9._~%-]+)?\]|[A-Za-z0-9._~!$&'()*+,;=%-]*)(?::[0-9]{0,5})?"
 )
 _ABSOLUTE = re.compile(rb"[Hh][Tt][Tt][Pp][Ss]?://([^/?#]+)([^#]*)")
-# No `#` in a target (RFC 9112 3.2): who cuts it there sees another path than who does not.
+# A target must not contain `#` (RFC 9112 3.2). Servers that truncate it there would see a different
+# path.
 _REQUEST_LINE = re.compile(
     rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([!\"$-~\x80-\xff]+) HTTP/([0-9]\.[0-9])\r\n"
 )
 _STATUS_LINE = re.compile(rb"HTTP/1\.([01]) ([1-9][0-9][0-9])(?: [\t -~\x80-\xff]*)?\r\n")
-# What a request line may have become when its end has not come yet.
+# Matches an incomplete request line that can still become valid.
 _REQUEST_LINE_BEGUN = re.compile(
     rb"(?:[!#$%&'*+.^_`|~0-9A-Za-z-]+(?: (?:[!\"$-~\x80-\xff]+(?: [HTP/0-9.]{0,8})?)?)?)?\r?"
 )
 _IN_METHOD = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]*")
 _IN_TARGET = re.compile(rb"[!\"$-~\x80-\xff]*")
-# What a refused one asked for, as far as it says: for the log, which begins with the method.
+# A lenient pattern that extracts the method and target of a rejected request for the log.
 _ASKED = re.compile(rb"([A-Z]+) (.+?)(?: HTTP/[0-9.]*)?")
-_SHOWN_MAX: Final = 256  # Octets of it in the log.
+_SHOWN_MAX: Final = 256  # Bytes of a rejected request line that are logged.
 _ENCODED: Final = [chr(byte) if byte < 0x80 else f"%{byte:02X}" for byte in range(256)]
 _STATUS_LINE_BEGINS: Final = b"HTTP/1."
 _HEAD_IN_LF: Final = re.compile(rb"[^\r\0]*?\n\n")
 
 
 def read_request_line(head: bytes) -> tuple[bytes, bytes, int, int]:
-    """Return method, target, minor version, and where the line's CRLF starts. ClientError."""
+    """Return the method, target, minor version and CRLF offset. May raise ClientError."""
     match = _REQUEST_LINE.match(head)
     if match is None:
         raise ClientError(400, _instead_of_request(head))
@@ -44,7 +45,7 @@ def read_request_line(head: bytes) -> tuple[bytes, bytes, int, int]:
     if version == b"1.1":
         return method, target, 1, match.end() - 2
     if version[:1] != b"1":
-        # HTTP/0.9 never had a version to write, so a written 0 is as odd as a 7.
+        # HTTP/0.9 requests have no version field, so an explicit 0.x is malformed.
         raise ClientError(
             505 if version >= b"2" else 400, "unsupported HTTP version: expected HTTP/1.x"
         )
@@ -52,7 +53,7 @@ def read_request_line(head: bytes) -> tuple[bytes, bytes, int, int]:
 
 
 def asked_for(octets: bytes) -> tuple[bytes, bytes]:
-    """Return method and target of what was refused; where it has none, its first line as target."""
+    """Return a rejected request's method and target for the log, or b"" and its first line."""
     line = octets[:_SHOWN_MAX].partition(b"\n")[0].rstrip(b"\r")
     match = _ASKED.fullmatch(line)
     return (match[1], match[2]) if match else (b"", line)
@@ -69,9 +70,9 @@ def split_absolute(target: bytes) -> tuple[bytes, bytes]:
 
 def without_zone(host: bytes) -> bytes:
     """
-    Return a Host that names no interface of its client's machine (RFC 6874 4).
+    Remove the IPv6 zone, which names an interface of the client, from a Host (RFC 6874 4).
 
-    aiohttp and Node send `[fe80::1%eth0]` where they were given such an address.
+    aiohttp and Node send `[fe80::1%eth0]` if they are given such an address.
     """
     zoned = host[:1] == b"[" and b"%" in host
     return host[: host.find(b"%")] + host[host.find(b"]") :] if zoned else host
@@ -79,9 +80,12 @@ def without_zone(host: bytes) -> bytes:
 
 def encoded(target: bytes) -> bytes:
     """
-    Return a target whose octets above 0x7f are percent-encoded, as RFC 3986 2.5 wants them.
+    Percent-encode the bytes above 0x7f in a target (RFC 3986 2.5).
 
-    Many clients send them as they were typed, curl for one. ClientError where they name a host.
+    Many clients, including curl, send them unencoded.
+
+    Raises:
+        ClientError: The authority of an absolute-form target contains such bytes.
     """
     if target[:1] != b"/":
         split_absolute(target)
@@ -89,7 +93,7 @@ def encoded(target: bytes) -> bytes:
 
 
 def read_status_line(head: bytes) -> tuple[int, int, int]:
-    """Return minor version, status, and where the line's CRLF starts. BackendError."""
+    """Return the minor version, status code and CRLF offset. May raise BackendError."""
     match = _STATUS_LINE.match(head)
     if match is None:
         raise BackendError("malformed status line")
@@ -98,13 +102,13 @@ def read_status_line(head: bytes) -> tuple[int, int, int]:
 
 def judge_request_begun(octets: bytes, seen: int) -> None:
     """
-    See whether a head can still become of these: ClientError if whatever follows is in vain.
+    Raise ClientError if an incomplete request head can no longer become a valid one.
 
-    `seen`: octets that have passed here before.
+    The first `seen` bytes have passed this check before.
     """
-    line_end = octets.find(b"\r")  # Which is found in no time, unlike two octets.
+    line_end = octets.find(b"\r")  # Searching for one byte is much faster than for two.
     if octets[line_end + 1 : line_end + 2] != b"\n" or line_end < 0:
-        # A long method or target may come in small pieces: what has passed is not scanned again.
+        # A long method or target may arrive in small pieces, so avoid rescanning checked bytes.
         space = octets.find(b" ", 0, seen)
         part = _IN_METHOD if space < 0 else _IN_TARGET
         within = octets.find(b" ", space + 1, seen) < 0 and part.fullmatch(octets, seen)
@@ -144,10 +148,11 @@ def judge_response_begun(octets: bytes, seen: int = 0) -> None:
 
 def in_crlf(octets: bytes) -> bytes:
     """
-    Return a response with CRLF in its head, if all lines there end in LF alone; else as it is.
+    Convert a response head to CRLF if all of its lines end in a bare LF.
 
-    So answer boards and scripts whose server is a few lines of text. An LF among lines that end in
-    CRLF is refused: somebody else may have put it into a field.
+    Minimal servers on embedded boards and in scripts send such heads. Any other input is returned
+    unchanged. A head with mixed line endings is rejected later, because the LF may have been
+    injected into a header value.
     """
     match = _HEAD_IN_LF.match(octets)
     return match[0].replace(b"\n", b"\r\n") + octets[match.end() :] if match else octets
@@ -156,7 +161,7 @@ def in_crlf(octets: bytes) -> bytes:
 def _instead_of_request(octets: bytes) -> str:
     if octets.startswith(b"\x16\x03"):
         return "this port does not use TLS: use http://"
-    if octets.startswith((b"PROXY ", b"\0\r\nQUIT\n")):  # Version 2 has empty lines before.
+    if octets.startswith((b"PROXY ", b"\0\r\nQUIT\n")):  # Version 2, after its leading empty lines.
         return "unexpected PROXY header: set proxy_protocol for this listener"
     return "malformed request line"
 

@@ -1,39 +1,40 @@
 """
-Where a WebSocket's frames end, and how to say goodbye between two of them (RFC 6455 5).
+Tracks WebSocket frame boundaries (RFC 6455 5).
 
-A tunnel passes octets, not frames. But whoever ends a tunnel from the middle tells its
-server, and a close frame is one only where a frame could begin: so the frames are counted along.
+A tunnel forwards bytes without parsing them. When the proxy closes a tunnel, however, it sends the
+server a Close frame, which is valid only at a frame boundary.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-# Close, code 1001, masked as a client must; a mask of zeros is one.
+# A Close frame with code 1001 (going away). Client frames must be masked; the key is all zeros.
 GOING_AWAY: Final = b"\x88\x82\0\0\0\0\x03\xe9"
 HEAD_BYTES_MAX: Final = 14
-# Steps of following one read, two for each frame: 10 ms. Past it nobody follows any more, and the
-# server gets no goodbye: frames without a payload are two octets each, and may go on for ever.
+# Limits the work per read to about 10 ms, at two steps per frame. Empty frames have only two bytes,
+# so one read can hold very many. Beyond the limit, tracking stops and the server gets no Close
+# frame.
 STEPS_MAX: Final = 16_384
-_LOST: Final = 2**62  # octets left, of who is not followed
+_LOST: Final = 2**62  # A remaining length that never runs out: tracking has stopped.
 
 
 class Frames:
-    """Follows the frames of one direction."""
+    """Tracks frame boundaries in one direction of a tunnel."""
 
     __slots__ = ("_head", "_left")
 
     def __init__(self) -> None:
-        self._head = b""  # of a frame, as far as it has come
-        self._left = 0  # octets left of the present frame
+        self._head = b""  # an incomplete frame header
+        self._left = 0  # payload bytes remaining in the current frame
 
     @property
     def between(self) -> bool:
-        """Whether the next octet begins a frame."""
+        """Whether the stream is at a frame boundary."""
         return not self._left and not self._head
 
     def take(self, data: bytes) -> None:
-        """Follow `data`, whatever it is: octets that are no frames do no harm."""
+        """Advance over `data`. Bytes that are not valid frames cause no error."""
         at = 0
         size = len(data)
         for _ in range(STEPS_MAX):
@@ -57,7 +58,7 @@ class Frames:
 
 
 def _head_length(head: bytes) -> int:
-    """Return how many octets a frame's head has, 0 while that is not known."""
+    """Return the length of a frame header in bytes, or 0 if it is not yet known."""
     if len(head) < 2:
         return 0
     short = head[1] & 0x7F

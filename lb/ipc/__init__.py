@@ -1,1 +1,1 @@
-"""What the processes of an instance say to each other."""
+"""Communication between the processes of one instance."""

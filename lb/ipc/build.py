@@ -1,7 +1,8 @@
-"""Which program this process runs: a digest of the package's own text, taken once at start.
+"""
+The build ID: a digest of the package's source, computed once at startup.
 
-A package replaced on disk makes the next child that starts another program than the
-processes that run. They say `BUILD` to each other before anything else.
+If the package is replaced on disk, the next child process runs different code than the existing
+processes. To detect this, processes exchange `BUILD` before any other message.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from lb import __version__
 
 def build_of(folder: Path) -> str:
     """
-    Digest every Python file below `folder`, names included.
+    Return a digest of the names and contents of all Python files under `folder`.
 
-    Each start does, and each reload: by strings, as hundreds of `Path` take longer than the rest.
+    This runs at every start and reload. It uses strings, because creating hundreds of `Path`
+    objects would take most of the time.
     """
     top = str(folder)
     found = [
@@ -36,7 +38,7 @@ def build_of(folder: Path) -> str:
 
 
 def build_on_disk() -> str:
-    """Digest the package as it lies on disk now, which may be another than runs."""
+    """Return the build ID of the package on disk, which may differ from the running code."""
     return build_of(Path(__file__).parents[1])
 
 
@@ -44,6 +46,6 @@ BUILD = build_on_disk()
 
 
 def is_compiled() -> bool:
-    """Whether the data path of this installation is compiled, or runs as it was written."""
+    """Whether this installation's data path is compiled with mypyc."""
     spec = find_spec("lb.http1.head")
     return spec is not None and spec.origin is not None and not spec.origin.endswith(".py")

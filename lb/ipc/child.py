@@ -1,7 +1,8 @@
-"""What every child of the supervisor does first, last and each second.
+"""
+Startup, heartbeat and exit code that all child processes of the supervisor share.
 
-Children share the terminal's process group and hear its signals, which are not for them:
-they obey their channel and that channel's end.
+Children are in the terminal's process group, so they receive its signals, but they ignore them. A
+child is controlled only by the messages on its channel and by the closing of that channel.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ FOR_THE_SUPERVISOR = (
 )
 DESCRIPTORS_MAX = 1_048_576
 STDOUT, STDERR = 1, 2
-EXIT_DISK_FAILED = 74  # A controller's, whose log could not be made sure. EX_IOERR of sysexits.h
+EXIT_DISK_FAILED = 74  # The controller could not make its log durable. EX_IOERR in sysexits.h.
 
 
 class SupervisorLink:
     """
-    A child's end of its channel: says hello, beats each second, hands on what it is told.
+    A child's end of the supervisor channel. It sends `hello`, and then a heartbeat every second.
 
-    `take_asked` says whether anybody asked for readiness since it was last called. `on_beat`
-    hears at each beat by how many seconds it was late.
+    `take_asked` returns whether a readiness probe has arrived since its previous call. `on_beat` is
+    called at each heartbeat with its delay in seconds.
     """
 
     def __init__(
@@ -68,7 +69,7 @@ class SupervisorLink:
         self._channel.close()
 
     def beat_now(self) -> None:
-        """Pass on whether anybody asked for readiness, as a stop wants to know."""
+        """Send a heartbeat now. It reports readiness probes, which matter during shutdown."""
         self._channel.send("beat", asked=self._take_asked())
 
     def _beat(self) -> None:
@@ -79,7 +80,7 @@ class SupervisorLink:
 
 
 def refuse_optimised() -> None:
-    """Refuse `python -O`: the asserts are part of the program."""
+    """Raise UsageError under `python -O`, because Accord relies on its assertions."""
     if not __debug__:
         raise UsageError(
             "python -O disables assertions, which Accord requires",
@@ -88,8 +89,8 @@ def refuse_optimised() -> None:
 
 
 def take_descriptors() -> None:
-    """Raise the limit of open files as far as we may: each client costs one or two."""
-    with suppress(OSError):  # A filter of system calls may refuse it: then what there is will do.
+    """Raise the soft limit on file descriptors. Each client needs one or two."""
+    with suppress(OSError):  # A seccomp filter may deny this. The current limit then stays.
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         wanted = DESCRIPTORS_MAX if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_MAX)
         if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -97,26 +98,26 @@ def take_descriptors() -> None:
 
 
 def open_standard_ones() -> None:
-    """Open what was closed of stdin, stdout and stderr: libuv ends a process that reuses them."""
+    """Open /dev/null for any closed standard stream. libuv aborts if descriptors 0-2 are reused."""
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
-    # Python has None for them.
+    # Python sets these to None if they were closed at startup.
     sys.stdout = sys.stdout or open(STDOUT, "w", closefd=False)  # noqa: SIM115
     sys.stderr = sys.stderr or open(STDERR, "w", closefd=False)  # noqa: SIM115
 
 
 def parse_words(**wanted: type) -> SimpleNamespace:
-    """Read our command line, which only the supervisor writes."""
+    """Parse the `--name value` pairs that the supervisor passed, converting each to its type."""
     said = dict(zip(sys.argv[1::2], sys.argv[2::2], strict=True))
     return SimpleNamespace(**{name: kind(said[f"--{name}"]) for name, kind in wanted.items()})
 
 
 def main(work: Callable[[], Coroutine[Any, Any, int]]) -> int:
-    """Run a child's `work` and return its exit status; what went wrong is one line on stderr."""
+    """Run a child's `work` and return its exit status. An OperatorError is printed to stderr."""
     for number in FOR_THE_SUPERVISOR:
         signal.signal(number, signal.SIG_IGN)
-    # The supervisor held these back until now, or one could have ended us.
+    # The supervisor blocked these signals so that they could not kill the child before this point.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_SUPERVISOR)
     try:
         refuse_optimised()
@@ -127,7 +128,7 @@ def main(work: Callable[[], Coroutine[Any, Any, int]]) -> int:
 
 
 def tell(error: OperatorError) -> int:
-    """Write what is wrong and its cure on stderr; return the exit status that goes with it."""
+    """Print an error and its hint to stderr, and return its exit status."""
     sys.stderr.write(f"{told(error)}\n")
     sys.stderr.flush()
     return error.exit_status

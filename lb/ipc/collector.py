@@ -1,8 +1,9 @@
 """
-When Python looks for garbage in cycles, which holds up every thread for as long as it looks.
+Controls Python's cyclic garbage collector, which pauses all threads while it runs.
 
-Work that makes hundreds of thousands of objects and lets go of them sets it off again and again,
-for nothing: they are in no cycles. With thousands of upstreams each look takes 20 to 100 ms.
+Work that allocates and frees hundreds of thousands of objects triggers the collector repeatedly and
+needlessly, because those objects are not in cycles. With thousands of upstreams, each collection
+takes 20 to 100 ms.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-YOUNG_OBJECTS: Final = 5_000  # Looked through at once, in half a millisecond.
+YOUNG_OBJECTS: Final = 5_000  # Objects per young collection, which takes about 0.5 ms.
 NEVER: Final = 1 << 30
-LOOKS_MAX: Final = 1_000  # At what is new, before what was left by them is looked through too.
+LOOKS_MAX: Final = 1_000  # Young collections before their survivors are collected too.
 
 _lock = threading.Lock()
 _pauses: set[object] = set()
-_usual: list[tuple[int, int, int]] = []  # One for each block that is in `young_only`.
+_usual: list[tuple[int, int, int]] = []  # Saved thresholds, one per active `young_only` block.
 
 
 @contextmanager
 def no_collections() -> Iterator[None]:
-    """Have no garbage looked for during the block, nor while another thread is in one."""
+    """Disable the collector until this block and all such blocks in other threads have ended."""
     pause = object()
     with _lock:
         _pauses.add(pause)
@@ -41,11 +42,11 @@ def no_collections() -> Iterator[None]:
 @contextmanager
 def young_only() -> Iterator[None]:
     """
-    Have only what is new looked through during the block, a little at a time.
+    Collect only the youngest generation during the block, in small batches.
 
-    What is left at its end is no longer new, and of that all that can't be in a cycle is forgotten.
+    Survivors move to an older generation, and those that cannot be part of a cycle are untracked.
     """
-    # Where one block begins before the last has ended, again and again, nobody else would.
+    # If blocks keep overlapping, nothing else would ever collect generation 1.
     if _usual and gc.get_count()[1] > LOOKS_MAX:
         gc.collect(1)
     with _lock:

@@ -1,17 +1,21 @@
 """
-An edition: everything a worker needs in order to serve, numbered, immutable, swapped whole.
+Worker config snapshots ("editions"): everything that a worker needs in order to serve.
 
-It travels in parts, so that only what changed is sent and none takes long to decode:
-`config` (a `model.WorkerConfig`), `upstream/<name>/<k>` (at most 500 backends each), `verdicts`,
-`ejections`, `blocks` and `purges` while there are any, and what is named by its digest:
-certificates, plugins' code.
-Parts named `control/...` ride along to the next controller and are never sent to workers.
-The controller composes (`Composer`), the supervisor keeps it (`pack`), workers read it
-(`Assembly`). Only the registry decides which backends there are; the file is asked for an
-upstream that the registry does not know yet.
+An edition is numbered and immutable, and a worker switches to it atomically. It is split into
+parts, so that only changes are sent and each part is quick to decode:
 
-Not here: compression (an edition never leaves the machine) and checksums (nor does it touch a
-disk).
+- `config`: a `model.WorkerConfig`.
+- `upstream/<name>/<k>`: up to 500 backends each.
+- `verdicts`: the results of active health checks.
+- `ejections`, `blocks` and `purges`: present only while they are not empty.
+- `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
+- `control/...`: state for the next controller, which is never sent to workers.
+
+The controller builds editions (`Composer`), the supervisor stores them (`pack`), and workers read
+them (`Assembly`). The registry determines the backends. The config file is used only for an
+upstream that is not in the registry yet.
+
+Editions have no compression or checksums, because they never leave the machine or reach a disk.
 """
 
 from __future__ import annotations
@@ -46,9 +50,9 @@ if TYPE_CHECKING:
     from lb.registry import Block, Purge, Registry
 
 FORMAT = 1
-READABLE = frozenset({FORMAT})  # And the one before, once there is one.
+READABLE = frozenset({FORMAT})  # When FORMAT is increased, add the previous format.
 MAGIC = b"ACCE"
-PREFACE = struct.Struct(">4sHI")  # Magic, format, bytes of the table that follows.
+PREFACE = struct.Struct(">4sHI")  # Magic, format, and length of the table that follows.
 
 CONFIG = "config"
 VERDICTS = "verdicts"
@@ -58,32 +62,32 @@ BLOCKS = "blocks"
 PURGES = "purges"
 UPSTREAM = "upstream/"
 CONTROL = "control/"
-TLS = "tls/"  # By digest: what somebody shows, or accepts.
-PLUGIN = "plugin/"  # By digest: the source of one.
+TLS = "tls/"  # Certificate-key pairs and CA bundles, by digest.
+PLUGIN = "plugin/"  # Plugin source, by digest.
 
 PART_BACKENDS_MAX = 500
-SCALE_MAX = 5_040  # Of weights; what 1 to 10 addresses divide evenly, and 12, 14, 15, 16 too.
+SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
 
-Verdicts = Mapping[str, Mapping[str, Health]]  # Upstream, `Endpoint.id`.
+Verdicts = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
 
 _STATES = {state.value: state for state in State}
 _HEALTHS = {health.value: health for health in Health}
 
 
 class FormatError(OurError):
-    """A packed edition that this program cannot read: of another format, or cut short."""
+    """A packed edition has an unsupported format, or is truncated or corrupt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Edition:
-    """`revision` is the registry's; bodies of parts that did not change are the same objects."""
+    """One snapshot, made at registry `revision`. Unchanged parts are shared between editions."""
 
     number: int
     revision: int
     parts: dict[str, bytes]
 
     def for_workers(self) -> dict[str, bytes]:
-        """The parts that workers get."""
+        """Return the parts that are sent to workers."""
         return {name: body for name, body in self.parts.items() if not name.startswith(CONTROL)}
 
 
@@ -98,7 +102,7 @@ class UpstreamPart:
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """What an edition is made from. None of it is changed afterwards, only replaced."""
+    """The inputs of an edition. Their values are replaced, but never mutated."""
 
     config: schema.Config
     registry: Registry
@@ -108,22 +112,22 @@ class Sources:
     certificates: Certificates = NO_CERTIFICATES
     ejections: Ejected = field(default_factory=dict)
     forced: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    instances: int = 1  # Of the group, that live.
+    instances: int = 1  # Live instances in the cluster.
     isolated: bool = False  # See `lb.control.isolation`.
-    admins: Container[str] = ()  # Endpoints that only a file may name.
+    admins: Container[str] = ()  # Admin API endpoints, which only a config file may use.
 
 
-# The controller's end: composing
+# Building editions, in the controller
 
 
 @dataclass(slots=True)
 class _Composed:
-    """The parts of one upstream, and what they were made from."""
+    """The encoded parts of one upstream, and the inputs that produced them."""
 
-    source: object  # The registry's entry, or the file's list; kept alive so that `is` is safe.
-    forced: Mapping[str, str] | None  # By key: up or down, whatever its state.
-    names: tuple[str, ...]  # The addresses that were resolved,
-    answers: tuple[object, ...]  # and what they gave.
+    source: object  # The registry entry or the file's list, retained so that `is` is safe.
+    forced: Mapping[str, str] | None  # "up" or "down" by backend key; overrides the state.
+    names: tuple[str, ...]  # The addresses that need resolving.
+    answers: tuple[object, ...]  # Their resolved addresses and weights.
     rows: Sequence[BackendRow]
     bodies: dict[str, bytes]
     admins: Container[str]
@@ -131,10 +135,10 @@ class _Composed:
 
 class Composer:
     """
-    Makes editions, and remembers the parts of the last one.
+    Builds editions, and caches the parts of the previous one.
 
-    A part is made anew only when what it is made from was replaced: one verdict among a
-    thousand backends costs the encoding of `verdicts` and nothing else.
+    A part is re-encoded only if one of its inputs was replaced. For example, a health change of one
+    backend among a thousand re-encodes only `verdicts`.
     """
 
     def __init__(self, node: str, via: str) -> None:
@@ -151,13 +155,13 @@ class Composer:
     def compose(
         self, sources: Sources, number: int, extra: Mapping[str, bytes] | None = None
     ) -> Edition:
-        """Make the edition `number`; `extra` are the `control/` parts."""
+        """Build the edition `number`. `extra` holds the `control/` parts."""
         parts = {CONFIG: self._config_part(sources)}
         upstreams = {}
         for name, upstream in sources.config.upstream.items():
             upstreams[name] = self._upstream_parts(name, upstream, sources)
             parts.update(upstreams[name].bodies)
-        self._upstreams = upstreams  # Those that are gone are forgotten.
+        self._upstreams = upstreams  # Drops removed upstreams from the cache.
         parts[VERDICTS] = self._verdicts_part(sources.verdicts)
         if sources.ejections:
             parts[EJECTIONS] = self._ejections_part(sources.ejections)
@@ -181,7 +185,7 @@ class Composer:
 
     def _config_part(self, sources: Sources) -> bytes:
         config, registry = sources.config, sources.registry
-        # Only plugins ask how many we are; else nothing changes when somebody comes or goes.
+        # Only plugins use the instance count. Without them, membership changes need no new part.
         count = sources.instances if config.plugins.code else 1
         terms = sources.certificates, count, registry.splits, sources.isolated
         last, body = self._config
@@ -238,7 +242,7 @@ class Composer:
             rows = [_forced(row, forced.get(row.key)) for row in rows]
         names = tuple({row.address: None for row in rows if is_name(row.address)})
         answers = _answers(names, sources)
-        # One backend among thousands changed: only its part is encoded anew.
+        # If one backend among thousands changed, re-encode only its part.
         known = last is not None and (last.names, last.answers) == (names, answers)
         alike = last if known and last and last.admins is sources.admins else None
         addresses = [dialled(row, sources.resolved, sources.admins) for row in rows]
@@ -265,9 +269,9 @@ def _encode_upstream(
     last: _Composed | None,
 ) -> dict[str, bytes]:
     """
-    Lay out an upstream's parts: at least one, since an empty upstream exists as well.
+    Encode an upstream's parts. Even an empty upstream has one part.
 
-    Those of `last` are taken as they are, the same objects, where their rows are the same.
+    A part whose rows are unchanged is reused from `last`, as the same object.
     """
     uneven = any(weights.get(row.address) for row in rows) if weights else False
     scale = SCALE_MAX if uneven else share_scale({len(each) for each in addresses})
@@ -280,7 +284,7 @@ def _encode_upstream(
             continue
         endpoints: list[tuple[object, ...]] = []
         for row, each in zip(rows[start:end], addresses[start:end], strict=True):
-            if each == (row.address,) and scale == 1:  # Most are given by their one address.
+            if each == (row.address,) and scale == 1:  # The common case: a literal address.
                 endpoints.append((row.key, row.address, row.weight, row.state, row.backup))
                 continue
             host = (found_by(row.address),) if is_name(row.address) else ()
@@ -289,30 +293,30 @@ def _encode_upstream(
             for address in each or ("",):
                 weight = share_weight(row.weight, total / said.get(address, 1.0), scale)
                 endpoints.append((row.key, address, weight, row.state, row.backup, *host))
-        # `revision` is for programs before ours, which may follow us: an upgrade can be taken back.
+        # Older versions need `revision`, and they read this part after a downgrade.
         plain = {"upstream": name, "index": index, "revision": 0, "endpoints": endpoints}
         parts[part] = orjson.dumps(plain)
     return parts
 
 
 def share_scale(counts: Collection[int]) -> int:
-    """What to multiply all weights of an upstream by, so that each can be shared evenly."""
+    """Return the weight multiplier that lets each backend's weight divide among its endpoints."""
     scale = math.lcm(*(count for count in counts if count))
     return min(scale, SCALE_MAX)
 
 
 def share_weight(weight: int, count: float, scale: int) -> int:
-    """One of `count` endpoints' share of its backend's; to 0.1 % where the scale was cut."""
+    """Return one of `count` endpoints' scaled weight. It is within 0.1% if the scale was capped."""
     if weight == 0 or count == 0:
         return 0
     return max(1, round(weight * scale / count))
 
 
-# Keeping and passing on
+# Serialising editions
 
 
 def pack(edition: Edition) -> bytes:
-    """The whole edition as bytes: a format number, a table of the parts, the parts."""
+    """Serialise an edition as a preface, a table of its parts, and the parts."""
     table = orjson.dumps(
         {
             "number": edition.number,
@@ -326,7 +330,7 @@ def pack(edition: Edition) -> bytes:
 
 
 def unpack(data: bytes) -> Edition:
-    """Read what `pack` wrote; FormatError if it is of a format that we do not know."""
+    """Deserialise the output of `pack`. Raise FormatError if it cannot be read."""
     if len(data) < PREFACE.size:
         raise FormatError(f"the config snapshot is truncated ({len(data)} bytes)")
     magic, number, table_bytes = PREFACE.unpack_from(data)
@@ -351,11 +355,11 @@ def unpack(data: bytes) -> Edition:
 
 
 def digest(body: bytes) -> str:
-    """What stands for a part where only its sameness matters."""
+    """Return a digest for comparing parts."""
     return blake2b(body, digest_size=12).hexdigest()
 
 
-# The worker's end: reading
+# Reading editions, in the worker
 
 
 def decode_config(body: bytes) -> WorkerConfig:
@@ -366,9 +370,9 @@ def decode_config(body: bytes) -> WorkerConfig:
 
 @cache
 def _reader(kind: Any) -> Callable[[Any], Any]:
-    """Return what turns JSON back into a value of a type that `lb.model` uses."""
+    """Return a function that converts parsed JSON to `kind`, a type used in `lb.model`."""
     kinds = get_args(kind)
-    if isinstance(kind, UnionType):  # With None.
+    if isinstance(kind, UnionType):  # Always `X | None`.
         read = _reader(kinds[0])
         return _as_it_is if read is _as_it_is else lambda plain: plain and read(plain)
     if get_origin(kind) is tuple:
@@ -380,10 +384,10 @@ def _reader(kind: Any) -> Callable[[Any], Any]:
     some = [(name, read) for name, read in readers.items() if read is not _as_it_is]
 
     def make(plain: dict[str, Any]) -> Any:
-        for name in plain.keys() - readers.keys():  # Another program wrote it, which has more,
+        for name in plain.keys() - readers.keys():  # Another version may write extra fields.
             del plain[name]
         for name, read in some:
-            if name in plain:  # or less.
+            if name in plain:  # It may also omit some.
                 plain[name] = read(plain[name])
         return kind(**plain)
 
@@ -421,7 +425,7 @@ def _encode_verdicts(verdicts: Verdicts) -> bytes:
 
 
 def decode_verdicts(body: bytes) -> dict[str, dict[str, Health]]:
-    """Read the `verdicts` part: of every checked endpoint, by upstream and id."""
+    """Decode the `verdicts` part: each checked endpoint's health, by upstream and endpoint ID."""
     plain: dict[str, dict[str, str]] = orjson.loads(body)
     return {
         upstream: {address: _HEALTHS[value] for address, value in verdicts.items()}
@@ -432,7 +436,7 @@ def decode_verdicts(body: bytes) -> dict[str, dict[str, Health]]:
 
 
 def decode_ejections(body: bytes) -> dict[str, dict[str, Ejection]]:
-    """Read the `ejections` part: of the endpoints that are out, by upstream and id."""
+    """Decode the `ejections` part: the ejected endpoints, by upstream and endpoint ID."""
     plain = orjson.loads(body)
     return {upstream: ejections_from_plain(each) for upstream, each in plain.items()}
 
@@ -441,7 +445,7 @@ _DECODERS: dict[str, Callable[[bytes], Any]] = {
     CONFIG: decode_config,
     VERDICTS: decode_verdicts,
     EJECTIONS: decode_ejections,
-    BLOCKS: orjson.loads,  # Until when, by client.
+    BLOCKS: orjson.loads,  # Expiry time by client.
     PURGES: orjson.loads,  # See `proxy.purges`.
 }
 
@@ -449,9 +453,9 @@ _DECODERS: dict[str, Callable[[bytes], Any]] = {
 @dataclass(frozen=True, slots=True)
 class EditionChange:
     """
-    What a commit brought: None where nothing changed since the one before.
+    The changes that a commit made. A field is None if it is unchanged.
 
-    `upstreams` always names all of them; the tuple of one that did not change is the same
+    If `upstreams` is set, it contains all upstreams. An unchanged upstream has the same tuple
     object as before.
     """
 
@@ -461,28 +465,28 @@ class EditionChange:
     verdicts: dict[str, dict[str, Health]] | None
     material: dict[str, bytes] | None = field(default=None, repr=False)
     ejections: dict[str, dict[str, Ejection]] | None = None
-    sources: dict[str, bytes] | None = field(default=None, repr=False)  # With the plans.
+    sources: dict[str, bytes] | None = field(default=None, repr=False)  # Set together with `plans`.
     blocks: dict[str, float] | None = None
     purges: list[list[object]] | None = None
 
 
 class Assembly:
     """
-    Parts as they come in, and the whole that a commit makes of them.
+    Collects parts as they arrive, and combines them into an edition at each commit.
 
-    Each `put` decodes one part; give the loop a turn between two. What is held is bounded by
-    the sender, which has few editions on their way.
+    Each `put` decodes one part, so yield to the event loop between calls. Memory use is limited by
+    the sender, which has only a few editions in flight.
     """
 
     def __init__(self) -> None:
-        self.number = 0  # Of the edition last committed.
-        self.digests: dict[str, str] = {}  # Of the parts held, as said in a worker's hello.
+        self.number = 0  # The last committed edition.
+        self.digests: dict[str, str] = {}  # By part name; sent in the worker's hello.
         self._parts: dict[str, Any] = {}
         self._changed: set[str] = set()
         self._upstreams: dict[str, tuple[Endpoint, ...]] = {}
 
     def put(self, name: str, body: bytes) -> None:
-        """Take in one part of the next edition."""
+        """Decode and store one part of the next edition."""
         if name.startswith(CONTROL):
             return
         if name.startswith((TLS, PLUGIN)):
@@ -492,18 +496,18 @@ class Assembly:
         elif name in _DECODERS:
             self._parts[name] = _DECODERS[name](body)
         else:
-            return  # Another program wrote it, which has more.
+            return  # An unknown part, written by another version.
         self.digests[name] = digest(body)
         self._changed.add(name)
 
     def drop(self, name: str) -> None:
-        """The next edition has no such part."""
+        """Remove a part from the next edition."""
         if self._parts.pop(name, None) is not None:
             del self.digests[name]
             self._changed.add(name)
 
     def commit(self, number: int) -> EditionChange:
-        """Make an edition of the parts as they are now."""
+        """Commit the current parts as edition `number`. Raise OurError if they are incomplete."""
         changed, self._changed = self._changed, set()
         if CONFIG not in self._parts or VERDICTS not in self._parts:
             raise OurError(f"config snapshot {number} was committed before it was complete")
@@ -521,7 +525,7 @@ class Assembly:
         )
 
     def load(self, edition: Edition) -> EditionChange:
-        """Take in a whole edition at once, as a worker does when it starts; only what differs."""
+        """Load and commit a whole edition, as at worker startup. Only changed parts are decoded."""
         for name in self._parts.keys() - edition.parts.keys():
             self.drop(name)
         for name, body in edition.parts.items():

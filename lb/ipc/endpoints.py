@@ -1,8 +1,8 @@
 """
-The backends of an upstream, and the endpoints that each stands for.
+Lists an upstream's backends, and expands each backend into its endpoints.
 
-A name stands for the addresses to which it resolves. Which of them are dialled depends on who has
-named the backend: see `reach`.
+A backend with a name has one endpoint per resolved address. Whether Accord may connect to an
+endpoint depends on who registered the backend; see `reach`.
 """
 
 from __future__ import annotations
@@ -20,48 +20,48 @@ if TYPE_CHECKING:
     from lb.registry import BackendEntry, UpstreamEntry
     from lb.registry.values import Said
 
-SRV: Final = "srv://"  # What the address of a service begins with, whose endpoints DNS names,
-KUBERNETES: Final = "kubernetes://"  # and one whose endpoints a cluster's API names.
+SRV: Final = "srv://"  # The prefix of a service that is discovered through DNS SRV records.
+KUBERNETES: Final = "kubernetes://"  # The prefix of a Kubernetes service.
 ADDRESSES_REMEMBERED = 32_768
 
-Resolved = Mapping[str, tuple[str, ...]]  # A backend's address by name, its endpoints' addresses.
-Weights = Mapping[str, Mapping[str, float]]  # The same, and theirs beside each other, if any.
+Resolved = Mapping[str, tuple[str, ...]]  # Endpoint addresses, by backend address.
+Weights = Mapping[str, Mapping[str, float]]  # Relative endpoint weights, by backend address.
 
-_SERVICE = re.compile(r"(?<![^.])(?:_[^.]*\.)+")  # The labels of a service, before who offers it.
+_SERVICE = re.compile(r"(?<![^.])(?:_[^.]*\.)+")  # The `_service._proto.` labels of an SRV name.
 
 
 class BackendRow(NamedTuple):
-    """One backend as an upstream has it now, from wherever that is decided."""
+    """The current settings of one backend, from the registry or the config file."""
 
     key: str
     address: str
     weight: int
     state: str
     backup: bool
-    by_file: bool = True  # A file names this address.
-    networks: tuple[str, ...] | None = None  # Where its endpoints may be; None: anywhere.
+    by_file: bool = True  # A config file specifies this address.
+    networks: tuple[str, ...] | None = None  # Allowed networks of endpoints; None allows all.
 
 
 @lru_cache(maxsize=ADDRESSES_REMEMBERED)
 def is_name(address: str) -> bool:
-    """Whether a backend's address must be resolved before anyone can connect to it."""
+    """Whether a backend's address must be resolved before connecting."""
     if address.startswith((SRV, KUBERNETES)):
         return True
     address = address.removeprefix(HTTPS)
     if address.startswith(("unix:", "[")):
         return False
     host = address.rpartition(":")[0]
-    # No top-level domain is all digits, so this tells names from dotted addresses.
+    # No top-level domain is all digits, which distinguishes names from IPv4 addresses.
     return not host.rpartition(".")[2].isdigit()
 
 
 def endpoints_of(address: str, resolved: Resolved) -> tuple[str, ...]:
-    """The addresses that a backend stands for; none while its name is not resolved yet."""
+    """Return a backend's endpoint addresses. An unresolved name has none."""
     return resolved.get(address, ()) if is_name(address) else (address,)
 
 
 def dialled(row: BackendRow, resolved: Resolved, admins: Container[str]) -> tuple[str, ...]:
-    """Return those of a backend's endpoints that whoever named it may have us connect to."""
+    """Return the endpoints of a backend that Accord is allowed to connect to."""
     found = endpoints_of(row.address, resolved)
     if row.by_file:
         return found
@@ -73,7 +73,7 @@ def dialled(row: BackendRow, resolved: Resolved, admins: Container[str]) -> tupl
 
 
 class Barred(NamedTuple):
-    """Why nobody connects to some of a backend's endpoints, and whether that is so for all."""
+    """Why some of a backend's endpoints are not used, and whether that applies to all of them."""
 
     why: str
     all: bool
@@ -85,7 +85,7 @@ NONE_BARRED: Final = Barred("", all=False)
 def barred(
     entry: UpstreamEntry | None, backend: BackendEntry, resolved: Resolved, admins: Container[str]
 ) -> Barred:
-    """Say which endpoints the API has named and may not lead to."""
+    """Explain why endpoints of a backend that was registered through the API are not allowed."""
     said = entry.view.said.get(backend.key) if entry is not None and entry.view else None
     row = row_of(backend.key, backend, said)
     found = endpoints_of(row.address, resolved)
@@ -101,26 +101,26 @@ def barred(
 
 @lru_cache(maxsize=ADDRESSES_REMEMBERED)
 def found_by(address: str) -> str:
-    """The name that leads to a backend's endpoints; nothing where it is given by its address."""
+    """Return the host name of a backend's endpoints, or "" for a literal address."""
     if not is_name(address):
         return ""
-    if address.startswith(SRV):  # `_http._tcp.app.example` is what app.example offers.
+    if address.startswith(SRV):  # `_http._tcp.app.example` gives app.example.
         return _SERVICE.sub("", address.removeprefix(SRV), count=1)
-    if address.startswith(KUBERNETES):  # `shop/web:http` is web.shop.svc in there.
+    if address.startswith(KUBERNETES):  # `shop/web:http` gives web.shop.svc.
         namespace, _, name = address.removeprefix(KUBERNETES).partition(":")[0].partition("/")
         return f"{name}.{namespace}.svc"
-    # Certificates and servers know a name without the dot that tells DNS that it is whole.
+    # Certificates and virtual hosts use names without the trailing dot.
     return address.removeprefix(HTTPS).rpartition(":")[0].rstrip(".")
 
 
 def endpoint_ids_of(address: str, resolved: Resolved) -> list[str]:
-    """What verdicts and ejections know a backend's endpoints by."""
+    """Return the IDs of a backend's endpoints, which key health statuses and ejections."""
     host = found_by(address)
     return [endpoint_id(each, host) for each in endpoints_of(address, resolved)]
 
 
 def row_of(key: str, backend: BackendEntry, said: Said | None) -> BackendRow:
-    """Return a backend of the registry; `said` is what files say of it."""
+    """Build the row of a registry backend. `said` is its last-applied config, if any."""
     by_file = said is not None and said.address == backend.address
     terms = by_file, backend.networks
     return BackendRow(key, backend.address, backend.weight, backend.state, backend.backup, *terms)
@@ -129,7 +129,7 @@ def row_of(key: str, backend: BackendEntry, said: Said | None) -> BackendRow:
 def backends_of(
     name: str, upstream: schema.Upstream, entry: UpstreamEntry | None
 ) -> list[BackendRow]:
-    """The backends that an upstream has: the registry's, or the file's until it knows it."""
+    """Return an upstream's backends from the registry, or from the file if `entry` is None."""
     if entry is not None:
         said = {} if entry.view is None else entry.view.said
         return [row_of(key, backend, said.get(key)) for key, backend in entry.backends.items()]
@@ -140,7 +140,7 @@ def backends_of(
 
 
 def addresses_of(upstream: schema.Upstream, entry: UpstreamEntry | None) -> Iterator[str]:
-    """The addresses of those alone: asked after every write, of thousands."""
+    """Yield only the addresses of `backends_of`. This is cheaper, and runs after every write."""
     if entry is not None:
         return (backend.address for backend in entry.backends.values())
     return (backend.address for backend in upstream.backends or ())

@@ -1,4 +1,4 @@
-"""Processes that are forks, with what `subprocess.Popen` has."""
+"""A `subprocess.Popen`-like handle for forked processes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 
 
 class Forked:
-    """A child of ours, though another process may have made it."""
+    """A child process, which may have been forked by an intermediate process and then adopted."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -26,7 +26,7 @@ class Forked:
 
     def _look(self, how: int) -> int | None:
         if self.returncode is None:
-            with suppress(ChildProcessError):  # The process that made it has not ended yet.
+            with suppress(ChildProcessError):  # Not adopted yet: its parent is still running.
                 pid, status = os.waitpid(self.pid, how)
                 if pid:
                     self.returncode = os.waitstatus_to_exitcode(status)

@@ -1,54 +1,67 @@
-"""What the processes of one instance say to each other, and how it travels.
+"""
+The messages between the processes of one instance, and their transports.
 
-Supervisor and child share a `Channel`: a raw SEQPACKET pair, JSON and descriptors. Raw,
-because uvloop's transports silently drop SCM_RIGHTS. Controller and worker share a `FrameStream`:
-a unix stream pair that the supervisor made, in frames, over which editions come in parts.
+The supervisor and each child share a `Channel`: a SEQPACKET socket pair that carries JSON and file
+descriptors. It uses raw sockets, because uvloop's transports silently drop SCM_RIGHTS. The
+controller and each worker share a `FrameStream`: a Unix stream socket pair, created by the
+supervisor, that carries editions (config snapshots) part by part.
 
-A child says `hello` first and obeys nothing but its channel and that channel's end.
+A child sends `hello` first. It is controlled only by its channel's messages and closure.
 
-    supervisor -> child       unready   fail readiness, serve on for `grace`; answered by a beat
-                              reopen    log files, now
-                              stop      end now
-                              link      one end of a FrameStream (to the controller: slot)
-    supervisor -> worker      welcome   slot, workers, drain, log, stopping; counters, edition
-                              sockets   open: [[address, slot], ..], one descriptor each
-                              return    slot: these queues have their own worker again
-                              forget    addresses: accept to empty, then close; given: of these
-                                        somebody else holds the socket too; slots (null: all)
-                              settings  drain, log
-                              edition   to serve by while no controller is up; one descriptor
-                              drain     seconds: accept no more, finish what runs, end
-    supervisor -> controller  welcome   stopping, held {address: own}, ended, upgrade,
-                                        taking, slots, disk_failed, pid, age; edition
-                              rest      let go of all, then say hello again and wait
-                              yours     an upgrade is done: the instance is ours
-                              metrics   slots, one descriptor each
-                              workers   who works in which slot, whenever that changes
-                              bound     id, error, hint; a descriptor for each of `own`
-                              reload    SIGHUP came
-                              upgraded  id (0: nobody asked), error, at, pid: of the new supervisor
-    child -> supervisor       hello     build
-                              beat      each second: asked (for readiness, since the last)
-    worker -> supervisor      serving   an edition is in and its listeners are open
-    controller -> supervisor  settings  workers, grace, drain, log
-                              bind      id, addresses, own: hold a socket for each
-                              forget    addresses
-                              edition   number; one descriptor, sealed
-                              restart   slot: this worker is silent, replace it
-                              stop      drain (null: as configured)
-                              reloading, reloaded  error: a reload begins, is over
-                              upgrade   id: run what is installed now
-                              up        the start is over; in_doubt: nobody may go on with its log
-    worker -> controller      hello     number, parts {name: digest} that it holds
-                              live      number
-                              outlier   upstream, address, cause: it fails too often
-                              returned  upstream, address: ejected, and it answers again
-                              exchanges number; the body is a list of what was asked for
-    controller -> worker      part      name; the body is the part
-                              gone      name: that part is no more
-                              commit    number: swap to what was sent
-                              cut       upstream, key: end what runs on a backend that left
-                              exchanges number, id: tell of a request; of no id, those that failed
+The messages and their fields ("fd" is an attached file descriptor):
+
+supervisor -> child
+    unready    Fail readiness checks, but serve for `grace`. The child replies with a beat.
+    reopen     Reopen log files.
+    stop       Exit immediately.
+    link       One end of a FrameStream. The controller also gets the slot.
+supervisor -> worker
+    welcome    slot, workers, drain, log, stopping; fds: counters, edition.
+    sockets    open: [[address, slot], ...], with one fd each.
+    return     slot: the accept queues of this slot have their own worker again.
+    forget     addresses: empty their accept queues, then close them. given: those whose
+               socket another process also holds. slots: null means all.
+    settings   drain, log.
+    edition    The edition to use while no controller is running; one fd.
+    drain      seconds: stop accepting, finish in-flight requests, and exit.
+supervisor -> controller
+    welcome    stopping, held {address: own}, ended, upgrade, taking, slots, disk_failed,
+               pid, age; fd: edition.
+    rest       Release all resources, send hello again, and wait.
+    yours      An upgrade has finished, and this controller now owns the instance.
+    metrics    slots, with one fd each.
+    workers    The worker in each slot, sent on every change.
+    bound      id, error, hint; one fd for each address in `own`.
+    reload     SIGHUP was received.
+    upgraded   id (0 if not requested), error, at, pid of the new supervisor.
+child -> supervisor
+    hello      build.
+    beat       Sent every second. asked: a readiness probe arrived since the last beat.
+worker -> supervisor
+    serving    An edition is loaded, and its listeners are open.
+controller -> supervisor
+    settings   workers, grace, drain, log.
+    bind       id, addresses, own: bind and hold a socket for each address.
+    forget     addresses.
+    edition    number; one sealed fd.
+    restart    slot: replace this unresponsive worker.
+    stop       drain (null means the configured value).
+    reloading  A reload has started.
+    reloaded   error: the reload has finished.
+    upgrade    id: switch to the installed version.
+    up         Startup has finished. in_doubt: its log must not be used any further.
+worker -> controller
+    hello      number, and the parts {name: digest} that the worker has.
+    live       number.
+    outlier    upstream, address, cause: the endpoint fails too often.
+    returned   upstream, address: an ejected endpoint responds again.
+    exchanges  number; the body lists the queried requests.
+controller -> worker
+    part       name; the body is the part.
+    gone       name: the part was removed.
+    commit     number: switch to the parts that were sent.
+    cut        upstream, key: abort in-flight requests to a removed backend.
+    exchanges  number, id: report this request, or the failed requests if there is no id.
 """
 
 from __future__ import annotations
@@ -70,28 +83,28 @@ from lb.errors import OurError
 
 Message = dict[str, Any]
 
-MESSAGE_BYTES_MAX = 128 * 1024  # A SEQPACKET message must fit into the socket's buffer whole.
-MESSAGE_FDS_MAX = 64  # The kernel takes 253 at once.
-CHANNEL_QUEUE_MAX = 1024  # Messages that wait for a peer who does not read.
-SPARE_FDS = 8  # A child that has used up all others must hear of its next controller, too.
+MESSAGE_BYTES_MAX = 128 * 1024  # A SEQPACKET message must fit into the socket's buffer.
+MESSAGE_FDS_MAX = 64  # The kernel's limit is 253.
+CHANNEL_QUEUE_MAX = 1024  # Messages queued for a peer that is not reading.
+SPARE_FDS = 8  # Reserved so that a child with no free descriptors can still receive a new link.
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 BEAT = 1.0  # Seconds between two `beat`s.
 
-_FRAME = struct.Struct("!II")  # Length of all that follows it, length of the fields.
+_FRAME = struct.Struct("!II")  # The length of the rest of the frame, and the length of its fields.
 
 
 def make_channel() -> tuple[socket.socket, socket.socket]:
-    """Return both ends of a channel, not yet watched: the supervisor's and the child's."""
+    """Create a channel's socket pair: the supervisor's end and the child's end."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
 def make_stream() -> tuple[socket.socket, socket.socket]:
-    """Return both ends of a stream, the controller's and the worker's."""
+    """Create a stream's socket pair: the controller's end and the worker's end."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
 
 
 def seal(name: str, body: bytes) -> int:
-    """Return a memory descriptor that holds `body` and that nobody can change any more."""
+    """Return a sealed, immutable memfd that contains `body`."""
     fd = linux.memory_file(name)
     view = memoryview(body)
     while view:
@@ -101,7 +114,7 @@ def seal(name: str, body: bytes) -> int:
 
 
 def unseal(fd: int) -> bytes:
-    """Read all of a memory descriptor; its offset is shared with others and stays as it is."""
+    """Read a whole memfd without moving its file offset, which other processes share."""
     size = os.fstat(fd).st_size
     pieces = []
     offset = 0
@@ -115,11 +128,11 @@ def unseal(fd: int) -> bytes:
 
 class Channel:
     """
-    One end of a supervisor's channel: whole messages, with descriptors.
+    One end of a supervisor channel, which carries whole messages and file descriptors.
 
-    `send` never blocks. Descriptors sent stay the caller's; those received are the
-    receiver's to close. `on_end` is called once, when the peer is gone or reads no more.
-    For so many that come there is room, whatever the process does: `spare`.
+    `send` never blocks. The caller still owns the descriptors that it sends, and `on_message` must
+    close those that it receives. `on_end` is called once, when the peer exits or stops reading.
+    `spare` descriptors are reserved, so that this many can be received even at the process's limit.
     """
 
     def __init__(
@@ -142,7 +155,7 @@ class Channel:
         loop.add_reader(sock.fileno(), self._readable)
 
     def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
-        """Say one thing. After the end of the peer this does nothing: `on_end` told."""
+        """Send or queue a message. This does nothing after the channel has ended."""
         if not self._open:
             return
         data = json.dumps({"kind": kind, **fields}, separators=(",", ":")).encode()
@@ -165,11 +178,11 @@ class Channel:
         self._waiting.append((data, [os.dup(fd) for fd in fds]))
 
     def fileno(self) -> int:
-        """Return this end's descriptor, for whoever is to have it after us."""
+        """Return this end's file descriptor, for handing it to a successor process."""
         return self._sock.fileno()
 
     def close(self) -> None:
-        """Close this end without a call of `on_end`."""
+        """Close this end without calling `on_end`."""
         if not self._open:
             return
         self._open = False
@@ -199,7 +212,7 @@ class Channel:
             self._loop.remove_writer(self._sock.fileno())
 
     def _lost(self) -> None:
-        """Take the end of the peer, which could not be sent to; what it said before counts."""
+        """Handle a failed send: deliver the messages that the peer sent earlier, and then end."""
         self._readable()
         self._end()
 
@@ -227,7 +240,7 @@ class Channel:
 
 
 def _take_room(count: int) -> list[int]:
-    """Take descriptors for nothing, to have them when they are wanted; fewer, if there are none."""
+    """Reserve up to `count` file descriptors by opening /dev/null."""
     taken: list[int] = []
     with suppress(OSError):
         while len(taken) < count:
@@ -236,8 +249,12 @@ def _take_room(count: int) -> list[int]:
 
 
 def _receive(sock: socket.socket) -> tuple[bytes, list[int], int]:
-    """Take one message. Not `socket.recv_fds`, which passes no flags on: children of ours
-    would inherit what it returns."""
+    """
+    Receive one message, and return its data, descriptors and flags.
+
+    `socket.recv_fds` does not pass on MSG_CMSG_CLOEXEC, so child processes would inherit the
+    descriptors.
+    """
     fds = array("i")
     data, ancillary, flags, _ = sock.recvmsg(
         MESSAGE_BYTES_MAX,
@@ -251,14 +268,14 @@ def _receive(sock: socket.socket) -> tuple[bytes, list[int], int]:
 
 
 def close_all(fds: Sequence[int]) -> None:
-    """Close descriptors that a message brought and nobody wants."""
+    """Close all of these file descriptors."""
     for fd in fds:
         os.close(fd)
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One thing said on a stream: `kind`, its small `fields` and the `body`, which is opaque."""
+    """One message on a stream: a `kind`, small JSON `fields` and an opaque `body`."""
 
     kind: str
     fields: Message = field(default_factory=dict)
@@ -273,13 +290,13 @@ class Frame:
 
 
 class Framer:
-    """Cuts a byte stream back into the frames it was made of."""
+    """An incremental parser that splits a byte stream into frames."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[Frame]:
-        """Take in what arrived and yield each frame that is whole now."""
+        """Buffer `data`, and yield each complete frame."""
         buffer = self._buffer
         buffer += data
         start = 0
@@ -300,10 +317,10 @@ class Framer:
 
 class FrameStream(asyncio.Protocol):
     """
-    One end of the way between the controller and one worker; made by `open_stream`.
+    One end of the stream between the controller and a worker. Create it with `open_stream`.
 
-    `send` never blocks; how much waits for the peer is `waiting`, in bytes. `on_end` is
-    called once, whoever closed.
+    `send` never blocks, and `waiting` gives the backlog. `on_end` is called once, regardless of
+    which side closed.
     """
 
     def __init__(
@@ -317,32 +334,32 @@ class FrameStream(asyncio.Protocol):
         self._transport: asyncio.WriteTransport | None = None
 
     def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
-        """Say one thing; nothing once the peer is gone."""
+        """Send a frame. This does nothing after the connection is lost."""
         if self._transport is not None:
             self._transport.write(Frame(kind, fields, body).pack())
 
     @property
     def waiting(self) -> int:
-        """Bytes that were sent and that the peer has not read yet, as far as we can see."""
+        """The number of bytes in the transport's write buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     def close(self) -> None:
-        """Close after what was sent has left."""
+        """Close the stream after flushing buffered frames."""
         if self._transport is not None:
             self._transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Be told by the loop that the way is open."""
-        # uvloop's transports have the methods of asyncio's and none of their base classes.
+        """Store the transport (asyncio callback)."""
+        # uvloop's transports have asyncio's methods, but do not inherit from its classes.
         self._transport = cast(asyncio.WriteTransport, transport)
 
     def data_received(self, data: bytes) -> None:
-        """Be told by the loop what arrived."""
+        """Dispatch each complete frame (asyncio callback)."""
         for frame in self._framer.feed(data):
             self._on_frame(self, frame)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Be told by the loop that the way is closed."""
+        """Drop the transport and call `on_end` (asyncio callback)."""
         self._transport = None
         if self._on_end is not None:
             self._on_end(self)
@@ -354,9 +371,9 @@ async def open_stream(
     on_end: Callable[[FrameStream], None] | None = None,
 ) -> FrameStream:
     """
-    Make a stream of one end of `make_stream`, on the running loop; it owns `sock` now.
+    Wrap one socket from `make_stream` in a FrameStream, which takes ownership of it.
 
-    The first frames may come in before this returns, so both callbacks are given the stream.
+    Frames may arrive before this function returns, so both callbacks receive the stream.
     """
     sock.setblocking(False)
     loop = asyncio.get_running_loop()

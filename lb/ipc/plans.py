@@ -1,7 +1,8 @@
 """
-The part of a config that workers act on: every unit resolved, every certificate by its digest.
+Converts a validated config into the `lb.model` values that workers use.
 
-Not here: backends, which are the registry's (`lb.ipc.edition`).
+Units are resolved, and certificates are referenced by digest. Backends are not included, because
+they come from the registry (see `lb.ipc.edition`).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from lb.registry import Split
 
 
-# In place of a digest: authorities that are to accept nobody.
+# Replaces the digest of a CA bundle that could not be read. No certificate is then trusted.
 UNREADABLE: Final = "unreadable"
 
 _PLAIN: Final = frozenset({str, int, float, bool, type(None)})
@@ -32,11 +33,14 @@ _PLAIN: Final = frozenset({str, int, float, bool, type(None)})
 @dataclass(frozen=True, slots=True)
 class Certificates:
     """
-    What the files hold that a config names: `pairs` by certificate and key, `bundles` by name.
+    The loaded certificate files of a config. Files that were unreadable at startup are absent.
 
-    `parts` holds the PEM of each, by the name of its part. No key is anywhere else. What could
-    not be read at a start is in none of them. `thumbprint` is that of the account by which
-    certificates are ordered. `out_of_date`: pairs that have expired, or are not valid yet.
+    Attributes:
+        pairs: Certificates, by (certificate file, key file).
+        bundles: The digests of CA bundles, by file name.
+        parts: The PEM data, by edition part name. Private keys appear only here.
+        thumbprint: The thumbprint of the ACME account key.
+        out_of_date: The pairs that have expired or are not valid yet.
     """
 
     pairs: Mapping[tuple[str, str], model.CertificateRef] = field(default_factory=dict)
@@ -46,7 +50,9 @@ class Certificates:
     out_of_date: frozenset[tuple[str, ...]] = frozenset()
 
     def authorities(self, name: str | None) -> str:
-        """Return the digest of a file's authorities; "" where none is named."""
+        """
+        Return the digest of a CA file, `UNREADABLE` if it is not loaded, or "" without a name.
+        """
         return self.bundles.get(name, UNREADABLE) if name else ""
 
 
@@ -62,7 +68,7 @@ def plan(
     splits: Mapping[str, Split] | None = None,
     isolated: bool = False,
 ) -> WorkerConfig:
-    """The part of a config that workers act on; `splits` are those that were set live."""
+    """Build the workers' config. `splits` holds the traffic splits that were set at runtime."""
     return WorkerConfig(
         node=node,
         via=via,
@@ -76,7 +82,7 @@ def plan(
                 config,
             )
             for name, each in config.route.items()
-            for path in each.paths()  # Workers know one of the name for each of its paths.
+            for path in each.paths()  # Workers get one Route per path, all with the same name.
         ),
         upstreams=tuple(
             _plan_upstream(name, each, certificates) for name, each in config.upstream.items()
@@ -97,13 +103,13 @@ def plan(
 
 
 def ordered_names(config: schema.Config) -> dict[str, tuple[str, str]]:
-    """Name all whose certificates are ordered, each with where that is kept, and its key."""
+    """Map each ACME host name to the paths of its certificate and key."""
     pairs = (pair for listener in config.listener.values() for pair in listener.tls if pair.acme)
     return dict(chain.from_iterable(zip(each.acme, each.files(), strict=True) for each in pairs))
 
 
 def sources_of(config: schema.Config) -> dict[str, bytes]:
-    """Error pages and plugins' code, by digest; that of installed packages is on the disk."""
+    """Return error pages and plugin sources by digest, except those of installed packages."""
     code = config.plugins.code.values()
     found = {each["digest"]: each["source"].encode() for each in code if "source" in each}
     for listener in config.listener.values():
@@ -112,7 +118,7 @@ def sources_of(config: schema.Config) -> dict[str, bytes]:
 
 
 def _plan_uses(place: str, uses: Iterable[schema.Use]) -> tuple[model.PluginUse, ...]:
-    """`place` and a plugin's name tell uses apart; the second of a name has a number as well."""
+    """Convert plugin uses. `place` and the plugin name identify a use; repeats get `#2`, `#3`..."""
     found = []
     seen: Counter[str] = Counter()
     for use in uses:
@@ -130,9 +136,9 @@ def _plan_code(name: str, code: Mapping[str, str]) -> model.PluginCode:
 
 def _to_model(section: Any, **own: Any) -> Any:
     """
-    Make of a section what workers know it as: the class of its name in `lb.model`.
+    Convert a config section to the `lb.model` class with the same name.
 
-    Fields have the names of the section's keys; `own` are those that say something else.
+    Each field is copied from the key with the same name, unless `own` overrides it.
     """
     kind = getattr(model, type(section).__name__)
     for name in kind.__slots__:
@@ -163,7 +169,7 @@ def _plan_tls(listener: schema.Listener, certificates: Certificates) -> model.Li
         return None
     pairs, bad = certificates.pairs, certificates.out_of_date
     shown = [files for each in listener.tls for files in each.files() if files in pairs]
-    # Clients refuse these: where another is for the same names, that is shown.
+    # Clients reject out-of-date certificates, so omit one if valid ones cover all of its names.
     covered = {name for files in shown if files not in bad for name in pairs[files].names}
     shown = [
         files for files in shown if files not in bad or not covered.issuperset(pairs[files].names)
@@ -207,19 +213,19 @@ def _plan_route(name: str, route: schema.Route, path: str | None, node: schema.N
 
 
 def _share_out(route: model.Route, split: Split | None, config: schema.Config) -> model.Route:
-    """Put a live split in the place of the file's, unless it names what this config lacks."""
+    """Apply a runtime traffic split, unless it refers to an upstream that is not in this config."""
     if split is None or route.respond or not all(n in config.upstream for n, _ in split.shares):
         return route
     return replace(route, upstream=None, split=split.shares)
 
 
 def is_checked(health: schema.Health | None) -> bool:
-    """Whether a check is made at all: it takes a path, or `type = "tcp"`."""
+    """Whether an active health check is configured, with a path or `type = "tcp"`."""
     return health is not None and health.active
 
 
 def outlier_of(upstream: schema.Upstream) -> model.Outlier:
-    """By what rule an upstream's endpoints are ejected."""
+    """Return an upstream's outlier detection settings."""
     rule: model.Outlier = _to_model(upstream.outlier)
     return rule
 

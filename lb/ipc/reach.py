@@ -1,9 +1,9 @@
 """
-What we may dial of the backends that the API has named: from our place in the network more can be
-reached than from where the caller is.
+Restricts the addresses of backends that are registered through the API, to prevent SSRF.
 
-Judged are addresses as they are dialled, after names are resolved, and so anew at each answer.
-What a file names is the operator's word, and may be anywhere.
+The proxy can often reach more of the network than the API's caller can. The check applies to
+resolved addresses, so it is repeated for each DNS response. Backends in a config file come from the
+operator and are not restricted.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from lb.model import HTTPS
 Ip = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
-UNIX: Final = "unix"  # The word for socket files, among networks.
+UNIX: Final = "unix"  # Stands for Unix sockets in a list of networks.
 REMEMBERED: Final = 32_768
 
-# This machine and its link, whose services trust whoever gets there; and where clouds tell a
-# machine its own secrets.
+# Local, link-local and multicast addresses, whose services often trust any client, and cloud
+# metadata services.
 NEAR: Final[tuple[Network, ...]] = tuple(
     ip_network(each)
     for each in (
@@ -41,7 +41,7 @@ NEAR: Final[tuple[Network, ...]] = tuple(
         "fd20:ce::254",  # Google
     )
 )
-# Where an IPv4 address is within one of IPv6, and how many bits stand behind it.
+# IPv6 prefixes that embed an IPv4 address, and the number of bits that follow that address.
 _EMBEDDED: Final = tuple(
     (IPv6Network(network), shift)
     for network, shift in (
@@ -55,7 +55,7 @@ _EMBEDDED: Final = tuple(
 
 
 def ip_of(endpoint: str) -> Ip | None:
-    """Return the address that an endpoint is dialled at; None for a socket file."""
+    """Return an endpoint's IP address, or None for a Unix socket."""
     if endpoint.startswith("unix:"):
         return None
     return client_ip(endpoint.removeprefix(HTTPS).rpartition(":")[0].strip("[]"))
@@ -63,7 +63,7 @@ def ip_of(endpoint: str) -> Ip | None:
 
 @lru_cache(maxsize=REMEMBERED)
 def is_within(endpoint: str, networks: tuple[str, ...]) -> bool:
-    """Whether an endpoint is in one of these networks; with none given, not near to us."""
+    """Whether an endpoint is in one of `networks`, or outside of `NEAR` if that is empty."""
     ip = ip_of(endpoint)
     if ip is None:
         return UNIX in networks
@@ -77,7 +77,7 @@ def _is_in(ip: Ip, networks: Iterable[Network]) -> bool:
 
 
 def _inner(ip: Ip) -> Iterator[IPv4Address]:
-    """Yield the IPv4 addresses to which gateways and tunnels may take one of IPv6."""
+    """Yield the IPv4 addresses that gateways or tunnels may translate an IPv6 address to."""
     if isinstance(ip, IPv4Address):
         return
     number = int(ip)

@@ -1,24 +1,24 @@
 """
-Numbers by key in memory that all workers of an instance share, and that no worker waits for.
+A lock-free hash table from keys to floats, in memory that all workers of an instance share.
 
-The memory (a memfd that the supervisor makes and each worker maps) is a header and then places of
-16 bytes, eight to a bucket:
+The supervisor creates a memfd, and each worker maps it. It holds a header, followed by slots
+("places") of 16 bytes, eight per bucket:
 
-    header      magic and format 8 bytes, number of places 8, salt 32, nothing to 64
-    place       the number times the key's tag, and the number: two float64; zeros where unused
+    header   magic and format (8 bytes), slot count (8), salt (32), padding up to 64
+    slot     two float64 values: number * tag, and number; zeros if unused
 
-A key belongs into one bucket and has a tag, 52 bits as a float64 from 1 to 2; its digest says
-both, so at most eight places are looked at. The digest is keyed by the salt, which only workers
-know: no client can make up keys that meet another's. In a full bucket the smallest number makes
-room. Numbers are mostly times, so that is the one that is over first; and who asks with ever new
-keys pushes out his own before any that lies further ahead.
+A key's digest determines its bucket and its tag, 52 bits stored as a float64 in [1, 2). A lookup
+therefore examines at most eight slots. The digest is keyed with the salt, so clients cannot
+construct colliding keys. A full bucket evicts its smallest number. Most numbers are times, so that
+is the entry that expires first, and a client that keeps sending new keys evicts its own entries
+before any that expire later.
 
-Nobody locks. A place is written by one copy of 16 bytes, and its first half fits only its second
-and its key: what is torn, or mixed from two writers, reads as nothing. (A product of floats and
-not a hash, because it costs a tenth.) Two workers that write at once may lose one of the writes,
-and that is all they may lose. What one reads was put for this key, by somebody, whole.
+There are no locks. A slot is written with one 16-byte copy, and its first half is a checksum of its
+second half and its key, so a torn or mixed write reads as absent. The checksum is a product because
+that costs a tenth as much as a hash. Concurrent writers may lose a write, but a reader only ever
+gets a value that was stored for its key.
 
-Not here: growing, counting, taking out; a memory that should be larger is made larger at start.
+The table does not support resizing, counting or deletion. Its size is fixed at startup.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from typing import Final
 
 from lb.linux import memory_file, seal
 
-PLACES_MAX: Final = 262_144  # 4 MiB, and a page costs nothing until something is in it.
-KNOWN_MAX: Final = 8_192  # Keys of one table whose place a worker remembers.
-KNOWN_BYTES_MAX: Final = 64  # Of a key that is remembered: clients choose how long keys are.
-NUMBER_MAX: Final = sys.float_info.max / 2  # Times any tag it is still a number.
+PLACES_MAX: Final = 262_144  # 4 MiB. Pages use no memory until they are written.
+KNOWN_MAX: Final = 8_192  # Keys per table whose slot a worker caches.
+KNOWN_BYTES_MAX: Final = 64  # Longer keys are not cached, because clients control key length.
+NUMBER_MAX: Final = sys.float_info.max / 2  # The product with any tag is still finite.
 
 FORMAT: Final = 1
 MAGIC: Final = b"LBTABL\0" + bytes([FORMAT])
@@ -44,36 +44,37 @@ _HEADER: Final = Struct("=8sQ32s")
 _PLACE: Final = Struct("@dd")
 _BUCKET: Final = Struct("@16d")
 _DIGEST: Final = Struct("=QQ")
-_FIRST: Final = 64  # Where places begin.
+_FIRST: Final = 64  # The offset of the first slot.
 _IN_BUCKET: Final = 8
 
-_Known = tuple[float, int, slice]  # A key's tag, where its place begins, and its place.
+_Known = tuple[float, int, slice]  # A key's tag, its slot's offset, and its slot as a slice.
 
 
 def create(places: int = PLACES_MAX) -> int:
     """
-    Make a memory with a new salt; returns the descriptor, which the caller owns.
+    Create the shared memory with a new salt. Return its file descriptor, which the caller owns.
 
-    `places` is a power of two, and at least eight.
+    `places` is the number of slots. It must be a power of two, and at least eight.
     """
     assert places >= _IN_BUCKET, "one bucket is the least"
     assert places & (places - 1) == 0, "a digest's low bits choose the bucket"
     descriptor = memory_file("lb-tables")
     os.ftruncate(descriptor, _FIRST + places * _PLACE.size)
-    # Or somebody might shorten it under a worker, which would die of SIGBUS.
+    # Without the seal, truncating the file would kill workers with SIGBUS.
     seal(descriptor)
     os.write(descriptor, _HEADER.pack(MAGIC, places, os.urandom(SALT_BYTES)))
     return descriptor
 
 
 class SharedTables:
-    """A worker's view of the memory: gives out tables by name."""
+    """A worker's mapping of the shared memory, which provides tables by name."""
 
     def __init__(self, memory: int | mmap.mmap) -> None:
         """
-        A descriptor is mapped, and stays the caller's to close.
+        Use a mapping, or map a file descriptor. The caller must still close the descriptor.
 
-        ValueError if it is no memory of this format: one that another version made.
+        Raises:
+            ValueError: The memory has a different format, for example from another version.
         """
         mapped = mmap.mmap(memory, 0) if isinstance(memory, int) else memory
         self._view = memoryview(mapped)
@@ -86,18 +87,18 @@ class SharedTables:
         self._buckets = places // _IN_BUCKET
 
     def close(self) -> None:
-        """Let go of the memory; no table may be used after this."""
+        """Release the memory. No table may be used afterwards."""
         self._view.release()
 
     def table(self, name: str) -> SharedTable:
-        """Return the table of a name; all of one name are one, in all workers."""
+        """Return the table with this name, which is the same in all workers."""
         person = blake2b(name.encode(), digest_size=blake2b.PERSON_SIZE).digest()
         keyed = blake2b(digest_size=_DIGEST.size, key=self._salt, person=person)
         return SharedTable(self._view, self._buckets, keyed)
 
 
 class SharedTable:
-    """One table, as `lb.plugin.Table` has it. A number of zero is as good as none."""
+    """An implementation of `lb.plugin.Table`. A value of zero is the same as no entry."""
 
     __slots__ = ("_keyed", "_known", "_mask", "_view")
 
@@ -108,7 +109,7 @@ class SharedTable:
         self._known: dict[bytes, _Known] = {}
 
     def get(self, key: bytes) -> float:
-        """Return the number; 0.0 if there is none."""
+        """Return the value for `key`, or 0.0 if there is none."""
         known = self._known.get(key)
         if known is not None:
             tag, at, _ = known
@@ -122,7 +123,7 @@ class SharedTable:
         return number
 
     def put(self, key: bytes, value: float) -> None:
-        """Keep a number; what is none (NaN), or has no end, is not kept."""
+        """Store a value. NaN and values whose magnitude reaches `NUMBER_MAX` are ignored."""
         if not -NUMBER_MAX < value < NUMBER_MAX:
             return
         known = self._known.get(key)
@@ -140,14 +141,14 @@ class SharedTable:
         self._view[place] = _write(value * tag, value)
 
     def _digest(self, key: bytes) -> tuple[float, int]:
-        """Return a key's tag, and where its bucket begins."""
+        """Return a key's tag and the offset of its bucket."""
         keyed = self._keyed.copy()
         keyed.update(key)
         low, high = _DIGEST.unpack(keyed.digest())
         return 1.0 + (high >> 12) / 2.0**52, _FIRST + (low & self._mask) * _BUCKET.size
 
     def _find(self, tag: float, first: int) -> tuple[int, float]:
-        """Return where a key's place begins, and its number; -1 if it has none."""
+        """Return the offset of a key's slot and its value, or (-1, 0.0) if it is absent."""
         found = _BUCKET.unpack_from(self._view, first)
         for index in range(0, 2 * _IN_BUCKET, 2):
             number = found[index + 1]
@@ -156,7 +157,7 @@ class SharedTable:
         return -1, 0.0
 
     def _smallest(self, first: int) -> int:
-        """Return the place in a bucket that makes room: one that is not used has zero in it."""
+        """Return the offset of an unused slot in a bucket, or else that of the smallest value."""
         numbers = _BUCKET.unpack_from(self._view, first)[1::2]
         leaves = 0.0 if 0.0 in numbers else min(numbers)
         return first + numbers.index(leaves) * _PLACE.size

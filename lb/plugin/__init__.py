@@ -1,4 +1,4 @@
-"""What authors of plugins use; `lb.plugin.api` says how a plugin is written."""
+"""The public API for plugin authors. `lb.plugin.api` explains how to write a plugin."""
 
 from lb.balance import Balancer, Candidate
 from lb.http1.headers import Headers

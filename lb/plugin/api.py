@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from lb.http1.client_info import ClientInfo
     from lb.http1.head import RequestHead, ResponseFields
 
-API: Final = 1  # What `Plugin.api` says; a plugin for another one is refused, not tried.
+API: Final = 1  # A plugin whose `Plugin.api` differs from this is rejected.
 
 
 # --- Messages ---------------------------------------------------------------------------------
@@ -77,7 +77,7 @@ class Watcher(Protocol):
 
 
 class _Watched:
-    """A watcher as a transform: what passes is what came, whatever it does."""
+    """Adapts a `Watcher` to a `Transform` that returns its input unchanged."""
 
     __slots__ = ("_watcher",)
 
@@ -94,7 +94,7 @@ class _Watched:
 
 
 class RequestSource(Protocol):
-    """What a request is read from: the exchange."""
+    """The data source of a `Request`. The proxy's exchange object implements it."""
 
     @property
     def head(self) -> RequestHead: ...
@@ -117,7 +117,7 @@ class Request(RequestState):
     after `on_request` do not affect what the backend receives.
     """
 
-    # What it is.
+    # Reading the request.
 
     @property
     def method(self) -> str:
@@ -157,7 +157,7 @@ class Request(RequestState):
         """The requested host in lower case, with its port unless that is the default port."""
         asked = (self.new_host or self._head.fields.host or b"").decode("latin-1").lower()
         asked = asked.removesuffix(":443" if self.scheme == "https" else ":80").removesuffix(":")
-        name, colon, port = asked.partition(".:")  # As routes do, which take a.example. for it.
+        name, colon, port = asked.partition(".:")  # Drop a trailing dot, as routing does.
         return name + colon[1:] + port if colon else asked.removesuffix(".")
 
     @property
@@ -249,7 +249,7 @@ class Request(RequestState):
             self._state = {}
         return self._state
 
-    # What may be done with it.
+    # Changing the request.
 
     @property
     def request_id(self) -> str:
@@ -319,7 +319,7 @@ class Request(RequestState):
 
 
 class HeadSource(Protocol):
-    """What a response is read from: its head."""
+    """The data source of a `Response`: the response head."""
 
     @property
     def status(self) -> int: ...
@@ -439,17 +439,17 @@ def reply(
 
 
 def _octets_of(body: object) -> bytes | None:
-    """Return a body that an author gives: what is none has to fail in his hook, not behind it."""
+    """Validate a plugin's body now, so that a wrong type fails inside the plugin's own hook."""
     if not isinstance(body, bytes | bytearray | memoryview | None):
         raise TypeError(f"a body must be bytes, not {type(body).__name__}")
     return None if body is None else bytes(body)
 
 
-# --- The plugin and what it is given ----------------------------------------------------------
+# The plugin base class and its context.
 
 
 class Count(Protocol):
-    """A counter of a plugin's own, `lb_plugin_events_total`."""
+    """Increments one of a plugin's counters in `lb_plugin_events_total`."""
 
     def __call__(self, by: int = 1) -> None: ...
 
@@ -589,5 +589,5 @@ HOOKS: Final = {
 
 
 def waits(hook: object) -> bool:
-    """Whether a hook is a coroutine."""
+    """Whether a hook is a coroutine function."""
     return inspect.iscoroutinefunction(hook)

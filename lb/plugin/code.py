@@ -1,9 +1,9 @@
 """
-From a plugin's source to its class, and from plain values to its Config.
+Loads and validates plugin classes, and builds their `Config` objects from plain values.
 
-Each version of a file becomes a module under a name of its own, so that the old code runs on
-beside the new for as long as something uses it. What its code may do wrong while it is loaded
-becomes a `PluginError` with the line.
+Each version of a source file becomes a module with a unique name, so old code can run alongside new
+code for as long as it is in use. Any failure during loading becomes a `PluginError` with the line
+number.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from lb.plugin.registered import REGISTERED
 PREFIX: Final = "_lbp_"
 SOURCE_BYTES_MAX: Final = 512 * 1024
 FAILURES: Final = (Exception, SystemExit, GeneratorExit)
-"""What a plugin may raise that is its own failure: anything at all, sys.exit() included."""
+"""The exceptions that count as a plugin's own failure, including a call of sys.exit()."""
 
 
 class PluginError(OperatorError):
-    """A plugin that cannot be used; `file` and `line` say where, line 0 for all of it."""
+    """A plugin cannot be used. `file` and `line` give the location; line 0 means the whole file."""
 
     exit_status = ExitCode.INVALID_CONFIG
 
@@ -43,28 +43,31 @@ class PluginError(OperatorError):
 
     @property
     def where(self) -> str:
-        """`file:line`, as editors jump to it."""
+        """The location as `file:line`, or only the file if there is no line."""
         return f"{self.file}:{self.line}" if self.line else self.file
 
 
 def digest_of(source: bytes) -> str:
-    """What stands for one version of a plugin's code."""
+    """Return a digest that identifies one version of a plugin's source."""
     return blake2b(source, digest_size=8).hexdigest()
 
 
 def load(stem: str, source: bytes, file: str) -> ModuleType:
     """
-    Run a plugin's source as a module of its own; the one there is, if this version was run before.
+    Execute a plugin's source as a new module, or return the module if this version is loaded.
 
-    PluginError with the line that failed. `file` is for messages and tracebacks.
+    `file` is used only in messages and tracebacks.
+
+    Raises:
+        PluginError: The source cannot be compiled or executed.
     """
     name = f"{PREFIX}{stem}_{digest_of(source)}"
     if name in sys.modules:
         return sys.modules[name]
     module = ModuleType(name)
     module.__file__ = file
-    del module.__spec__  # Since Python 3.15, an empty one is warned of with each traceback.
-    sys.modules[name] = module  # A dataclass looks its own module up while it is made.
+    del module.__spec__  # Python 3.15 warns about an empty spec in every traceback.
+    sys.modules[name] = module  # @dataclass looks up its module while the class is created.
     loaded = False
     try:
         exec(compile(source, file, "exec", dont_inherit=True), module.__dict__)
@@ -85,9 +88,9 @@ def load(stem: str, source: bytes, file: str) -> ModuleType:
 
 def forget(keep: set[str]) -> bool:
     """
-    Let go of modules of ours that are not among these names; return whether there were any.
+    Unregister the plugin modules that are not in `keep`. Return whether there were any.
 
-    Who still runs them keeps them.
+    A module stays alive for as long as running code refers to it.
     """
     gone = [name for name in sys.modules if name.startswith(PREFIX) and name not in keep]
     for name in gone:
@@ -96,7 +99,7 @@ def forget(keep: set[str]) -> bool:
 
 
 def plugin_in(module: ModuleType) -> type[Plugin[Any]] | None:
-    """The plugin that a module defines, None if none; PluginError if it cannot be one."""
+    """Return a module's plugin class, or None. Raise PluginError if it is invalid or not unique."""
     file = module.__file__ or module.__name__
     found = [
         value
@@ -118,7 +121,7 @@ def plugin_in(module: ModuleType) -> type[Plugin[Any]] | None:
 
 
 def check(cls: type[Plugin[Any]], file: str) -> None:
-    """Refuse what cannot be a plugin of ours. PluginError."""
+    """Raise PluginError if a class has the wrong API version, `Config` or hooks."""
     if cls.api != API:
         raise PluginError(
             f"{cls.__name__} requires plugin API {cls.api}, but Accord provides API {API}",
@@ -148,7 +151,7 @@ def check(cls: type[Plugin[Any]], file: str) -> None:
 
 
 def _check_hook(cls: type[Plugin[Any]], hook: str, names: tuple[str, ...], file: str) -> None:
-    """Refuse a hook that could not be called. PluginError."""
+    """Raise PluginError if a hook is not callable with the parameters `names`."""
     if not hasattr(cls, hook):
         return
     found = inspect.getattr_static(cls, hook)
@@ -173,7 +176,7 @@ def _line_of(function: Any) -> int:
 
 
 def class_of(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
-    """The plugin that goes by a name, from what a config carries of it. PluginError."""
+    """Load the plugin class `name` from its `code` entry in the config. May raise PluginError."""
     file = code["file"]
     module = module_of(code)
     if "entry" in code:
@@ -198,7 +201,7 @@ def class_of(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
 
 
 def module_of(code: Mapping[str, str]) -> ModuleType:
-    """The module that a config carries: its source, or the name of an installed one."""
+    """Load the module of a `code` entry, which has either source text or an entry point."""
     if "entry" not in code:
         return load(code["stem"], code["source"].encode(), code["file"])
     try:
@@ -211,9 +214,10 @@ def module_of(code: Mapping[str, str]) -> ModuleType:
 
 def rehearsed(cls: type[Plugin[Any]], values: dict[str, Any], file: str) -> list[str]:
     """
-    Make a plugin and start it, as a worker will, and throw it away. PluginError.
+    Dry-run a plugin: create, start and stop it as a worker would. Return the warnings it logged.
 
-    Returns what it warned of meanwhile.
+    Raises:
+        PluginError: One of the steps raised an exception.
     """
     heard = _Heard(logging.WARNING)
 
@@ -238,33 +242,34 @@ class _Heard(logging.Handler):
 
 
 class Rehearsal:
-    """A `Context` in which nothing comes of anything."""
+    """A `Context` without side effects, for dry runs."""
 
     node = "rehearsal"
     config_path = "rehearsal"
     instances = 1
 
     def __init__(self) -> None:
-        self.log = logging.Logger("lb.plugin")  # One of its own: nobody else hears it.
+        # Outside the logger hierarchy, so nothing propagates.
+        self.log = logging.Logger("lb.plugin")
         self.rng = random.Random(0)
 
     def now(self) -> float:
-        """No time."""
+        """Return a constant time."""
         return 0.0
 
     def count(self, event: str) -> Count:
-        """Return what counts nothing."""
+        """Return a counter that does nothing."""
         return lambda by=1: None
 
     def table(self, name: str) -> Table:
-        """Return a table that is empty."""
+        """Return a table that is always empty."""
         return _NoTable()
 
     def every(self, seconds: float, call: Callable[[], None]) -> None:
-        """Never do it."""
+        """Ignore the timer."""
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Never do it either."""
+        """Discard the coroutine without running it."""
         work.close()
 
 
@@ -277,7 +282,7 @@ class _NoTable:
 
 
 def registered_in(module: ModuleType, sort: str) -> dict[str, Any]:
-    """The balancers, or the checks, that a module makes known, by name."""
+    """Return a module's registered balancers or health checks (chosen by `sort`), by name."""
     found = {}
     for value in vars(module).values():
         mark = getattr(value, REGISTERED, None)
@@ -287,19 +292,19 @@ def registered_in(module: ModuleType, sort: str) -> dict[str, Any]:
 
 
 def described(error: BaseException) -> str:
-    """An exception in one line."""
+    """Format an exception as one line."""
     said = " ".join(str(error).split())[:300]
     return f"{type(error).__name__}: {said}" if said else type(error).__name__
 
 
 def line_in(error: BaseException, file: str) -> int:
-    """The innermost line of a file that an exception came through; 0 if it came from elsewhere."""
+    """Return the innermost traceback line in `file`, or 0 if the traceback has none."""
     frames = traceback.extract_tb(error.__traceback__)
     return next((each.lineno or 0 for each in reversed(frames) if each.filename == file), 0)
 
 
 async def contained(work: Awaitable[Any]) -> Any:
-    """Await what a plugin does; no exit() of its gets into the loop, which would end for all."""
+    """Await plugin code. Turn an exit into RuntimeError, so that it cannot stop the event loop."""
     try:
         return await work
     except (SystemExit, GeneratorExit) as error:
@@ -310,17 +315,17 @@ async def contained(work: Awaitable[Any]) -> Any:
 
 
 def hints_of(cls: type) -> dict[str, Any]:
-    """The types of a dataclass's fields, with what is `Annotated`."""
+    """Return the types of a dataclass's fields, including `Annotated` metadata."""
     return typing.get_type_hints(cls, include_extras=True)
 
 
 def configure(cls: type[Plugin[Any]], values: dict[str, Any]) -> Any:
-    """Make a plugin's Config of plain, checked values; None if it has none."""
+    """Build a plugin's `Config` from validated plain values. Return None if it has no `Config`."""
     return None if cls.Config is None else _revive(cls.Config, values)
 
 
 def _revive(sort: Any, value: Any) -> Any:
-    """Turn tables back into the dataclasses that they were, wherever they stand."""
+    """Recursively convert dictionaries into the dataclasses that the type `sort` declares."""
     origin, inner = typing.get_origin(sort), typing.get_args(sort)
     if origin is typing.Annotated:
         return _revive(inner[0], value)
@@ -337,7 +342,7 @@ def _revive(sort: Any, value: Any) -> Any:
 
 
 def guarded(call: Callable[[], None], what: str, file: str) -> None:
-    """Call what a plugin's author wrote; PluginError if it raises."""
+    """Call plugin code, and convert any failure into a PluginError."""
     try:
         call()
     except FAILURES as error:

@@ -1,7 +1,8 @@
 """
-What plugins need of the world outside: an HTTP client, files, libraries that may not be there.
+Helpers for plugins that use external resources: HTTP services, files and optional libraries.
 
-For authors as well; nothing of it is imported in workers that need nothing of it.
+Third-party plugins may use them too. Libraries are imported lazily, so only the workers that need
+them pay for them.
 """
 
 from __future__ import annotations
@@ -26,20 +27,22 @@ if TYPE_CHECKING:
     from lb.plugin.api import Plugin
 
 KEEPALIVE_S: Final = 15.0
-CLAIM_CHARS_MAX: Final = 4_096  # Of one that goes into a header.
-LOOKED_EVERY_S: Final = 1.0  # At a file that may change.
+CLAIM_CHARS_MAX: Final = 4_096  # For a claim that is forwarded in a header.
+LOOKED_EVERY_S: Final = 1.0  # Polling interval of a watched file.
 AUTOMATIC: Final = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")
-"""What the client would say by itself, for `skip_auto_headers`."""
+"""The headers that aiohttp adds by default. Pass this as `skip_auto_headers`."""
 
 T = TypeVar("T")
 
 
 class Web:
     """
-    A plugin's HTTP client: at most `max_concurrent` connections, `timeout` seconds per request.
+    A plugin's HTTP client, with at most `max_concurrent` connections and `timeout` seconds per
+    request.
 
-    Made in `start`, closed in `stop`; connections come with the first exchange. One that is
-    `abroad` heeds $HTTPS_PROXY, $HTTP_PROXY and $NO_PROXY: many a network lets nobody out without.
+    Create it in `start` and close it in `stop`. Connections are opened on first use. If `abroad` is
+    true, the client honours $HTTPS_PROXY, $HTTP_PROXY and $NO_PROXY, which many networks require
+    for outbound traffic.
     """
 
     def __init__(self, max_concurrent: int, timeout: float, *, abroad: bool = False) -> None:
@@ -50,18 +53,18 @@ class Web:
         self._session: ClientSession | None = None
 
     async def session(self) -> ClientSession:
-        """Return the session, with aiohttp's own interface."""
+        """Return the aiohttp session, creating it on first use."""
         if self._session is not None:
             return self._session
-        # Importing it takes a quarter of a second, in which others want to be served.
+        # The import takes 0.25 s, which would block the event loop.
         aiohttp = self._aiohttp = await asyncio.to_thread(importlib.import_module, "aiohttp")
         context = await asyncio.to_thread(client_context)
-        if self._session is None:  # Nobody was quicker.
+        if self._session is None:  # Another task may have created it meanwhile.
             made: ClientSession = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(
                     limit=self._max_concurrent, keepalive_timeout=KEEPALIVE_S, ssl=context
                 ),
-                # One client's cookies are nothing to the next.
+                # Cookies must not leak from one client's request to another's.
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(total=self._timeout),
                 auto_decompress=False,
@@ -72,26 +75,26 @@ class Web:
 
     @property
     def errors(self) -> tuple[type[Exception], ...]:
-        """What an exchange may raise that is no failure of ours."""
+        """The exception types that indicate a failed request, as opposed to a bug."""
         own = () if self._aiohttp is None else (self._aiohttp.ClientError,)
         return (TimeoutError, OSError, ValueError, *own)
 
     def close(self) -> None:
-        """Close its connections now: where a worker ends, no loop is left to wait in."""
+        """Close the connections synchronously, because an exiting worker has no event loop left."""
         if self._session is not None:
             closing = self._session.close()
             with contextlib.suppress(StopIteration):
-                # Its first step closes the sockets; the others only wait for that.
+                # The coroutine's first step closes the sockets. The remaining steps only wait.
                 closing.send(None)
                 closing.close()
 
 
 class Shared(Generic[T]):
     """
-    A question to another server that many requests wait for, asked once for all of them.
+    Coalesces concurrent calls into one request to another server (single flight).
 
-    It goes on when they leave: else whoever resets one request after the other would have that
-    server asked without end.
+    The request continues if its waiters are cancelled. Otherwise a client that resets one request
+    after another could cause unlimited requests to that server.
     """
 
     def __init__(self, ask: Callable[[], Coroutine[Any, Any, T]]) -> None:
@@ -99,25 +102,25 @@ class Shared(Generic[T]):
         self._asking: asyncio.Task[T] | None = None
 
     async def answer(self) -> T:
-        """Return, or raise, what comes of the one that is under way, or of a new one."""
+        """Await the call in progress, or start a new one. Return its result or raise its error."""
         if self._asking is None:
             self._asking = asyncio.get_running_loop().create_task(self._ask())
             self._asking.add_done_callback(self._ended)
         return await asyncio.shield(self._asking)
 
     def close(self) -> None:
-        """Ask no more, for `stop`."""
+        """Cancel the call in progress. Call this from `stop`."""
         if self._asking is not None:
             self._asking.cancel()
 
     def _ended(self, done: asyncio.Task[T]) -> None:
         self._asking = None
         if not done.cancelled():
-            done.exception()  # Whoever still waits gets it; nobody may.
+            done.exception()  # Mark it as retrieved, because there may be no waiters left.
 
 
 async def body_of(answer: ClientResponse, bytes_max: int) -> bytes:
-    """Return the body of an answer that `Web` got. ValueError if there is more of it."""
+    """Read the body of a `Web` response. Raise ValueError if it exceeds `bytes_max`."""
     body = b""
     while piece := await answer.content.readany():
         body += piece
@@ -127,7 +130,11 @@ async def body_of(answer: ClientResponse, bytes_max: int) -> bytes:
 
 
 def check_url(url: str, *examples: str, query: bool = True) -> None:
-    """Refuse what `Web` could not ask: for a Config's `__post_init__`. ValueError."""
+    """
+    Raise ValueError if `Web` cannot request `url`. Use this in `Config.__post_init__`.
+
+    `examples` are shown in the error message. If `query` is false, the URL must have no query.
+    """
     try:
         parts = urlsplit(url)
         odd = parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0
@@ -142,15 +149,15 @@ def check_url(url: str, *examples: str, query: bool = True) -> None:
 
 def as_utf8(value: str) -> str:
     """
-    Return a field's octets as they are written in UTF-8; what is none of that is replaced.
+    Reinterpret a Latin-1 header value as UTF-8, replacing invalid sequences.
 
-    Ours are text by ISO 8859-1, one character an octet, and aiohttp sends text as UTF-8.
+    The proxy represents header bytes as Latin-1 strings, but aiohttp encodes strings as UTF-8.
     """
     return value if value.isascii() else value.encode("latin-1").decode("utf-8", "replace")
 
 
 def claim_as_field(value: object) -> str | None:
-    """Return what a token claims as a header has it, None if that is nothing. ValueError."""
+    """Format a token claim as a header value, or return None for None. May raise ValueError."""
     if value is None:
         return None
     if isinstance(value, list) and all(isinstance(each, str) and "," not in each for each in value):
@@ -166,7 +173,7 @@ def claim_as_field(value: object) -> str | None:
 
 
 def set_or_remove(headers: Headers, name: str, value: str | None) -> None:
-    """Say in a field what only we may say; for None, what the client wrote there goes as well."""
+    """Set a header, or remove it if `value` is None, so that a client's value never remains."""
     if value is None:
         headers.remove(name)
     else:
@@ -174,7 +181,7 @@ def set_or_remove(headers: Headers, name: str, value: str | None) -> None:
 
 
 def library(module: str, package: str = "") -> Any:
-    """Import what only plugins need. ValueError where it is not installed."""
+    """Import an optional library. Raise ValueError if it is not installed."""
     try:
         return importlib.import_module(module)
     except ImportError:
@@ -190,7 +197,7 @@ def absent(package: str) -> ValueError:
 
 
 def read_file(file: str, bytes_max: int) -> bytes:
-    """Read a file, never waiting for one that is none. ValueError says what is wrong."""
+    """Read a file without blocking on a special file such as a FIFO. May raise ValueError."""
     try:
         content = read_named(file, bytes_max)
     except OSError as error:
@@ -202,10 +209,10 @@ def read_file(file: str, bytes_max: int) -> bytes:
 
 def follow(plugin: Plugin[Any], file: str, read: Callable[[], None], kept: str) -> None:
     """
-    Have a file read now, and again whenever it is another one: for `start`.
+    Call `read` now, and again whenever `file` changes. Use this in `start`.
 
-    A ValueError of `read` refuses the reload. Later on the log has it, and says that the plugin
-    goes on with what was `kept`.
+    A ValueError from the first call rejects the reload. A later one is logged, with `kept`
+    describing the data that stays in use.
     """
     stamp = stamp_of(file)
     read()
@@ -226,10 +233,10 @@ def follow(plugin: Plugin[Any], file: str, read: Callable[[], None], kept: str) 
 
 
 def stamp_of(file: str) -> object:
-    """Return what changes when a file does; None while there is none."""
+    """Return a value that changes whenever the file does, or None if stat() fails."""
     try:
         found = os.stat(file)
     except OSError:
         return None
-    # The last one changes with who may read it, too.
+    # ctime also changes with the file's permissions.
     return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns

@@ -1,7 +1,7 @@
 """
-What a plugin's Config may hold, besides str, int, float, bool, lists, dicts and dataclasses.
+Setting types for a plugin's `Config`, in addition to the basic Python types and dataclasses.
 
-Names of kinds that the config knows: here they are words, so that a worker needs nothing of it.
+Each type refers to its parser by name, so that workers need not import the config package.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 @dataclass(frozen=True, slots=True)
 class Marked:
-    """What sort of value it is, by the name that the config knows."""
+    """`Annotated` metadata that names the config parser for a setting."""
 
     sort: str
 

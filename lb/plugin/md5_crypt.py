@@ -1,4 +1,4 @@
-"""Apache's `$apr1$`: what `htpasswd` writes unless told otherwise. Known everywhere, and quick."""
+"""Apache's `$apr1$` password hash, the default of `htpasswd`. It is widely used but weak."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ORDER: Final = ((0, 6, 12), (1, 7, 13), (2, 8, 14), (3, 9, 15), (4, 10, 5))
 
 
 def matches(hash_: str, password: bytes) -> bool:
-    """Whether a whole `$apr1$SALT$...` is that of a password."""
+    """Whether `password` matches a complete `$apr1$SALT$...` hash."""
     salt = hash_.removeprefix(MAGIC).partition("$")[0]
     return compare_digest(hash_, f"{MAGIC}{salt}${_digest(password, salt.encode())}")
 

@@ -1,4 +1,4 @@
-"""What a plugin's file may add besides a plugin: ways to choose a backend, and to check one."""
+"""Decorators with which a plugin file registers custom balancers and health checks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lb.balance import Balancer
 
 B = TypeVar("B", bound=type[Balancer[Any]])
 Check = Callable[[str, float], Coroutine[Any, Any, None]]
-REGISTERED: Final = "__accord__"  # The attribute that says what a class or function is for.
+REGISTERED: Final = "__accord__"  # The attribute that holds an object's (kind, name).
 
 
 def balancer(name: str) -> Callable[[B], B]:

@@ -1,8 +1,9 @@
 """
-What plugins have made of a message so far, as the data path looks at it.
+The changes that plugins have made to a message, as the data path reads them.
 
-`api` has the rest of `Request` and `Response`. This part is read several times a request, and so is
-compiled; a class that plugins see can't be, as Python lets its users set whatever they like there.
+`Request` and `Response` in `api` extend these classes. This part is read several times per request,
+so it is compiled with mypyc. The public classes cannot be compiled, because plugins may set
+arbitrary attributes on them.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ if TYPE_CHECKING:
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class RequestState:
-    """Of a request."""
+    """The plugin state of one request."""
 
-    # Class attributes, so that a request costs only what is asked of it.
+    # Class-level defaults, so that a request pays only for the attributes that are set.
     _headers: Headers | None = None
     _path: str | None = None
     _state: dict[str, Any] | None = None
@@ -31,16 +32,16 @@ class RequestState:
     preferred: str = ""
     forbidden: frozenset[str] = frozenset()
     transforms: tuple[Transform, ...] = ()
-    resized: bool = False  # One of them may change the body's length.
+    resized: bool = False  # A transform may change the body's length.
     new_body: bytes | None = None
-    touched: bool = False  # Something is to be done with it, besides its fields.
-    sampled: bool = False  # Its calls are timed for the metrics.
-    asked: int = -1  # The place of the last plugin that was asked.
-    answering: int = 0  # The place of the plugin that looks at the response now.
+    touched: bool = False  # Something other than the headers has changed.
+    sampled: bool = False  # Hook calls are timed for the metrics.
+    asked: int = -1  # The index of the last plugin whose request hook was called.
+    answering: int = 0  # The index of the plugin that is processing the response.
 
     def __init__(self, origin: RequestSource) -> None:
         self._origin = origin
-        self._head: RequestHead = origin.head  # An exchange lets go of it at its end.
+        self._head: RequestHead = origin.head  # Saved here, because `origin` drops it at the end.
 
     def _open_headers(self) -> Headers:
         headers = self._headers
@@ -53,20 +54,20 @@ class RequestState:
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class ResponseState:
-    """Of a response."""
+    """The plugin state of one response."""
 
     _headers: Headers | None = None
     transforms: tuple[Transform, ...] = ()
-    resized: bool = False  # One of them may change the body's length.
+    resized: bool = False  # A transform may change the body's length.
     new_status: int = 0
 
     def __init__(
         self, source: HeadSource, backend: str, has_body: bool, endpoint: str = ""
     ) -> None:
         self._source = source
-        self.backend = backend  # Its key, "" where we answer ourselves.
+        self.backend = backend  # The backend's key, or "" if the proxy itself responds.
         self.endpoint = backend and (endpoint or backend)  # As in `Request.endpoints`.
-        self.has_body = has_body  # Not where the method or the status forbids it.
+        self.has_body = has_body  # False if the method or the status forbids a body.
 
     def _open_headers(self) -> Headers:
         headers = self._headers
