@@ -1,1 +1,1 @@
-"""This instance as a member of its group."""
+"""Cluster membership and replication for this instance. The code calls a cluster a "group"."""

@@ -1,7 +1,8 @@
-"""Why a member takes no part with us: it is gone, or it runs and something stands between us.
+"""
+Diagnose an absent member: it is either down, or running but unable to work with this one.
 
-Who runs may still decide, and must not be given up as lost. So it is asked at its address, by a
-connection of its own, whatever became of the one that should stand.
+A running member may still vote, so it must not be declared lost. It is therefore probed at its
+address over a separate connection, regardless of the state of the persistent peer connection.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ MEND_NAMES = "fix DNS resolution, or add the member's address to /etc/hosts"
 
 @dataclass(frozen=True, slots=True)
 class OwnPlace:
-    """Which group we are in, and the store that has its log, if any."""
+    """This instance's cluster ID and, if it uses an external store, the store's URL."""
 
     group: str
     store: str | None
@@ -33,19 +34,22 @@ class OwnPlace:
 @dataclass(frozen=True, slots=True)
 class Sign:
     """
-    What a member that runs has to say for itself; nothing if it should be with us.
+    The diagnosis of a member that is, or may be, running.
 
-    `votes`: it may decide with others yet. `stuck`: it never will, until somebody sees to it.
+    Attributes:
+        why: Why the member is not working with this one. Empty if no problem was found.
+        votes: The member may still form a quorum with other members.
+        stuck: The member will not participate again until an operator intervenes.
     """
 
     why: str
     votes: bool = True
     stuck: bool = False
-    knows: tuple[str, int] = ("", 0)  # A group, and up to which revision.
+    knows: tuple[str, int] = ("", 0)  # Cluster ID and latest revision that the member has seen.
 
 
 async def look_for(peers: Peers, member: Member, ours: OwnPlace) -> Sign | None:
-    """Ask at a member's address whether it is there; None: nobody is, as far as can be told."""
+    """Probe a member's address. Return None if the member appears to be down."""
     try:
         said = await peers.call(member.address, "who", {}, ASK_SECONDS_MAX)
     except PeerRefused as error:
@@ -69,7 +73,7 @@ async def look_for(peers: Peers, member: Member, ours: OwnPlace) -> Sign | None:
 
 
 def sign_in(said: Mapping[str, Any], ours: OwnPlace) -> Sign:
-    """Read what a member says of itself."""
+    """Derive a diagnosis from the status that a member reports about itself."""
     if said.get("store") and said["store"] != ours.store:
         return Sign(
             f"the registry was migrated to {said['store']}: set cluster.store to that value on "
@@ -92,7 +96,7 @@ def sign_in(said: Mapping[str, Any], ours: OwnPlace) -> Sign:
 
 
 def in_words(signs: Mapping[str, Sign]) -> str:
-    """Name who runs and takes no part with us, and why: those of one reason together."""
+    """Format diagnoses as "names: reason", listing members with the same reason together."""
     names: dict[str, list[str]] = {}
     for name, sign in sorted(signs.items()):
         if sign.why:
@@ -101,7 +105,7 @@ def in_words(signs: Mapping[str, Sign]) -> str:
 
 
 def without_quorum(signs: Mapping[str, Sign], voters: Iterable[str]) -> str:
-    """Say why nobody leads, as far as members that run tell; `voters` are all others."""
+    """Explain a missing leader from the diagnoses. `voters` names all the other voters."""
     told = in_words(signs)
     if signs and all(sign.stuck for sign in signs.values()):
         told += (

@@ -1,10 +1,10 @@
 """
-How an instance gets its place where an existing store keeps the group's commands.
+Bootstrap or join a cluster whose log is in an external store.
 
-Nobody is asked: the store says which group it is, and who the members are. The first instance
-that finds it empty puts there what it has. An instance that lost its data_dir comes back under
-another id, and takes its name over once its former self is not to be heard. As with a log of our
-own, traffic goes on by the last good registry until there is a place.
+The store, rather than the peers, supplies the cluster ID and the membership. The first instance to
+find the store empty seeds it with its own registry. An instance that lost its data_dir rejoins with
+a new member ID, and takes over its old name once the old member no longer responds. As with the
+embedded log, traffic is routed by the last good registry until the instance has joined.
 """
 
 from __future__ import annotations
@@ -26,11 +26,12 @@ from lb.registry.renumbering import LEAP
 if TYPE_CHECKING:
     from lb.control.group.group import Group
 
-SILENT_SECONDS = 10.0  # An instance of our name that does not answer for so long is gone.
+# An instance with the same name is replaced after this long without a response.
+SILENT_SECONDS = 10.0
 
 
 class Attachment(Formation):
-    """A `Formation` by way of `cluster.store`."""
+    """The `Formation` that is used when `cluster.store` is set."""
 
     def __init__(self, group: Group) -> None:
         super().__init__(group)
@@ -63,7 +64,7 @@ class Attachment(Formation):
         group.enter(identity, replica)
 
     async def _found_in(self, journal: Journal) -> Replay:
-        """Be the first, with all that this instance knows; or hear from whoever was."""
+        """Seed an empty store, unless another instance does so first, and load its snapshot."""
         kept = await asyncio.to_thread(self._known)
         registry = Registry(id=new_group(), level=LEVEL)
         if kept is not None:
@@ -77,7 +78,12 @@ class Attachment(Formation):
         return replay
 
     def _known(self) -> Registry | None:
-        """Return what an instance alone has agreed on with itself, or what was kept."""
+        """
+        Return the newer of the last good registry and the one in a single-member log.
+
+        Raises:
+            StoreError: The embedded log has other members, so it must be migrated instead.
+        """
         group = self._group
         kept = group.routed.kept
         read = group.files.salvage() if group.files.has_log else None
@@ -93,7 +99,12 @@ class Attachment(Formation):
         return kept
 
     def _own_identity(self, registry: Registry) -> MemberIdentity:
-        """Return who we are in this group; or, if its own is another, say so."""
+        """
+        Return this instance's identity in the store's cluster, creating one if needed.
+
+        Raises:
+            StoreError: The instance belongs to another cluster, or was removed from this one.
+        """
         files = self._group.files
         identity = files.read()
         if identity is not None and identity.standing is MemberStage.MEMBER:
@@ -112,9 +123,10 @@ class Attachment(Formation):
 
     def _require_newer(self, replica: JournalReplica) -> None:
         """
-        A registry that is older than the one we route by, or another, must not take its place.
+        Raise StoreError if the store's history is behind the last good registry or has diverged.
 
-        One that lacks what we have read, and is far above it, was renumbered: see there.
+        A store that lacks entries read earlier is accepted if its revision is at least `LEAP`
+        higher, because the revision was then bumped (see `lb.registry.renumbering`).
         """
         routed, registry = self._group.routed, replica.registry
         if routed.kept is None or routed.kept.id != registry.id:
@@ -124,19 +136,23 @@ class Attachment(Formation):
             raise _gone_back(registry, f"this instance has seen revision {routed.kept.revision}")
 
     async def _require_newest(self, replica: JournalReplica) -> None:
-        """Nor must one that is older than what others know: we may have been away meanwhile."""
+        """
+        Raise StoreError if another member has seen a newer revision than the store holds.
+
+        The local check is not enough, because this instance may have been down during those writes.
+        """
         members = replica.registry.members.values()
         asked = {each.address for each in members if each.name != self._group.name}
         answers = await asyncio.gather(*map(self.ask, asked))
         known = [answer.knows for answer in answers if answer is not None]
         newest = max((at for id_, at in known if id_ == replica.registry.id), default=0)
         if newest > replica.registry.revision:
-            await replica.confirm()  # Something may have been written since.
+            await replica.confirm()  # The revision may have been written since the last read.
             if newest > replica.registry.revision:
                 raise _gone_back(replica.registry, f"other members have seen revision {newest}")
 
     async def _join_by(self, replica: JournalReplica, identity: MemberIdentity) -> None:
-        """Be a member, under a name that nobody else who lives has."""
+        """Add this instance as a member, replacing an unresponsive member with the same name."""
         group, registry = self._group, replica.registry
         before = member_named(registry, group.name)
         if before is not None and before.id == identity.member:
@@ -151,7 +167,7 @@ class Attachment(Formation):
     async def _require_silent(self, before: Member) -> None:
         now = asyncio.get_running_loop().time()
         if before.address == self._group.address:
-            return  # Nobody but us can be there.
+            return  # No other instance can be listening on this address.
         answer = await self.ask(before.address)
         if answer is not None and answer.name == before.name:
             self._silent_since = 0.0
@@ -181,7 +197,7 @@ def _gone_back(registry: Registry, known: str) -> StoreError:
 
 
 async def read_snapshot(journal: Journal) -> Replay | None:
-    """Return what a journal's snapshot says; None if there is none."""
+    """Load and decode the store's snapshot. Return None if the store has none."""
     saved = await journal.snapshot()
     if saved is None:
         return None
@@ -189,5 +205,5 @@ async def read_snapshot(journal: Journal) -> Replay | None:
 
 
 def for_store(registry: Registry, at: float) -> Registry:
-    """Return it as a store begins with it: no revision that may have been given is given again."""
+    """Prepare a registry to seed a store, bumping its revision so that none is reused."""
     return replace(registry, revision=beyond(registry, at), members={}, removed=(), moved="")

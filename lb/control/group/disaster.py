@@ -1,7 +1,8 @@
-"""After a disaster, or a return from the past: to go on from what is left.
+"""
+Disaster recovery: continue after quorum is lost or state is restored from an older copy.
 
-Nobody may go on by what one instance knows while others can still decide. And wherever a registry
-may be older than it was, its revisions go on far above: see `lb.registry.renumbering`.
+Recovery from one instance's state is refused while other voters could still commit entries.
+Whenever the registry may have lost writes, its revision is bumped: see `lb.registry.renumbering`.
 """
 
 from __future__ import annotations
@@ -18,13 +19,21 @@ from lb.registry import By, Renumber
 
 
 async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]:
-    """Make what we have a new group of one. Workers go on meanwhile, and after."""
+    """
+    Start a new single-member cluster from the local registry, like etcd's --force-new-cluster.
+
+    Workers keep serving traffic throughout. `lost` must name all the other voters.
+
+    Raises:
+        RefusedError: This instance is not participating, `lost` is wrong, another voter may still
+            be able to vote, or the old log cannot be moved aside.
+    """
     replica = group.replica
     if replica is None or group.trouble is not None or group.identity is None:
         raise RefusedError("conflict", "this instance is not participating in a cluster")
     registry = replica.registry
     if group.registry.id == registry.id:
-        registry = group.registry  # The log may not know yet that its newest entries count.
+        registry = group.registry  # The replica may not know yet that its last entries committed.
     voters = {each.name: each for each in registry.members.values() if each.voter}
     voters.pop(group.name, None)
     if set(lost) != set(voters):
@@ -70,7 +79,7 @@ async def recover(group: Group, lost: tuple[str, ...], by: By) -> dict[str, Any]
 
 
 async def renumber(group: Group, by: By) -> dict[str, Any]:
-    """Have revisions go on far above all that were ever given."""
+    """Bump the revision, so that no revision issued so far can be reused."""
     reply = await group.propose(Renumber(by=by, at=group.wall()))
     refuse(reply)
     return {"revision": reply.revision}

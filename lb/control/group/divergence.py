@@ -1,10 +1,11 @@
-"""Members compare what they have come to: the same commands must have made the same registry.
+"""
+Detect state machine divergence: the same log must produce the same registry on every member.
 
-When nothing was written for a moment, and now and then while much is, each member names its
-registry by a hash, and tells the others. One that differs from a majority of the voters has met a
-bug, a machine that computes wrongly, or a disk that went back in time, be it the leader or not. It
-stops applying and leads no more, so that the difference does not spread, and says so. Where no
-majority says who is right, nobody stops: the wrong one might be left.
+Each member hashes its registry when writes pause, and periodically under load, and shares the
+hashes with its peers. A member that differs from a majority of voters, even the leader, has hit a
+bug, faulty hardware or a restored disk. It stops applying entries and stops leading, so that the
+difference does not spread, and reports the problem. If no hash has a majority, no member stops,
+because the incorrect member might be the one left running.
 """
 
 from __future__ import annotations
@@ -19,19 +20,23 @@ from lb.control.group.state_machine import Applied
 from lb.raft.quorum import size
 from lb.registry import Registry, state_hash
 
-HASH_EVERY = 1_000  # Entries.
-HASH_SECONDS = 60.0  # By the clocks of those who write, so that all members hash the same ones.
-HASH_COSTS = 20.0  # At rest, as many times longer than the last hash took is none made.
-HASHES_MAX = 8  # Kept, the newest.
+HASH_EVERY = 1_000  # Under load, only log indexes that are multiples of this are hashed.
+# Under load, at most one hash is taken per interval of this length. The interval is measured by the
+# timestamps in the entries, so that all members hash the same indexes.
+HASH_SECONDS = 60.0
+HASH_COSTS = 20.0  # When idle, pause between hashes for this multiple of the last hash's duration.
+HASHES_MAX = 8  # Only the most recent hashes are retained.
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
     """
-    The first revisions at which registries differ, and whose from ours; 0: they do not.
+    The result of comparing registry hashes. A revision of 0 means that no difference was found.
 
-    `outvoted`: most voters have one and the same registry, and ours is another. `open`: somebody
-    has another than we, and no majority says whose is right.
+    Attributes:
+        outvoted: The first revision at which a majority of voters agree on a different hash.
+        open: The first revision at which hashes differ and none has a majority.
+        others: The names of the members whose hash differs from this member's.
     """
 
     outvoted: int = 0
@@ -39,7 +44,7 @@ class Comparison:
     others: tuple[str, ...] = ()
 
     def dispute(self, own: str) -> str:
-        """Say what an operator has to decide; empty if there is nothing."""
+        """Describe a difference that an operator must resolve, or return an empty string."""
         if not self.open:
             return ""
         return (
@@ -61,14 +66,14 @@ class DivergenceCheck:
 
     def __init__(self, log: str = "") -> None:
         self.log = log
-        self._hashes: dict[int, tuple[str, int]] = {}  # With the revision.
-        self._slot = -1.0  # In which minute the last was.
-        self._seen = 0  # Where we stood at the last look,
-        self._look_at = 0.0  # and when another hash may be made.
+        self._hashes: dict[int, tuple[str, int]] = {}  # Log index -> (hash, revision).
+        self._slot = -1.0  # The `HASH_SECONDS` interval of the last hash taken by `note`.
+        self._seen = 0  # The applied index at the previous call to `look`.
+        self._look_at = 0.0  # Event loop time before which `look` takes no hash.
         self._tasks: set[asyncio.Task[None]] = set()
 
     def note(self, applied: Applied) -> None:
-        """Take in a registry that was just come to; it is hashed in a thread, if its turn."""
+        """Hash the registry in a thread if the entry just applied is due for a periodic hash."""
         slot = applied.written[1] // HASH_SECONDS
         if applied.index % HASH_EVERY == 0 and slot != self._slot:
             self._slot = slot
@@ -79,7 +84,7 @@ class DivergenceCheck:
             task.add_done_callback(self._tasks.discard)
 
     async def look(self, index: int, registry: Registry) -> None:
-        """Hash what was applied up to an entry, if that was so at the last look as well."""
+        """Hash the registry if the applied `index` has not changed since the previous call."""
         loop = asyncio.get_running_loop()
         before, self._seen = self._seen, index
         began = loop.time()
@@ -95,7 +100,14 @@ class DivergenceCheck:
     def compare(
         self, own: str, said: Mapping[str, Sequence[Any]], voters: Collection[str]
     ) -> Comparison:
-        """Hold ours against what the other members, by name, said of theirs."""
+        """
+        Compare this member's hashes with those reported by the other members.
+
+        Args:
+            own: This member's name.
+            said: Each other member's [index, hash] pairs, by member name.
+            voters: The names of all voters.
+        """
         undecided = Comparison()
         for at, (ours, revision) in sorted(self._hashes.items()):
             named = {name: dict(hashes).get(at) for name, hashes in said.items()} | {own: ours}
@@ -109,5 +121,5 @@ class DivergenceCheck:
         return undecided
 
     def to_plain(self) -> list[list[Any]]:
-        """Return them as they are told to others."""
+        """Return the [index, hash] pairs that are sent to other members."""
         return [[at, name] for at, (name, _) in sorted(self._hashes.items())]

@@ -1,13 +1,14 @@
 """
-The loop of a member, without its clock and sockets: what the core hands out, carried out in order.
+The Ready loop of a member, independent of clocks and sockets.
 
-The duties are numbered in `Ready`, and so are the steps here. Whoever drives a core, the replica
-of this process or a test, gives it `Effects`; nothing here waits, and nothing is decided here.
+`drive` processes the consensus core's output in the order that `Ready` requires; the step numbers
+here match the ones documented there. The caller, either `Replica` or a test, supplies the I/O as
+`Effects`. Nothing in this module blocks or makes consensus decisions.
 
-`Pace` says when time passes for a core, which counts it in ticks: as seldom as may be. A core at
-rest has nothing to do at most of its ticks. So several are slept through, and given to it
-together: those that have passed before it does anything else, the last when its time has come.
-Which ones may be slept through is for the caller to say; `calm` says it of a member.
+`Pace` converts time into ticks with as few wake-ups as possible. An idle core has no work on most
+ticks, so the caller sleeps through several. Elapsed ticks are delivered before the core does any
+other work, and the last one is delivered when it is due. The caller chooses how many ticks to sleep
+through, using `calm`.
 """
 
 from __future__ import annotations
@@ -39,43 +40,43 @@ PAUSE_SECONDS_MAX: Final = 0.005
 
 
 class Effects(Protocol):
-    """What a core can't do itself."""
+    """The I/O and state machine operations that the caller performs for the consensus core."""
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Put messages on their way; they may be lost."""
+        """Send messages to peers. Delivery is not guaranteed."""
 
     def save(self, persist: Persist, install: Snapshot | None) -> None:
-        """Make sure of a snapshot's file if there is one, then of a persist; then call `saved`."""
+        """Durably write the snapshot, if any, and then `persist`. Call `saved` when done."""
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Have the machine start again from a snapshot, then call `node.applied`."""
+        """Restore the state machine from a snapshot, then call `node.applied`."""
 
     def apply(self, entries: Sequence[Entry]) -> None:
-        """Have the machine apply entries, then call `node.applied`."""
+        """Apply committed entries to the state machine, then call `node.applied`."""
 
     def place(self, placed: Placed) -> None:
-        """Hear where a proposal is in the log."""
+        """Record the log index and term that were assigned to a proposal."""
 
     def answer_read(self, read: ReadState) -> None:
-        """Answer a read: the machine is as far as it has to be."""
+        """Complete a linearizable read: the state machine has reached its read index."""
 
     def fail(self, failed: Failed) -> None:
-        """Tell whoever waits that a call is not followed any further."""
+        """Notify the caller of a proposal or read that the core has stopped tracking it."""
 
     def look(self, soft: SoftState) -> None:
-        """Hear who leads."""
+        """Handle a change of role or leader."""
 
 
 def drive(node: Node, hands: Effects) -> None:
-    """Carry out all that a core hands out."""
+    """Process every pending `Ready` of `node`."""
     while node.has_ready():
         ready = node.ready()
-        hands.send(ready.send_now)  # 1
+        hands.send(ready.send_now)  # Step 1.
         if ready.persist is not None:
-            hands.save(ready.persist, ready.install)  # 2 and 3, which end in `saved`
+            hands.save(ready.persist, ready.install)  # Steps 2 and 3, completed by `saved`.
         if ready.apply:
-            hands.apply(ready.apply)  # 5; an `install` before it has been applied: see `saved`
-        for placed in ready.placed:  # 6
+            hands.apply(ready.apply)  # Step 5. An earlier `install` is restored first: see `saved`.
+        for placed in ready.placed:  # Step 6.
             hands.place(placed)
         for read in ready.reads:
             hands.answer_read(read)
@@ -86,20 +87,20 @@ def drive(node: Node, hands: Effects) -> None:
 
 
 def adopt_rule(node: Node, registry: Registry) -> None:
-    """Elect by the rule that a registry names: whoever campaigns next goes by it."""
+    """Use the election algorithm that the registry specifies for the next campaign."""
     if node.config.election != registry.election:
         node.config = replace(node.config, election=registry.election)
 
 
 def place_of(node: Node) -> tuple[str, int, int]:
-    """Return up to which entry all was applied, with its term; see `last_good.Place`."""
+    """Return the index and term of the last applied entry, as a `last_good.Place`."""
     log = node.ledger.log
     index = max(node.applied_index, log.snapshot_index)
     return ("log", index, log.term(index)) if log.restoring is None else ("", 0, 0)
 
 
 def went_back(node: Node) -> str:
-    """Say by what it shows that a core's log is not the one that it should be; empty: nothing."""
+    """Describe evidence that the log lost entries or diverged, or return an empty string."""
     if node.has_forgotten:
         return (
             "this member's log has lost entries: its data_dir was restored from an older copy, or "
@@ -114,7 +115,11 @@ def went_back(node: Node) -> str:
 
 
 def dispute(node: Node) -> str:
-    """Say, while nobody leads, that a leader had other entries than are committed here."""
+    """
+    Describe a conflict between a former leader's log and this member's committed entries.
+
+    Returns an empty string if no conflict was seen or a leader is known.
+    """
     if node.leader != NOBODY or PassedOver.CONTRADICTS not in node.ledger.passed_over:
         return ""
     return (
@@ -127,69 +132,70 @@ def dispute(node: Node) -> str:
 def saved(
     node: Node, log: MemoryLog, persist: Persist, install: Snapshot | None, hands: Effects
 ) -> None:
-    """Go on when a persist is sure: the end of duty 3, and 4. `drive` comes next."""
+    """Finish step 3 and run step 4 once `persist` is durable. Call `drive` afterwards."""
     log.save(persist, install)
     node.persisted(persist.seq)
     hands.send(
         persist.then_send
-    )  # These messages promise what was written, so they wait for the disk.
+    )  # These messages acknowledge the write, so they must wait until it is durable.
     if install is not None:
-        hands.restore(install)  # 4
+        hands.restore(install)  # Step 4.
 
 
 class Pace:
     """
-    Counts the ticks of one core, of `seconds` each, by a clock that is an argument.
+    The tick schedule of one core. A tick lasts `seconds`, and `now` is monotonic time in seconds.
 
-    However late the last tick of a sleep comes, no more pass than were slept through: time in
-    which this process stood still is no time in which others were silent.
+    A late wake-up delivers no more ticks than the sleep was meant to last. A pause of this process
+    therefore does not count as silence from its peers.
     """
 
     def __init__(self, seconds: float, now: float) -> None:
         self._seconds = seconds
         self._from = now
-        self._length = 1  # Ticks of the present sleep,
-        self._given = 0  # and how many of them have passed.
+        self._length = 1  # Length of the current sleep, in ticks.
+        self._given = 0  # Ticks of the current sleep that were already delivered.
 
     @property
     def due(self) -> float:
-        """When the last tick of this sleep is to pass."""
+        """The time at which the last tick of the current sleep is due."""
         return self._from + self._length * self._seconds
 
     def passed(self, now: float) -> int:
-        """Return how many ticks have passed since the last call, but for the sleep's last."""
+        """Return the ticks elapsed since the previous call, excluding the sleep's last tick."""
         whole = min(int((now - self._from) / self._seconds), self._length - 1)
         news = max(0, whole - self._given)
         self._given += news
         return news
 
     def woke(self, now: float) -> None:
-        """The last tick has passed; the next one is a tick later, or at once if this was late."""
+        """End the sleep. The next tick is due one tick later, or immediately if that has passed."""
         self._from = max(self.due, now - self._seconds)
         self._length, self._given = 1, 0
 
     def rest(self, ticks: int) -> None:
-        """Sleep through so many ticks, counted from the last one that has passed."""
+        """Start a sleep of `ticks` ticks, counted from the last tick delivered."""
         self._from += self._given * self._seconds
         self._length, self._given = max(1, ticks), 0
 
 
 def pause_after(messages: int, seconds: float) -> float:
     """
-    Return for how many seconds a member lets messages gather, after a turn with so many.
+    Return the batching delay, in seconds, after a turn that handled `messages` in `seconds`.
 
-    Each turn may cost a message to every member and a sync on each, whatever it is about. So where
-    many write, turns take a third of the time at most; who writes alone waits for nobody.
+    Any turn can cost a message to every member and an fsync on each. Under heavy load, the delay
+    limits turns to a third of the time, up to `PAUSE_SECONDS_MAX`. A lone writer is not delayed.
     """
     return min(2 * seconds, PAUSE_SECONDS_MAX) if messages > FEW_MESSAGES else 0.0
 
 
 def calm(node: Node, heard_at: Mapping[int, float], since: float) -> bool:
     """
-    Whether nothing but a leader's heartbeat can be due for a while.
+    Return whether only a leader's heartbeat can become due soon, so that ticks may be batched.
 
-    That is while whoever decides was heard later than `since`: our leader, or as a leader a
-    quorum of voters.
+    This holds for a follower that has heard from its leader after `since`, and for a leader that
+    has heard from a quorum after `since` and is not transferring leadership. `heard_at` maps member
+    IDs to times on the same clock as `since`.
     """
     if node.role is Role.FOLLOWER:
         return node.leader != NOBODY and heard_at.get(node.leader, since) > since

@@ -1,7 +1,9 @@
-"""New kinds of command wait until every member knows them: one that does not stops at them.
+"""
+Feature levels gate new command types, because a member halts at a command it does not know.
 
-For a while longer they wait unused, so that an upgrade that went wrong can be taken back: what is
-in the log by then, the version before reads as well. The first use of one ends that time.
+After all members support a new level, the cluster waits before enabling it, so that a failed
+upgrade can be rolled back: the previous version can still read the whole log. The first use of a
+new command type ends this rollback window early.
 """
 
 from __future__ import annotations
@@ -10,9 +12,9 @@ from collections.abc import Iterable
 
 from lb.registry import LEVEL
 
-STEP_BACK_SECONDS = 3600.0  # All members run a new version for so long before it is for good.
+STEP_BACK_SECONDS = 3600.0  # Length of the rollback window once all members are upgraded.
 
 
 def common_level(levels: Iterable[int]) -> int:
-    """Return the feature level that all members know, by those of the others."""
+    """Return the highest feature level that this version and all of `levels` support."""
     return min([LEVEL, *levels])

@@ -1,14 +1,15 @@
 """
-How this instance gets its place: by founding a group, or by joining one.
+Cluster formation: decide whether this instance bootstraps a cluster or joins an existing one.
 
-One rule for every case (three boxes started at once, one after another, one missing; a box
-replaced, a box wiped): whoever has no log asks everybody that its file names. If anyone holds a
-group, it joins that. Only when every listed member has answered that it holds nothing does the
-one whose name sorts first found the group. So no group is founded beside one that a member that
-is silent just now may hold; an operator who knows better says `lb cluster bootstrap`.
+One rule covers simultaneous and staggered starts, and missing, replaced or wiped machines. An
+instance without a log queries every address in its config file. If any of them belongs to a
+cluster, the instance joins that cluster. Only after every listed member has reported that it has no
+cluster does one of them bootstrap: the one with the newest last good registry, or else the one
+whose name sorts first. This avoids creating a second cluster while a member of the first is
+unreachable. An operator can stop the wait with `lb cluster bootstrap`.
 
-`decide` is that rule, and pure. The rest is the asking, and what comes of it on the disk. It ends
-as soon as there is a place, and traffic never waits for it.
+`decide` implements the rule as a pure function. `Formation` sends the queries and stores the
+result. It stops once the instance is a member, and traffic never waits for it.
 """
 
 from __future__ import annotations
@@ -39,11 +40,14 @@ if TYPE_CHECKING:
 @dataclass(frozen=True, slots=True)
 class WhoReply:
     """
-    What somebody said to `who`.
+    An instance's response to the `who` call.
 
-    `group` is empty where it holds none. `leader` is the address at which the group can be
-    joined, empty if there is no leader just now. `knows` is the last good registry's group and
-    revision, held or not. `level` is the feature level that it knows.
+    Attributes:
+        name: The instance's name.
+        group: The ID of its cluster, or empty if it is not a member of one.
+        leader: The address to send a join request to, or empty if there is no leader.
+        knows: The cluster ID and revision of its last good registry, even if it is not a member.
+        level: The feature level that it supports.
     """
 
     name: str
@@ -55,7 +59,7 @@ class WhoReply:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Ask the leader of this group to be taken in."""
+    """Decision: send a join request for cluster `group` to the address `leader`."""
 
     group: str
     leader: str
@@ -63,12 +67,12 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class FoundGroup:
-    """Found the group."""
+    """Decision: bootstrap a new cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Ask again later. `for_` names whom the start waits for; `why` says more, if there is."""
+    """Decision: retry later. `for_` lists the awaited instances, and `why` adds any detail."""
 
     for_: tuple[str, ...] = ()
     why: str = ""
@@ -85,10 +89,14 @@ def decide(
     known: int = 0,
 ) -> Decision:
     """
-    Say what to do, by what was answered, and up to which revision we know a registry.
+    Decide whether to join, bootstrap or wait.
 
-    `listed` has the first members' addresses by name, our own too; `others` are addresses of a
-    running group. `answers` is by address; who did not answer is not in it.
+    Args:
+        own: This instance's name.
+        listed: The initial members' addresses by name (`cluster.members`), including `own`.
+        others: Addresses of a running cluster (`cluster.join`).
+        answers: Responses by address. Instances that did not respond are omitted.
+        known: The revision of this instance's last good registry.
     """
     held = {answer.group for answer in answers.values() if answer.group}
     if len(held) > 1:
@@ -121,7 +129,7 @@ def _decide_first(
     answers: Mapping[str, WhoReply],
     known: int,
 ) -> Decision:
-    """Nobody who answered holds a group."""
+    """Decide whether to bootstrap, given that no responding instance belongs to a cluster."""
     if own not in listed:
         if listed:
             return Wait(
@@ -140,7 +148,8 @@ def _decide_first(
             return Wait((name,), why)
     if missing:
         return Wait(tuple(missing))
-    # After all logs were lost, who remembers most; else the one whose name sorts first.
+    # If all logs were lost, the member with the highest revision bootstraps. Ties go to the name
+    # that sorts first.
     remembers = {name: answers[at].knows[1] for name, at in listed.items() if name != own}
     first = min(listed, key=lambda name: (-(remembers | {own: known})[name], name))
     return (
@@ -152,29 +161,32 @@ def _decide_first(
 
 log = logging.getLogger(__name__)
 
-ASK_SECONDS_MAX = 2.0  # For one answer to `who`.
+ASK_SECONDS_MAX = 2.0  # Timeout of one `who` call.
 ASK_EVERY = 0.5
-JOIN_SECONDS_MAX = 15.0  # Two changes of members may be decided meanwhile.
-ELECTION: ElectionRule = "paxos"  # Of a new group, unless the file says otherwise.
+JOIN_SECONDS_MAX = 15.0  # A join may have to commit two membership changes.
+ELECTION: ElectionRule = "paxos"  # Default election algorithm of a new cluster.
 
 
 class Formation:
-    """The time before an instance has a place in a group; and after a disaster, again."""
+    """Bootstraps or joins a cluster. Disaster recovery also uses it to bootstrap again."""
 
     def __init__(self, group: Group) -> None:
         self.waiting = Wait()
-        self.comes_late = True  # Others hold a group already, or may: they have not answered yet.
-        self.heard = False  # Somebody has answered.
-        self._now = False  # An operator said: found, whoever is missing.
-        self._invited = ""  # The address of a leader who wants us.
-        self._unheard: dict[str, str] = {}  # Why there is no answer, by address.
+        self.comes_late = True  # A cluster already exists. Assumed until the first queries finish.
+        self.heard = False  # At least one instance has responded.
+        self._now = False  # An operator asked to bootstrap without the missing members.
+        self._invited = ""  # The leader address received in an invitation.
+        self._unheard: dict[str, str] = {}  # The error of each failed query, by address.
         self._group = group
 
     async def found(self, kept: Registry | None, level: int = 0) -> None:
         """
-        Found a group, of what this instance has: its last good registry, or nothing.
+        Bootstrap a single-member cluster.
 
-        `level` is what all know that are to join, 0 where nobody is: more would shut them out.
+        Args:
+            kept: The last good registry to start from, or None to start empty.
+            level: For an empty start, the feature level that all expected members support, or 0 if
+                none are expected. A higher level would prevent them from joining.
         """
         if kept is None:
             config = self._group.config()
@@ -187,15 +199,15 @@ class Formation:
             await self.begin_anew(after_disaster(kept, self._group.wall()))
 
     async def found_now(self, seconds: float) -> bool:
-        """Found though not every listed member has answered; False: that may not be."""
+        """Bootstrap without waiting for missing members. Return False if `seconds` pass first."""
         self._now = True
         try:
             return await self._group.until(lambda: self._group.replica is not None, seconds)
         finally:
-            self._now = False  # Else a group might be founded long after the operator was told no.
+            self._now = False  # Do not bootstrap after the operator has seen the command fail.
 
     def compare_rule(self) -> None:
-        """Say so if our file names another rule of election than the group goes by."""
+        """Warn if the configured election algorithm differs from the one the cluster uses."""
         config, registry = self._group.config(), self._group.registry
         wanted = config.election if config else None
         if wanted not in (None, registry.election) and registry.members:
@@ -207,11 +219,11 @@ class Formation:
             )
 
     def invite(self, leader: str) -> None:
-        """Ask this address too."""
+        """Add a leader's address to those that are queried."""
         self._invited = leader
 
     async def begin_anew(self, before: Registry) -> None:
-        """Make a registry that of a new group, whose one member we are."""
+        """Start a new cluster from the registry `before`, with this instance as its only member."""
         group, member = self._group, new_member()
         stamp = Changed(By(member=group.name, source="group"), before.revision, group.wall())
         own = Member(member, group.name, group.address, voter=True, changed=stamp)
@@ -221,7 +233,7 @@ class Formation:
             log.info("bootstrapped cluster %s", before.id)
 
     async def run(self) -> None:
-        """Ask the others until it is clear what to do, then found or join."""
+        """Query the other instances repeatedly until this one can bootstrap or join."""
         group = self._group
         while group.formation is self and group.replica is None and group.trouble is None:
             try:
@@ -242,7 +254,7 @@ class Formation:
         known = group.registry.revision
         decision = decide(group.name, config.members, tuple(config.join), answers, known)
         if self._now and not any(answer.group for answer in answers.values()):
-            decision = FoundGroup()  # Never beside a group that is there, even without a leader.
+            decision = FoundGroup()  # Never done if a cluster exists, even a leaderless one.
         match decision:
             case FoundGroup():
                 level = common_level(answer.level for answer in answers.values())
@@ -253,7 +265,7 @@ class Formation:
                 self._wait(self._explained(decision, config))
 
     def _explained(self, decision: Wait, config: GroupConfig) -> Wait:
-        """Add why those we wait for were not heard: they may run, and not be found."""
+        """Add the connection errors to a `Wait`: an instance may be running but unreachable."""
         why = "; ".join(sorted(set(self._unheard.values())))
         if not why or not decision.for_:
             return decision
@@ -267,7 +279,7 @@ class Formation:
         return replace(decision, why=why)
 
     def _require_wanted(self) -> None:
-        """Take no place that a reload has left while we asked for it: there is another by now."""
+        """Raise OperatorError if a reload has replaced this formation with a new one."""
         if self._group.formation is not self:
             raise OperatorError(
                 "a reload changed the cluster settings while this instance was joining"
@@ -280,7 +292,7 @@ class Formation:
         self.waiting = decision
 
     async def _ask_who(self, config: GroupConfig) -> dict[str, WhoReply]:
-        """Ask every address that the file names, all at once."""
+        """Query all configured and invited addresses concurrently. Return responses by address."""
         addresses = {
             address for name, address in config.members.items() if name != self._group.name
         }
@@ -297,7 +309,7 @@ class Formation:
         return answers
 
     async def _join(self, decision: Join) -> None:
-        """Ask the leader to be taken in, under an id that nobody has had."""
+        """Send a join request with a new member ID to the leader, and start the replica."""
         group = self._group
         applicant = await asyncio.to_thread(self._applicant)
         params = {"name": group.name, "address": group.address, "member": applicant.member}
@@ -305,7 +317,7 @@ class Formation:
             assert group.peers is not None
             said = await group.peers.call(decision.leader, "join", params, JOIN_SECONDS_MAX)
         except PeerRefused as error:
-            if error.code == "removed":  # Of a former try, which was given up on meanwhile.
+            if error.code == "removed":  # The ID is from an earlier attempt and was since removed.
                 await asyncio.to_thread(self._applicant, anew=True)
             self._wait(Wait((decision.leader,), f"{error.message}; {error.hint}"))
             return
@@ -320,7 +332,7 @@ class Formation:
         log.info("joined cluster %s", identity.group)
 
     def _applicant(self, *, anew: bool = False) -> MemberIdentity:
-        """Return as whom we ask to be taken in: the same one until we are, or are refused."""
+        """Return the stored identity for join requests. Create one if needed, or if `anew`."""
         identity = None if anew else self._group.files.read()
         if identity is None or identity.standing is not MemberStage.JOINING:
             identity = MemberIdentity("", new_member(), MemberStage.JOINING)
@@ -328,7 +340,7 @@ class Formation:
         return identity
 
     async def ask(self, address: str) -> WhoReply | None:
-        """Ask an instance which group it holds; None if it does not answer."""
+        """Send `who` to an address. Return None if the call fails."""
         assert self._group.peers is not None
         try:
             said = await self._group.peers.call(address, "who", {}, ASK_SECONDS_MAX)
@@ -340,7 +352,7 @@ class Formation:
         return WhoReply(said["name"], said["group"], said["leader"], (knows[0], knows[1]), level)
 
     async def refusal(self, address: str) -> str:
-        """Return why the instance at an address does not let us in, if that is so."""
+        """Return why the instance at `address` does not admit this one, or an empty string."""
         assert self._group.peers is not None
         try:
             await self._group.peers.call(address, "who", {}, ASK_SECONDS_MAX)
@@ -352,15 +364,17 @@ class Formation:
 
 
 def after_disaster(registry: Registry, at: float) -> Registry:
-    """Return it as a new group's: no revision that may have been given is given again."""
+    """Give a registry a new cluster ID, and bump its revision so that none is reused."""
     return replace(registry, id=new_group(), revision=beyond(registry, at), moved="")
 
 
 def next_address(agreed: str, told: str, last: str, *, reached: bool) -> str:
     """
-    Return where to look for a member: where the group has it, and where our file has it, in turns.
+    Choose the address at which to connect to a member.
 
-    Else members that have all moved would never meet to agree on where they are.
+    Until the member is `reached`, attempts alternate between its address in the registry (`agreed`)
+    and in the config file (`told`); `last` is the previous choice. Otherwise, members that all
+    moved could never form the quorum needed to commit their new addresses.
     """
     if reached and last in (agreed, told):
         return last

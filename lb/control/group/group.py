@@ -1,11 +1,12 @@
-"""This instance's part in its group, from the first start on: the `Store` of all that is agreed.
+"""
+The lifecycle of this instance's cluster membership, and the implementation of `store.Store`.
 
-An instance alone is a group of one, by the same code. One that is to have fellows asks them
-before it founds or joins (`formation`), and meanwhile serves by its file. Whatever befalls the
-group's part (no quorum, a damaged log, a failed disk), the last good registry stays what is
-routed by: see `last_good`.
+A standalone instance runs the same code as a single-member cluster. An instance with configured
+peers queries them before it bootstraps or joins (`formation`), and serves traffic from its config
+file meanwhile. After a loss of quorum, a damaged log or a disk failure, traffic is still routed by
+the last good registry: see `last_good`.
 
-What operators ask is in `operations`, what a leader sees to in `leader_tasks`.
+Operator commands are in `operations`, and the leader's background work is in `leader_tasks`.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ from lb.registry import LEVEL, Command, Registry, Reply, level_of
 
 log = logging.getLogger(__name__)
 
-LEAD_SECONDS_MAX = 3.0  # For an instance alone to lead itself, at a start.
+LEAD_SECONDS_MAX = 3.0  # How long startup waits for a sole voter to elect itself.
 TRANSFER_SECONDS_MAX = 1.0
 
 WENT_BACK = (
@@ -71,7 +72,7 @@ JOIN_ANEW = (
 )
 
 NO_VOTE: Final = "this instance is not a voter in its cluster yet"
-FIRST_VOTE_SECONDS: Final = 60.0  # From a start, for which this keeps us unready.
+FIRST_VOTE_SECONDS: Final = 60.0  # Maximum time after startup that having no vote blocks readiness.
 
 OnApplied = Callable[[Sequence[Applied]], None]
 Plain = dict[str, Any]
@@ -79,14 +80,19 @@ Plain = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """Why this instance takes no part: `state` as in `status.GroupState`, and what to do."""
+    """Why this instance is not participating: a `status.GroupState`, and details with advice."""
 
     state: str
     detail: str
 
 
 class Group:
-    """See above. `open` comes first, then `serve`, last `close`."""
+    """
+    This instance's view of its cluster. Call `open`, then `serve`, and finally `close`.
+
+    `config` returns the current cluster settings, or None for a standalone instance. `wall` returns
+    wall-clock time in seconds.
+    """
 
     def __init__(
         self,
@@ -109,8 +115,9 @@ class Group:
         self.leaders = LeaderLog(
             self._who_leads, lambda: self.replica is not None and self.trouble is None
         )
-        self.own_news: Callable[[], Plain] = dict  # What we say of ourselves; see `serve`.
-        self.unmet = ""  # Why we can't speak to any other member.
+        # Returns the status reported to peers; see `serve`.
+        self.own_news: Callable[[], Plain] = dict
+        self.unmet = ""  # Why peer connections cannot be set up, if they cannot.
         self._store = _store_of(config())
         self._leader = NOBODY
         self._votes_by = asyncio.get_running_loop().time() + FIRST_VOTE_SECONDS
@@ -118,23 +125,28 @@ class Group:
         self._on_change: list[OnChange] = []
         self._on_applied: list[OnApplied] = []
         self._methods: dict[str, Method] = {}
-        self._dialled: dict[int, str] = {}  # Where we look for each other member.
+        self._dialled: dict[int, str] = {}  # The address in use for each peer, by member ID.
         self._tasks = RestartingTasks()
-        self._leaving: asyncio.Task[None] | None = None  # What we do when we were removed.
-        self.recovery: asyncio.Task[Plain] | None = None  # The last; see `disaster`.
-        self._security: Security | None = None  # Of `peers`.
+        self._leaving: asyncio.Task[None] | None = None  # Stops the replica when we leave a log.
+        self.recovery: asyncio.Task[Plain] | None = None  # The latest recovery; see `disaster`.
+        self._security: Security | None = None  # The credentials that `peers` uses.
         self._loop = asyncio.get_running_loop()
         self.routed = RoutedRegistry(data_dir, self._loop.time, wall)
 
-    # --- Beginning and end --------------------------------------------------------------------
+    # --- Startup and shutdown -----------------------------------------------------------------
 
     async def open(self, failed_disk: str = "", *, serving: bool = False) -> None:
         """
-        Go on as the member that this instance was; alone, found a group of one.
+        Resume the stored membership. A new standalone instance bootstraps its own cluster.
 
-        `failed_disk`: how the disk failed under a former controller. What can be read back then
-        may never have reached the disk. StartError: this data_dir can't be used at all; where an
-        instance is `serving` it goes on without, since somebody has to look after its traffic.
+        Args:
+            failed_disk: The disk error that a previous controller hit, if any. The log is then not
+                resumed, because data that reads back may never have reached the disk.
+            serving: The instance already serves traffic. It then continues without the log instead
+                of raising StartError, because its workers still need a controller.
+
+        Raises:
+            StartError: The data_dir is unusable.
         """
         await self.routed.open()
         try:
@@ -148,13 +160,13 @@ class Group:
                 raise
             await self._give_up_log(f"{error.message}; {error.hint}, and restart this instance")
         if self.replica is not None and self.replica.votes_alone:
-            replica = self.replica  # Ready once all that was ever answered is applied here.
+            replica = self.replica  # Wait until every acknowledged write has been applied.
             await self.until(lambda: replica.up_to_date, LEAD_SECONDS_MAX)
 
     async def _take_part(self, failed_disk: str) -> None:
-        """As the member that the data_dir knows, or, alone and new, as a founder."""
+        """Resume as the member stored in data_dir, or bootstrap if new and without peers."""
         if self._has_store:
-            return  # It is asked from `serve` on, and nobody waits for it.
+            return  # `serve` connects to the store in the background.
         self.identity = identity = await asyncio.to_thread(self._read_identity)
         if identity is not None and identity.standing is MemberStage.MEMBER:
             if failed_disk:
@@ -183,10 +195,16 @@ class Group:
         serving: bool = False,
     ) -> None:
         """
-        Meet the others on a listening socket, if there are any; `own_news` is told to them.
+        Start the peer transport on the listening socket `sock`, unless running standalone.
 
-        OperatorError: our certificates can't be read. An instance that is `serving` goes on, and
-        meets them when that is put right.
+        Args:
+            methods: The RPC handlers that peers may call, by name.
+            own_news: Returns the status that this instance reports to its peers.
+            serving: The instance already serves traffic. It then retries in the background instead
+                of raising OperatorError.
+
+        Raises:
+            OperatorError: The certificates cannot be loaded.
         """
         self.own_news = own_news
         if self.config() is None or sock is None:
@@ -226,7 +244,7 @@ class Group:
             self._tasks.begin(self.formation.run)
 
     def adopt(self) -> None:
-        """Go by the secret, or the files, that a new config names."""
+        """Apply a reloaded config's cluster secret, TLS files and store location."""
         config, security = self.config(), self._security
         if security is None or config is None:
             return
@@ -242,14 +260,14 @@ class Group:
     async def close(self) -> None:
         await self._tasks.close()
         for task in filter(None, (self._leaving, self.recovery)):
-            await asyncio.wait({task})  # Not cut short: the log is closed before its lock goes.
+            await asyncio.wait({task})  # Not cancelled: the log must close before it is unlocked.
         await self.end_replica()
         if self.peers is not None:
             await self.peers.close()
         await self.routed.close()
 
     async def hand_over(self) -> None:
-        """Have another lead from now on, if we do and there is one."""
+        """Transfer leadership if this member is the leader and another voter is up."""
         replica = self.replica
         if replica is None or self.leader_tasks is None or not replica.leads:
             return
@@ -260,7 +278,11 @@ class Group:
         await self.until(lambda: not replica.leads, TRANSFER_SECONDS_MAX)
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Wait until something holds that the group's course may bring; False: it does not."""
+        """
+        Wait up to `seconds` for `condition`, and return whether it became true.
+
+        The condition is checked when a replica starts, entries are applied or the leader changes.
+        """
         until = self._loop.time() + seconds
         while not condition():
             left = until - self._loop.time()
@@ -274,7 +296,7 @@ class Group:
         rung.set_result(None)
 
     async def end_replica(self) -> None:
-        """Stop taking part."""
+        """Stop the replica and its leader tasks."""
         leader_tasks, self.leader_tasks = self.leader_tasks, None
         replica, self.replica = self.replica, None
         self.others.divergence = DivergenceCheck()
@@ -290,17 +312,17 @@ class Group:
 
     @property
     def has_left_store(self) -> bool:
-        """Whether this group's registry has moved out of its store, so that nobody need join it."""
+        """Whether the registry was migrated out of the store, so that no instance should join."""
         return self._has_store and bool(self.registry.moved)
 
     @property
     def _is_alone(self) -> bool:
-        """Whether the config names no others, so that nobody need be asked."""
+        """Whether the config lists no other instances to query."""
         config = self.config()
         return config is None or (not config.join and set(config.members) == {self.name})
 
     def _read_identity(self) -> MemberIdentity | None:
-        """Read who we are; whatever was begun and not finished is undone."""
+        """Load the member identity, discarding the log of an interrupted bootstrap or join."""
         identity = self.files.read()
         if identity is None:
             return self.files.of_log() if self.files.has_log else None
@@ -318,9 +340,15 @@ class Group:
 
     async def begin(self, identity: MemberIdentity, *, again: bool = False) -> bool:
         """
-        Take part as this member, from what the log holds. DamagedLog: that can't be trusted.
+        Open the embedded log and start a replica as `identity`.
 
-        False: begun `again`, it lacks what was applied from it before, and so perhaps promises.
+        Returns:
+            False if this is a restart (`again`) and the log lacks entries that were applied before.
+                The log may then have lost votes too, so no replica is started.
+
+        Raises:
+            DamagedLog: The log cannot be trusted.
+            BadStateError: This version cannot read the log's snapshot.
         """
         storage, recovered = await asyncio.to_thread(self.files.open, identity)
         if again and self.routed.outran(identity.group, recovered):
@@ -336,7 +364,7 @@ class Group:
         return True
 
     def outside(self) -> Outside:
-        """Return what a replica of ours needs."""
+        """Return the callbacks that connect a replica to this object."""
         return Outside(
             send=self._send,
             reaches=self._reaches,
@@ -347,10 +375,10 @@ class Group:
         )
 
     def enter(self, identity: MemberIdentity, replica: AnyReplica) -> None:
-        """Be this member from now on."""
+        """Make `replica` the active replica and start its leader tasks."""
         self.identity, self.replica = identity, replica
         config = self.config()
-        # A move to a store keeps the group's id, so the id alone does not identify the log.
+        # A move to a store keeps the cluster ID, so the ID alone does not identify the log.
         store = config.store if config and not replica.own_log else None
         self.others.divergence = DivergenceCheck(f"{identity.group} {store or 'embedded'}")
         self.leader_tasks = LeaderTasks(
@@ -369,30 +397,32 @@ class Group:
         self._loop.call_soon(self._changed)
 
     def strayed(self, why: str) -> None:
-        """The store has another history than ours: go on by what we have, and look anew."""
+        """Rejoin after the store's history diverged, routing by the current registry meanwhile."""
         if self.replica is None or (self._leaving is not None and not self._leaving.done()):
-            return  # We are only looking, or about to.
+            return  # The instance is already rejoining, or is about to.
         log.error("the external store changed unexpectedly: %s", why)
         self._look_anew()
 
     def _look_anew(self) -> None:
-        """Look for our place again, and meanwhile go on by what we have."""
+        """Stop the replica and rerun formation, routing by the current registry meanwhile."""
         self.routed.hold()
         self._leader = NOBODY
         before, formation = self._leaving, self.formation
 
         async def leave() -> None:
             if before is not None:
-                await asyncio.wait({before})  # Else it would end what we begin.
+                await asyncio.wait({before})  # The earlier task could stop the new replica.
             await self.end_replica()
-            self.identity = None  # Until we know who we are there.
+            self.identity = None  # Formation determines the identity again.
             if formation is self.formation:
                 self._tasks.begin(formation.run)
 
         self._leaving = self._loop.create_task(leave())
 
     async def _give_up_log(self, why: str) -> None:
-        """Go on without the log, by all that can be known from it, which outlives its removal."""
+        """
+        Stop using the log. Save what is readable as the last good registry, which outlives it.
+        """
         if not await self.routed.salvage(await asyncio.to_thread(self.files.salvage)):
             why += (
                 "; before you do, save its registry to another disk with `lb cluster backup FILE`"
@@ -400,27 +430,27 @@ class Group:
         self._give_up("damaged", why)
 
     def _give_up(self, state: str, detail: str) -> None:
-        """Take no part from now on; what is routed by stays."""
+        """Stop participating in the cluster. Traffic is still routed by the current registry."""
         self.trouble = Trouble(state, detail)
         log.error("this instance is not participating in its cluster: %s", detail)
         self._loop.call_soon(self._changed)
 
-    # --- What others see ----------------------------------------------------------------------
+    # --- Public interface ---------------------------------------------------------------------
 
     @property
     def registry(self) -> Registry:
-        """The newest registry that this instance may route by."""
+        """The newest registry that is safe to route traffic by."""
         return self.routed.registry
 
     @property
     def address(self) -> str:
-        """Where others reach us; empty for an instance alone."""
+        """This instance's peer address. Empty for a standalone instance."""
         config = self.config()
         return "" if config is None else config.members.get(self.name, config.listen)
 
     @property
     def place(self) -> OwnPlace:
-        """Where we belong, for whoever looks for the others."""
+        """The cluster ID and store URL, for comparison with those that other members report."""
         config = self.config()
         return OwnPlace(self.registry.id, config.store if config else None)
 
@@ -430,11 +460,12 @@ class Group:
 
     def without_vote(self) -> str:
         """
-        Say so while a new member of a group that is there has no vote yet; once, after a start.
+        Return a reason to stay unready while a member that joined a cluster awaits promotion.
 
-        Whoever restarts machines one after another goes on to the next when this one is ready, and
-        would take out a quorum by that. Who founds a group with others has nothing to lose, and
-        where a store keeps the log, nobody votes.
+        The check applies only once, within `FIRST_VOTE_SECONDS` of startup. A rolling restart moves
+        on as soon as this instance is ready, and would lose quorum if it could not vote yet. The
+        result is empty while a new cluster is forming, as there is no quorum to lose, and with an
+        external store, where members do not vote.
         """
         config = self.config()
         if config is None or config.store or self.trouble or self._loop.time() >= self._votes_by:
@@ -445,7 +476,7 @@ class Group:
             members, own = self.registry.members, self.registry.members.get(self.own_id)
             voters = sum(each.voter for each in members.values())
             wanted = config.voter is True or (config.voter == "auto" and voters < config.voters)
-            # Unknown there, we still go by what was kept of the time before we joined.
+            # If `own` is None, the registry is still the last good one from before the join.
             late = own is None or (wanted and not own.voter)
         unheard = isinstance(self.formation, Formation) and not self.formation.heard
         if not late and (self.replica is not None or not unheard):
@@ -454,7 +485,7 @@ class Group:
 
     @property
     def has_leader(self) -> bool:
-        """Whether a write would have whom to ask."""
+        """Whether a leader is known that writes can be sent to."""
         return self._leader != NOBODY
 
     @property
@@ -474,25 +505,30 @@ class Group:
         return self.identity.member if self.identity else NOBODY
 
     async def propose(self, command: Command) -> Reply:
-        """Commit a command; see `store.Store`. RefusedError: a member does not know its kind."""
+        """
+        Commit a command; see `store.Store.propose`.
+
+        Raises:
+            RefusedError: A member does not support this type of command.
+        """
         replica = self.member()
         if not replica.leads and self.others.have_no_room():
-            # The leader would drop it, and nobody here could say what came of it.
+            # The leader would drop the proposal silently, leaving its outcome unknown here.
             raise NotStored("the disks of all voters are nearly full", "free disk space")
         if (level := level_of(command)) > replica.registry.level:
             await self.others.require_level(level, command.by)
         return await replica.propose(command)
 
     def subscribe(self, on_change: OnChange) -> None:
-        """Have this called after each change of what is routed by."""
+        """Register a callback for each change of the registry that traffic is routed by."""
         self._on_change.append(on_change)
 
     def subscribe_applied(self, on_applied: OnApplied) -> None:
-        """Have this called for entries that took a revision, in order."""
+        """Register a callback for applied entries that changed the revision, in log order."""
         self._on_applied.append(on_applied)
 
     def member(self) -> AnyReplica:
-        """Return our replica; NoQuorum if we take no part."""
+        """Return the replica. Raise NoQuorum if this instance is not participating."""
         if self.trouble is not None:
             raise NoQuorum(
                 f"this instance is not participating in its cluster: {self.trouble.detail}",
@@ -523,7 +559,7 @@ class Group:
         )
 
     def _admits(self, claim: Claim) -> str:
-        """Say why a peer is not let in; nothing if it is."""
+        """Return the reason to reject a peer, or an empty string to admit it."""
         own = self._claim()
         if claim.group and own.group and claim.group != own.group:
             return (
@@ -542,7 +578,7 @@ class Group:
 
     @property
     def instances(self) -> int:
-        """How many of the group's instances live, as far as we hear of them; 1 alone."""
+        """The number of connected members plus this instance; 1 if standalone."""
         return 1 + (len(self.peers.connected) if self.peers is not None else 0)
 
     def _reaches(self, member: int) -> bool:
@@ -557,12 +593,12 @@ class Group:
             self.replica.miss(member)
 
     def _meet(self) -> None:
-        """The members may have changed: keep connections to all others."""
+        """Update the peer connections after a possible membership change."""
         if self.dial():
             self.others.met.set()
 
     def dial(self) -> bool:
-        """Have connections to all other members; False if we do not know of any member."""
+        """Maintain connections to all other members. Return False if no members are known yet."""
         if self.peers is None or self.replica is None or not self.replica.registry.members:
             return False
         config = self.config()
@@ -582,14 +618,15 @@ class Group:
         return True
 
     def _applied(self, news: Sequence[Applied]) -> None:
-        """Entries were applied. Others hear of it later: we are within the replica's loop."""
+        """Handle applied entries. Callbacks are deferred, as this runs inside the Ready loop."""
         self._show()
         if self.leader_tasks is not None:
             self.leader_tasks.follow(news)
         self._ring()
         changed = [each for each in news if each.changed]
         if changed:
-            # Each by itself: a mistake of whoever writes it down must keep no worker from hearing.
+            # Schedule each callback separately, so that a subscriber that fails cannot prevent
+            # workers from being notified.
             for on_applied in self._on_applied:
                 self._loop.call_soon(on_applied, changed)
             self._loop.call_soon(self._tell, changed)
@@ -611,7 +648,7 @@ class Group:
         self._loop.call_soon(self._changed)
 
     def _show(self) -> None:
-        """Route by what the log says, unless more was kept."""
+        """Route by the replica's registry, unless the last good registry is newer."""
         if self.replica is None:
             self.routed.follow(None)
         else:
@@ -635,7 +672,7 @@ class Group:
             self.note_removed()
 
     def note_removed(self) -> None:
-        """We are no member any more: say so, and take no part."""
+        """Report that this member was removed from the cluster, and stop its replica."""
         if self.trouble is None:
             what = "member.json" if self._has_store else "raft/"
             hint = f"stop this instance; to rejoin, remove {what} from its data_dir"
@@ -643,10 +680,14 @@ class Group:
             self._leader = NOBODY
             self._leaving = self._loop.create_task(self.end_replica())
 
-    # --- Asking the others ------------------------------------------------------------------
+    # --- Calls to other members ---------------------------------------------------------------
 
     async def ask_all(self, method: str, params: Plain, seconds: float) -> Mapping[str, Plain]:
-        """Ask every other member, by name; one that does not answer has `{"error": text}`."""
+        """
+        Call `method` on all other members concurrently, with a timeout of `seconds`.
+
+        Returns results by member name. A failed call yields `{"error": text}`.
+        """
         if self.peers is None or self.replica is None:
             return {}
         peers = self.peers
@@ -663,5 +704,5 @@ class Group:
 
 
 def _store_of(config: GroupConfig | None) -> tuple[Any, ...]:
-    """Return what says which store it is, and how we get in."""
+    """Return the store's URL and credentials, for detecting a change on reload."""
     return (config.store, config.store_password, config.store_tls) if config else (None, "", None)

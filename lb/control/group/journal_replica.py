@@ -1,12 +1,13 @@
-"""A member whose group's commands are kept by an existing store: see `stores.journal`, `replay`.
+"""
+A replica whose log is in an external store. See also `stores.journal` and `replay`.
 
-It reads every entry in order, and appends its own: all that came while the last write was under
-way go together, and where many write on several members, the leader appends for all. The store
-may be away, slow or full at any time. What is routed by stays, and whoever waits for a write hears
-within the same time as with a log of our own.
+The replica reads every entry in order and appends its own. Proposals that arrive during a write are
+batched into the next one, and large batches are forwarded to the leader, which appends them with
+its own. The store may be unreachable, slow or full at any time. Routing is then unaffected, and
+writes fail within the same timeout as with the embedded log.
 
-When the store holds another history than the one that we have followed (it was restored from a
-backup, or wiped), nothing is applied any more, and `strayed` is told.
+If the store's history diverges from the one applied here, because the store was restored from a
+backup or wiped, the replica stops applying entries and calls `strayed`.
 """
 
 from __future__ import annotations
@@ -67,26 +68,32 @@ from lb.registry.wire import encode_command
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY = 0.5  # Seconds between two looks at who is heard,
-STORE_EVERY = 2.0  # and at whether the store has more than it told us, if all is well.
-AGAIN_SECONDS = 0.2  # Until a store that did not answer is asked again.
-SILENT_SECONDS = 1.0  # Not heard for so long, a leader is asked for by way of the store,
-ASKED_SECONDS = 1.5  # and replaced if no answer has come after so long.
-FEW_ITEMS = 4  # Of more at once the leader makes one entry with its own,
-HANDED_SECONDS_MAX = 1.0  # unless it has not done so after so long:
-ALONE_SECONDS = 10.0  # then we append all by ourselves for a while.
-CUT_OFF_SECONDS = 5.0  # Without the store for so long, a leader has another lead.
-TRUST_SECONDS = 5.0  # An answer counts for so long: members may be cut off from each other alone.
+LOOK_EVERY = 0.5  # Seconds between checks of which members are reachable.
+STORE_EVERY = 2.0  # Seconds between checks of a healthy store for entries that were not delivered.
+AGAIN_SECONDS = 0.2  # Delay before a failed store request is retried.
+SILENT_SECONDS = 1.0  # After this long without contact, the leader is probed through the store.
+ASKED_SECONDS = 1.5  # A leader that does not respond to the probe within this time is replaced.
+FEW_ITEMS = 4  # Larger batches are forwarded to the leader, to share an entry with its own.
+HANDED_SECONDS_MAX = 1.0  # How long to wait for the leader to append a forwarded batch.
+ALONE_SECONDS = 10.0  # How long to append directly after the leader has failed to do so.
+CUT_OFF_SECONDS = 5.0  # A leader that cannot use the store for this long transfers leadership.
+# How long a response to a probe remains valid. Members may be partitioned from each other while all
+# of them can still reach the store.
+TRUST_SECONDS = 5.0
 WRITERS = 1 << 53
 
 
 class JournalReplica:
-    """As a `Replica`. `replay` is what the store's snapshot says; the rest is read here."""
+    """
+    The counterpart of `Replica` for an external store.
+
+    `replay` is the state in the store's snapshot. The replica reads the later entries itself.
+    """
 
     own_log = False
     votes_alone = False
     disk_trouble = ""
-    went_back = dispute = ""  # As `Replica`.
+    went_back = dispute = ""  # See `Replica`; always empty here.
 
     def __init__(
         self,
@@ -110,26 +117,26 @@ class JournalReplica:
         self._loop = asyncio.get_running_loop()
         self._writer = secrets.randbelow(WRITERS - 1) + 1
         self._queue = WriteQueue(journal.entry_bytes_max - BATCH_BYTES)
-        self._sent: dict[int, list[Waiting]] = {}  # By batch, until it is read.
-        self._number = 0  # Of the last batch.
-        self._calls = 0  # That wait for an answer.
-        self._alone_until = 0.0  # Up to then the leader is handed nothing.
-        self._moved: asyncio.Future[None] = self._loop.create_future()  # Entries were taken in.
+        self._sent: dict[int, list[Waiting]] = {}  # Batches sent but not yet read back, by number.
+        self._number = 0  # The number of the last batch.
+        self._calls = 0  # The number of proposals awaiting a result.
+        self._alone_until = 0.0  # No batch is forwarded to the leader before this loop time.
+        self._moved: asyncio.Future[None] = self._loop.create_future()  # Resolved by `_stir`.
         self._looking: asyncio.Task[int] | None = None
-        self._behind_at = 0  # Where we stood when the store had more than that.
+        self._behind_at = 0  # Our position at the last check, if the store was ahead of it.
         self._is_full = False
         self._reading: asyncio.Timeout | None = None
-        self._known_to = 0  # What was there before us was told by others.
-        self._led_from = 0  # Where the present term begins.
+        self._known_to = 0  # The store's last position at `open`; entries up to it are replayed.
+        self._led_from = 0  # The position at which the current term began.
         self._asked_at = math.inf
         self._trusted_to = 0.0
         self._snapshots = JournalSnapshots(journal, self._complain)
         self._tasks = RestartingTasks()
 
-    # --- Beginning and end --------------------------------------------------------------------
+    # --- Startup and shutdown -----------------------------------------------------------------
 
     async def open(self) -> None:
-        """See how much there is already; `start` comes next. StoreError."""
+        """Read the store's last position, or raise StoreError. Call `start` afterwards."""
         self._known_to = await self._journal.newest()
 
     def start(self) -> None:
@@ -162,7 +169,7 @@ class JournalReplica:
             log.critical("this cluster member has stopped: %s; %s", why, hint)
             self._outside.halted(why, hint)
 
-    # --- What others see ----------------------------------------------------------------------
+    # --- State --------------------------------------------------------------------------------
 
     @property
     def registry(self) -> Registry:
@@ -173,7 +180,7 @@ class JournalReplica:
         return ("store", *self._replay.last)
 
     def has_read(self, place: Place) -> bool:
-        """Whether the store's row leads through what was read of it before."""
+        """Return whether the store's history includes `place`, which was read from it earlier."""
         kind, writer, number = place
         return kind != "store" or self._replay.has(writer, number)
 
@@ -184,19 +191,19 @@ class JournalReplica:
     @property
     def leads(self) -> bool:
         replay = self._replay
-        # A former self of ours may have led up to now.
+        # A term that began before `open` belongs to an earlier run of this member.
         return self.running and replay.leader == self.id and self._led_from > self._known_to
 
     @property
     def up_to_date(self) -> bool:
-        return self.leads  # The entry that made us lead came after all others.
+        return self.leads  # The entry that began this term follows all earlier entries.
 
     @property
     def decides(self) -> bool:
         return self.running and not self.complaint
 
     def status(self) -> Status:
-        """Whoever is a member may lead, so those are the voters here."""
+        """Return a Raft-style status. Any member may lead, so all are reported as voters."""
         replay = self._replay
         members = frozenset(replay.registry.members)
         peer = PeerStatus(ProgressState.REPLICATE, 0, 0, 0, True, False)
@@ -215,10 +222,10 @@ class JournalReplica:
             passed_over={},
         )
 
-    # --- What is asked for --------------------------------------------------------------------
+    # --- Requests -----------------------------------------------------------------------------
 
     def hear(self, frm: int, data: bytes) -> None:
-        """Take in a batch for our next entry, see `_hand_over`; or that we are to lead."""
+        """Handle a forwarded batch (see `_hand_over`) or a TimeoutNow from the leader."""
         with suppress(BadMessageError, CannotApplyError, ValueError):
             message = decode(data)
             if message.type is MessageType.TIMEOUT_NOW:
@@ -228,14 +235,15 @@ class JournalReplica:
             [entry] = message.entries
             item = Item(ItemKind.BATCH, entry.data)
             if self.leads and item.size <= self._queue.room and len(self._queue) < WAITING_MAX:
-                decode_batch(item.data)  # What nobody can read must not get into the store.
+                decode_batch(item.data)  # An undecodable batch must not reach the store.
                 self._say(item)
 
     def miss(self, member: int) -> None:
         """
-        Nobody listens where a member did. If it led up to now, the first of us takes its place.
+        Handle a member that stopped listening. If it was the leader, try to replace it.
 
-        One that was not heard there before may well live, behind a firewall: see `_see_to_leader`.
+        The first member to append its claim wins. A leader that was not reachable just before may
+        be alive behind a firewall, and is left to `_see_to_leader`.
         """
         was_heard = self._loop.time() <= self.heard_at.get(member, -math.inf) + SILENT_SECONDS
         if member == self._replay.leader and was_heard and self.running:
@@ -272,7 +280,11 @@ class JournalReplica:
             raise self._no_answer()
 
     async def _newest(self) -> int:
-        """Return a position that was the newest after this call began; one look serves many."""
+        """
+        Return the store's last position, as read after this call began.
+
+        Concurrent callers share one request.
+        """
         before = self._looking
         if before is not None and not before.done():
             await asyncio.wait({before})
@@ -281,7 +293,7 @@ class JournalReplica:
             self._looking.add_done_callback(lambda task: task.cancelled() or task.exception())
         looking = self._looking
         await asyncio.wait({looking})
-        if looking.cancelled():  # We were closed. Whoever asks goes on.
+        if looking.cancelled():  # The replica was closed; do not cancel the caller too.
             raise self._no_answer()
         return looking.result()
 
@@ -307,7 +319,7 @@ class JournalReplica:
         return applied
 
     def _say(self, item: Item) -> None:
-        """Append something that nobody waits for."""
+        """Queue an item without waiting for its result."""
         self._queue.put(item)
 
     def _no_answer(self) -> NoQuorum:
@@ -322,19 +334,19 @@ class JournalReplica:
         )
 
     def _forget_sent(self) -> None:
-        """Nobody will hear what became of it."""
+        """Fail all batches in flight, because their results will never be read."""
         for items in self._sent.values():
             for waiting in items:
                 self._fail(waiting)
         self._sent.clear()
 
     def _fail(self, waiting: Waiting, why: OperatorError | None = None) -> None:
-        """Say `why` nothing was changed, or that this is not known."""
+        """Fail a proposal with `why`, or with UnknownOutcome if it may be in the store."""
         if not waiting.answer.done():
             waiting.answer.set_exception(
                 unknown_outcome() if waiting.perhaps else why or self._no_answer()
             )
-            waiting.answer.exception()  # Whoever waited may have gone.
+            waiting.answer.exception()  # Mark it as retrieved, as the caller may be gone.
 
     # --- Writing ------------------------------------------------------------------------------
 
@@ -349,10 +361,12 @@ class JournalReplica:
             self._queue.sent(len(items), self._loop.time() - began)
 
     async def _send_batch(self, items: Sequence[Waiting], *, perhaps: bool) -> None:
-        """Try for as long as somebody waits for it; `perhaps`: the store may have it already."""
+        """Append a batch, retrying while a caller waits. `perhaps`: it may be stored already."""
         until = self._loop.time() + ANSWER_SECONDS_MAX
         while self._loop.time() < until:
-            if not perhaps:  # Who gave up was told that nothing was changed.
+            if (
+                not perhaps
+            ):  # Drop timed-out items: the error already returned means nothing changed.
                 items = [each for each in items if not each.answer.done()]
                 self._sent[self._number] = list(items)
             if all(each.answer.done() for each in items):
@@ -383,14 +397,14 @@ class JournalReplica:
 
     def _hand_over(self, items: Sequence[Waiting]) -> bool:
         """
-        Have the leader append a batch in one entry with its own; False: it was not sent.
+        Forward a batch for the leader to append with its own. Return False if it was not sent.
 
-        Where many write on all members, the store has much less to do then. It is the same batch
-        whoever appends it, so it may be appended here too, and acts once.
+        This greatly reduces the load on the store when all members are writing. The batch keeps its
+        writer and number, so it is applied only once even if this member also appends it.
         """
         if (
             self.leads
-            or self.complaint  # Asked by ourselves, the store may say what became of it.
+            or self.complaint  # A direct append may get a definite outcome from the store.
             or len(items) <= FEW_ITEMS
             or self._loop.time() < self._alone_until
         ):
@@ -408,7 +422,7 @@ class JournalReplica:
         return True
 
     async def _is_taken(self) -> bool:
-        """Wait until what was handed over is read; False: the leader does not see to it."""
+        """Wait until the forwarded batch is read back. Return False to append it directly."""
         leader = self._replay.leader
         with suppress(TimeoutError):
             async with asyncio.timeout(HANDED_SECONDS_MAX):
@@ -445,11 +459,11 @@ class JournalReplica:
 
     def _read_anew(self) -> None:
         if self._reading is not None:
-            with suppress(RuntimeError):  # It ends by itself just now.
+            with suppress(RuntimeError):  # The read is already ending.
                 self._reading.reschedule(self._loop.time())
 
     def _take(self, page: Sequence[JournalEntry]) -> None:
-        """Apply entries; the first may be the one that we stand at."""
+        """Apply a page of entries. The first may repeat the entry at the current position."""
         news: list[Applied] = []
         before = (self.term, self._replay.leader)
         try:
@@ -473,7 +487,7 @@ class JournalReplica:
         self._stir()
 
     def _stir(self) -> None:
-        """Have all who wait for something look again."""
+        """Wake all tasks that wait for progress, so that they recheck their conditions."""
         moved, self._moved = self._moved, self._loop.create_future()
         moved.set_result(None)
 
@@ -487,7 +501,7 @@ class JournalReplica:
                 if not waiting.answer.done():
                     waiting.answer.set_result(applied)
             for number in [each for each in self._sent if each < batch.number]:
-                del self._sent[number]  # Those were given up.
+                del self._sent[number]  # These batches were abandoned and can no longer apply.
         if self._replay.doubted and not doubted:
             self._asked_at = self._loop.time()
             if self.leads:
@@ -500,7 +514,7 @@ class JournalReplica:
         return news
 
     async def _skip(self) -> None:
-        """Go on from the store's snapshot; if that is no later than we are, it is not our row."""
+        """Restore from the store's snapshot. If it is not ahead, the history has diverged."""
         try:
             saved = await self._journal.snapshot()
             if saved is None:
@@ -525,7 +539,7 @@ class JournalReplica:
             )
             return
         self._replay = replay
-        self._forget_sent()  # A snapshot does not say what became of each.
+        self._forget_sent()  # A snapshot does not record the outcome of each proposal.
         self._outside.restored(replay.registry)
         self._look()
 
@@ -534,7 +548,7 @@ class JournalReplica:
             self._stop()
             self._strayed(why)
 
-    # --- Looking after it ---------------------------------------------------------------------
+    # --- Store health and leader election -----------------------------------------------------
 
     def _complain(self, error: StoreError) -> None:
         if not self.complaint:
@@ -542,7 +556,7 @@ class JournalReplica:
         self.complaint = error.message
 
     def _look(self) -> None:
-        """Somebody else leads, or perhaps nobody."""
+        """Report a change of leader or term."""
         self.led_since = self._loop.time()
         role = Role.LEADER if self.leads else Role.FOLLOWER
         self._outside.looked(SoftState(role, self._replay.leader))
@@ -559,7 +573,7 @@ class JournalReplica:
                 await self._look_at_store()
             if not self.complaint:
                 self._see_to_leader()
-                if self.leads:  # It is enough if one does it.
+                if self.leads:  # Only one member needs to take snapshots.
                     self._snapshots.save_if_due(self._replay)
             elif self.leads and now > self.current_at + CUT_OFF_SECONDS:
                 self._give_place_up()
@@ -575,21 +589,25 @@ class JournalReplica:
             self._found(newest, before, began)
 
     def _found(self, newest: int, before: int, began: float) -> None:
-        """Hold what the store has against what we were told of it."""
+        """
+        Compare the store's last position with the entries that were delivered.
+
+        `before` is this replica's position, and `began` the loop time, when the check started.
+        """
         position = self._replay.position
         if newest < before or (newest > position == self._behind_at):
-            self._read_anew()  # What we have read is gone, or the line is silent.
+            self._read_anew()  # The store lost entries, or the watch has stalled.
             return
         self._behind_at = position if newest > position else 0
         self.current_at = began
         if self._is_full:
-            self._say(Item(ItemKind.HERE, term=self.term))  # Does it take this?
+            self._say(Item(ItemKind.HERE, term=self.term))  # Test whether writes succeed again.
         elif self.complaint:
             log.info("the external store is available again")
             self.complaint = ""
 
     def _see_to_leader(self) -> None:
-        """Ask for a leader that is not heard, and take its place if it does not answer."""
+        """Probe an unreachable leader through the store, and replace it if it does not respond."""
         replay, now = self._replay, self._loop.time()
         if self.id not in replay.registry.members or self.leads:
             return
@@ -602,9 +620,13 @@ class JournalReplica:
             self._say(Item(ItemKind.ASK, term=replay.term))
 
     def _give_place_up(self) -> None:
-        """Have a member lead that may reach the store: others hear us, and so would not ask."""
+        """
+        Transfer leadership to a member that may still be able to use the store.
+
+        The other members can still reach this leader, so they would never probe it.
+        """
         if others := [each for each in self.registry.members if self._outside.reaches(each)]:
-            to = secrets.choice(others)  # Another one at the next look, if need be.
+            to = secrets.choice(others)  # If this member fails too, the next check chooses again.
             self._outside.send(to, encode(Message(MessageType.TIMEOUT_NOW, self.id, to, self.term)))
 
     @property
@@ -612,6 +634,5 @@ class JournalReplica:
         return self.heard_at.get(self._replay.leader, self.led_since)
 
 
-# All that the group knows of its part in the agreement: with others, by a log of our own, or by a
-# store.
+# The replica interface that `Group` uses, backed by the embedded log or by an external store.
 AnyReplica: TypeAlias = Replica | JournalReplica

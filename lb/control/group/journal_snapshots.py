@@ -1,4 +1,4 @@
-"""Snapshots of a group whose commands an existing store keeps: its leader takes them for all."""
+"""Snapshots and log compaction in an external store. Only the leader performs them."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from lb.control.stores.journal import Journal, StoreError
 
 
 class JournalSnapshots:
-    """When one is due, by what was read since the last. `complain` hears why one was not saved."""
+    """Saves a snapshot once enough entries were read. Failures are passed to `complain`."""
 
     def __init__(self, journal: Journal, complain: Callable[[StoreError], None]) -> None:
         self._journal = journal
         self._complain = complain
         self._entries_since = self._bytes_since = 0
-        self._bytes = 0  # How large the last one was.
+        self._bytes = 0  # The size of the last snapshot saved.
         self._saving: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
@@ -26,7 +26,7 @@ class JournalSnapshots:
             await asyncio.gather(self._saving, return_exceptions=True)
 
     def count(self, entries: int, size: int) -> None:
-        """So much was read."""
+        """Record that `entries` items, totalling `size` bytes, were read."""
         self._entries_since += entries
         self._bytes_since += size
 
@@ -38,7 +38,7 @@ class JournalSnapshots:
             self._saving = asyncio.get_running_loop().create_task(self._save(replay))
 
     async def _save(self, replay: Replay) -> None:
-        """Have a snapshot stand for all that the one before did not; that much is kept beside."""
+        """Save a snapshot and compact up to the previous one, retaining the entries between."""
         try:
             frozen = replay.frozen()
             before = await self._journal.snapshot()

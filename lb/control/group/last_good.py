@@ -1,8 +1,10 @@
-"""The last registry that this instance knew to be agreed on, kept where no log can spoil it.
+"""
+The last good registry: the latest committed state, stored independently of the log.
 
-An instance that starts without its group, or whose log is damaged, serves by this file. It is
-written after changes, at most once in a while, and never waited for: what it lacks, the log
-has. Wiping a member leaves it alone, so that a group of one can be founded anew from it.
+An instance that starts without its cluster, or with a damaged log, routes traffic by this file. The
+file is written in the background after changes, at a limited rate; the log holds any newer changes.
+Removing a member's log leaves the file intact, so that a single-member cluster can be bootstrapped
+from it.
 """
 
 from __future__ import annotations
@@ -23,25 +25,26 @@ log = logging.getLogger(__name__)
 
 LAST_GOOD_FILE = "last-good.json"
 LAST_GOOD_FORMAT = 1
-WRITE_EVERY = 1.0  # Seconds from a change to its write, in which more may come.
-WRITE_COSTS = 20.0  # As many times longer than the last write took, where that is more,
-WRITE_EVERY_MAX = 10.0  # but not longer than this.
+WRITE_EVERY = 1.0  # Minimum seconds from a change to its write, so that changes are coalesced.
+WRITE_COSTS = 20.0  # The delay grows to this multiple of the last write's duration.
+WRITE_EVERY_MAX = 10.0  # Maximum delay, in seconds.
 
 
-# Up to which entry a registry has all: ("log", index, term) of our own log, ("store", writer,
-# number) of a store's. So it shows if one that is read again is an older one, or another.
+# The last entry applied to a registry: ("log", index, term) for the embedded log, or ("store",
+# writer, batch number) for an external store. It reveals whether a reopened log has lost entries or
+# diverged.
 Place = tuple[str, int, int]
 NOWHERE: Place = ("", 0, 0)
 
 
 class LastGood:
-    """`last-good.json` in the data_dir."""
+    """Reads and writes `last-good.json` in the data_dir."""
 
     def __init__(self, data_dir: str | Path, disk: Disk | None = None) -> None:
         self._path = Path(data_dir) / LAST_GOOD_FILE
         self._disk = disk or Disk()
-        self.written_at: float | None = None  # Wall time of what was read,
-        self.place = NOWHERE  # and up to where it has all.
+        self.written_at: float | None = None  # Wall-clock modification time of the file read.
+        self.place = NOWHERE  # The last entry applied to the registry that was read.
         self._wanted: tuple[Registry, Place] | None = None
         self._written: tuple[str, int] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -50,7 +53,7 @@ class LastGood:
         self._pause = WRITE_EVERY
 
     def read(self) -> Registry | None:
-        """Return what is kept; None if there is nothing, or nothing that can be trusted."""
+        """Return the stored registry, or None if the file is missing, unreadable or damaged."""
         try:
             data = self._disk.read(self._path)
             if data is None:
@@ -67,14 +70,14 @@ class LastGood:
         return registry
 
     def keep(self, registry: Registry, place: Place = NOWHERE) -> None:
-        """Have a registry written soon."""
+        """Schedule a background write of `registry`."""
         self._wanted = registry, place
         if self._timer is None and self._writing is None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._pause, self._write_soon)
 
     async def close(self) -> None:
-        """Write what is not yet written."""
+        """Flush any pending write."""
         if self._writing is not None:
             await self._writing
         if self._timer is not None:
@@ -83,11 +86,11 @@ class LastGood:
             await asyncio.to_thread(self.write, *self._wanted)
 
     def write(self, registry: Registry, place: Place = NOWHERE) -> bool:
-        """Write it now, in the calling thread; a disk that can't is told of once."""
+        """Write in the calling thread and return whether it succeeded. Log only the first error."""
         if self._written == (registry.id, registry.revision):
             return True
         try:
-            # Without the answers to idempotency keys, which only repeated writes need.
+            # Omit the results stored for idempotency keys; only retried writes need them.
             body = {"registry": to_plain(replace(registry, answers=Answers())), "place": place}
             self._disk.replace(self._path, seal(LAST_GOOD_FORMAT, body))
         except (OSError, UnsettledError) as error:
@@ -111,27 +114,27 @@ class LastGood:
                 loop = asyncio.get_running_loop()
                 began = loop.time()
                 written = await asyncio.to_thread(self.write, *wanted)
-                # A thread that computes slows the loop down, and a large registry takes a while.
+                # Encoding a large registry is slow, and a CPU-bound thread slows the event loop.
                 costs = WRITE_COSTS * (loop.time() - began)
                 self._pause = min(max(WRITE_EVERY, costs), WRITE_EVERY_MAX)
         finally:
             self._writing = None
-            if not written:  # There may be room later, and no change for months.
+            if not written:  # Retry: the next change may be months away.
                 self._wanted = self._wanted or wanted
             self._keep_newer()
 
     def _keep_newer(self) -> None:
-        """Go on with what came while we wrote."""
+        """Schedule another write if one became pending during the last."""
         if self._wanted is not None:
             self.keep(*self._wanted)
 
 
 class RoutedRegistry:
     """
-    The registry that this instance routes by: what its log says, or what was kept if that is more.
+    The registry that traffic is routed by: the log's, or the last good one if that is newer.
 
-    `kept` is the last good one, while the log is behind it. `kept_at` is when that was the
-    newest, for all we know, by the clock `now`.
+    `kept` holds the last good registry until the log catches up with it. `kept_at` is when it was
+    last known to be current, on the monotonic clock `now`.
     """
 
     def __init__(
@@ -139,13 +142,13 @@ class RoutedRegistry:
     ) -> None:
         self.registry = Registry(id="")
         self.kept: Registry | None = None
-        self.place = NOWHERE  # Up to where the registry has all.
+        self.place = NOWHERE  # The last entry applied to the registry.
         self.kept_at = now()
         self._wall = wall
         self._last_good = LastGood(data_dir)
 
     async def open(self) -> None:
-        """Begin with what was kept."""
+        """Load the last good registry and make it active."""
         self.kept = await asyncio.to_thread(self._last_good.read)
         self.place = self._last_good.place
         if (written := self._last_good.written_at) is not None:
@@ -153,25 +156,25 @@ class RoutedRegistry:
         self.follow(None)
 
     async def close(self) -> None:
-        """Write what is not yet written."""
+        """Flush any pending write."""
         await self._last_good.close()
 
     def outran(self, group: str, recovered: Recovered) -> bool:
-        """Whether what was kept came from more of a member's log than is there now."""
+        """Return whether the last good registry reflects an entry that the recovered log lacks."""
         kind, index, term = self.place
         if self.kept is None or self.kept.id != group or kind != "log":
             return False
         if recovered.identity.member not in self.kept.members:
-            return False  # It is of the time before we joined anew, and we have not caught up yet.
+            return False  # The registry predates a rejoin, and the log is still catching up.
         terms = {entry.index: entry.term for entry in recovered.entries}
         return index > recovered.snapshot.index and terms.get(index) != term
 
     def is_of_one(self, member: int) -> bool:
-        """Whether what was kept is of a group that has no other member."""
+        """Return whether `member` is the only member in the last good registry."""
         return self.kept is not None and set(self.kept.members) == {member}
 
     def follow(self, ours: Registry | None, place: Place = NOWHERE) -> None:
-        """Take in what the log says, if there is one, and up to where it was applied."""
+        """Update from the log's registry `ours`, applied up to `place`. None means no log."""
         kept = self.kept
         if ours is None:
             self.registry = kept or self.registry
@@ -187,14 +190,14 @@ class RoutedRegistry:
         self._last_good.keep(ours, place)
 
     def hold(self) -> None:
-        """Keep to what is routed by: what comes next may be older."""
+        """Pin the current registry, because the next log may be behind it."""
         self.kept = self.registry
 
     async def salvage(self, read: Registry | None) -> bool:
         """
-        Keep what could be read from a log that is of no more use, if it is more than was kept.
+        Save a registry salvaged from an unusable log, if it is newer than the last good one.
 
-        False: the disk does not take it.
+        Returns False if the write fails.
         """
         kept = self.kept
         known = kept.revision if kept is not None and read and kept.id == read.id else 0

@@ -1,7 +1,8 @@
-"""What only a leader does for whoever asks: each of these runs there, whichever instance is asked.
+"""
+Operations that must run on the leader, but can be requested on any member.
 
-On the leader it is a plain call. Elsewhere the name of the method and its parameters go to the
-leader, and what it returned or raised comes back.
+On the leader, each is a direct call. A follower forwards the method name and arguments to the
+leader, and returns its result or raises its error.
 """
 
 from __future__ import annotations
@@ -39,11 +40,16 @@ Plain = dict[str, Any]
 P = ParamSpec("P")
 Call = Callable[Concatenate["LeaderCalls", P], Awaitable[Plain]]
 
-ON_LEADER: dict[str, Call[...]] = {}  # What runs there, by name.
+ON_LEADER: dict[str, Call[...]] = {}  # The methods decorated with `on_leader`, by name.
 
 
 def on_leader(method: Call[P]) -> Call[P]:
-    """Have a method run on the leader. Its parameters are given by position."""
+    """
+    Decorate a method so that it runs on the leader. Arguments must be positional.
+
+    The wrapper raises NoQuorum if the call could not be sent, and UnknownOutcome if it was sent but
+    no response arrived.
+    """
     ON_LEADER[method.__name__] = method
 
     @wraps(method)
@@ -72,14 +78,14 @@ def on_leader(method: Call[P]) -> Call[P]:
 
 
 class LeaderCalls:
-    """Of one `Group`."""
+    """The leader-only operations of one `Group`."""
 
     def __init__(self, group: Group) -> None:
         self._group = group
 
     @on_leader
     async def renew(self, upstream: str, key: str, by: By) -> Plain:
-        """Extend a lease: `{"ttl": seconds, "suspect": bool}`."""
+        """Renew a backend's lease. Return `{"ttl": seconds, "suspect": bool}`."""
         replica, leader_tasks = self.leading()
 
         def leased() -> BackendEntry | None:
@@ -89,7 +95,8 @@ class LeaderCalls:
 
         backend = leased()
         if backend is None:
-            await replica.confirm()  # A follower may have answered what is not applied here yet.
+            # A follower may have acknowledged it before the leader applied it.
+            await replica.confirm()
             backend = leased()
         gone = RefusedError(
             "not-found", f"{upstream} has no leased backend {key}", "register the backend again"
@@ -100,13 +107,13 @@ class LeaderCalls:
             now = self._group.wall()
             command = RenewLease(upstream=upstream, by=by, at=now, key=key)
             refuse(await replica.propose(command))
-        elif leased() is None:  # Others knew before us that it was removed.
+        elif leased() is None:  # The backend's removal was applied during the renewal.
             raise gone
         return {"ttl": backend.ttl, "suspect": False}
 
     @on_leader
     async def renew_lock(self, name: str, token: int) -> Plain:
-        """Extend a lock by its whole time. RefusedError `lock-lost`: it is over."""
+        """Renew a lock for its full TTL. Raise RefusedError `lock-lost` if it is no longer held."""
         replica, leader_tasks = self.leading()
         if await leader_tasks.renew_lock(name, token):
             return {}
@@ -115,16 +122,20 @@ class LeaderCalls:
 
     @on_leader
     async def remove(self, name: str, force: bool, by: By) -> Plain:
-        """Take a member out; `force`: though it is heard, or too few are left."""
+        """Remove a member. With `force`, do so even if the voters left up are not a quorum."""
         replica, leader_tasks = self.leading()
-        # One that has just taken over changes nobody before its first entry is decided.
+        # A new leader must commit an entry in its own term before it changes the membership.
         await self._group.until(lambda: replica.up_to_date, ELECTION_SECONDS)
         await leader_tasks.remove(name, by, force=force)
         return {"revision": replica.registry.revision}
 
     @on_leader
     async def transfer(self, to: str | None, by: By) -> Plain:
-        """Hand leadership to a member, or to the one that is furthest; `{"leader": name}`."""
+        """
+        Transfer leadership to `to`, or by default to the most up-to-date other voter.
+
+        Returns `{"leader": name}`.
+        """
         replica, leader_tasks = self.leading()
         wanted = member_named(replica.registry, to) if to else leader_tasks.successor()
         if wanted is None:
@@ -153,7 +164,7 @@ class LeaderCalls:
         )
 
     def leading(self) -> tuple[AnyReplica, LeaderTasks]:
-        """Return what a leader works with; NoQuorum if we are none."""
+        """Return the replica and its leader tasks. Raise NoQuorum unless this is the leader."""
         replica, leader_tasks = self._group.replica, self._group.leader_tasks
         if replica is None or leader_tasks is None or not replica.leads:
             raise NoQuorum(
@@ -162,7 +173,7 @@ class LeaderCalls:
         return replica, leader_tasks
 
     def for_leader(self) -> Mapping[str, Method]:
-        """Return what others may ask of us as their leader, by name."""
+        """Return the RPC handlers for forwarded calls, by method name."""
 
         def method(call: Call[...]) -> Method:
             async def run(_: Claim, params: Plain) -> Plain:
@@ -177,11 +188,11 @@ class LeaderCalls:
         return {name: method(call) for name, call in ON_LEADER.items()}
 
 
-# --- What is raised there, and raised again here --------------------------------------------------
+# --- Passing errors between members ---------------------------------------------------------------
 
 
 def refusing(method: Method) -> Method:
-    """Have what is wrong told to the caller by its code."""
+    """Wrap an RPC handler so that its errors reach the caller as `CallRefused` with a code."""
 
     async def call(claim: Claim, params: Plain) -> Plain:
         try:
@@ -198,7 +209,7 @@ def refusing(method: Method) -> Method:
 
 
 def _raised_there(refused: PeerRefused) -> AccordError:
-    """Return a refusal of another member as what was raised there."""
+    """Convert a peer's error response back to the exception that the peer raised."""
     for kind in (NoQuorum, UnknownOutcome):
         if refused.code == kind.code:
             return kind(refused.message, refused.hint)

@@ -1,4 +1,4 @@
-"""What the log says of who leads the group, and that nobody does for long."""
+"""Log messages about leader changes and prolonged absence of a leader."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ from lb.raft.messages import NOBODY
 
 log = logging.getLogger(__name__)
 
-LEADERLESS_S = 5.0  # No election takes as long; from then on the log tells of it.
+LEADERLESS_S = 5.0  # Longer than any normal election; a warning is logged after this time.
 
 
 class LeaderLog:
     """
-    `changes` counts them. `who` says who leads, and in which term; nothing if nobody else is meant,
-    or we only look on so far. `takes_part`: whether we should have one.
+    Logs leader changes and counts them in `changes`.
+
+    Args:
+        who: Returns the message for a leader's ID. An empty result, for an instance that is
+            standalone or has not joined yet, is not logged.
+        takes_part: Returns whether this instance is participating and so expects a leader.
     """
 
     def __init__(self, who: Callable[[int], str], takes_part: Callable[[], bool]) -> None:
@@ -26,14 +30,14 @@ class LeaderLog:
         self._loop = asyncio.get_running_loop()
 
     def entered(self, leader: int) -> None:
-        """We take part from now on."""
+        """Log the leader, or start waiting for one, when this instance begins to participate."""
         if leader == NOBODY:
             self._await_leader()
         else:
             self._name(leader)
 
     def changed(self, before: int, leader: int) -> None:
-        """Another leads, or nobody."""
+        """Handle a change of leader. Either ID may be `NOBODY`."""
         if leader == NOBODY != before:
             self._await_leader()
         elif leader not in (before, NOBODY):

@@ -1,7 +1,8 @@
-"""What a leader sees to beside the log: leases that end, members that come and go, full disks.
+"""
+The leader's background work: lease expiry, membership changes and response to a full disk.
 
-Everything here ends in an ordinary entry of the log, proposed by the leader itself and bound to
-its term, so that nothing a former leader meant to do is ever done late.
+The leader proposes each resulting change as an ordinary log entry tied to its term, so that a
+deposed leader's decision cannot take effect later.
 """
 
 from __future__ import annotations
@@ -36,25 +37,25 @@ from lb.registry.intents import Intent, IntentClock, intents
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY = 0.1  # Seconds between two looks at what there is to do,
-REST = 1.0  # and between two while there is nothing, unless we are woken.
-STALL_SECONDS = 0.5  # So much late, this process stood still, and nobody could renew a lease.
-VOTER_SECONDS = 5.0  # Who is silent for so long has said no to a rollout.
-SILENT_ELECTIONS = 10  # Election timeouts that a member was not heard; then its name is free.
+LOOK_EVERY = 0.1  # Seconds between checks while work is pending.
+REST = 1.0  # Seconds between checks while idle, unless woken earlier.
+STALL_SECONDS = 0.5  # A wake-up this late means that the process stalled and missed lease renewals.
+VOTER_SECONDS = 5.0  # A member that is unresponsive for this long votes against a rollout.
+SILENT_ELECTIONS = 10  # Election timeouts without contact before a member's name can be reused.
 
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What a member says of itself: whether it wants a vote, and what it knows."""
+    """A member's reported voting preference, feature level and health."""
 
     voter: bool | str  # True, False or "auto"
     level: int
-    full: bool = False  # Its disk is, or does not answer: it should not lead.
-    up_s: float = 0.0  # For how long it has taken part without a break.
+    full: bool = False  # Its disk is full or unresponsive, so it should not lead.
+    up_s: float = 0.0  # Seconds of uninterrupted participation.
 
 
 class LeaderTasks:
-    """A leader's; on other members it does nothing."""
+    """Background tasks that run on every member, but propose changes only on the leader."""
 
     def __init__(
         self,
@@ -68,21 +69,22 @@ class LeaderTasks:
         self._replica = replica
         self._voters = voters
         self._own = own
-        self._wishes = wishes  # Of the other members that are up, by name, as they last said;
-        self._ask = ask  # after this, as they are now.
+        self._wishes = wishes  # Returns the latest reports of the reachable members, by name.
+        self._ask = ask  # Refreshes those reports.
         self._wall = wall
         self._loop = asyncio.get_running_loop()
         self._began_at = self._loop.time()
         self._clocks = LeaderClocks()
         self._intents = IntentClock()
-        self._is_current = False  # What is applied here was said just now.
-        self._upstreams: object = None  # Those of which we know the intents:
+        self._is_current = False  # The replica has caught up, so applied entries are recent ones.
+        self._upstreams: object = None  # The upstreams from which `_lasting` was computed.
         self._lasting: tuple[Intent, ...] = ()
-        self._members: Mapping[int, Member] = {}  # As of the last look.
+        self._members: Mapping[int, Member] = {}  # The membership at the last call to `follow`.
         self._rung: asyncio.Future[None] = self._loop.create_future()
-        self._changing = asyncio.Lock()  # One change of members at a time.
+        self._changing = asyncio.Lock()  # Serializes membership changes.
         self._tasks = RestartingTasks()
-        # Apart: a change of members may wait long for its quorum, and leases are timed meanwhile.
+        # These tasks are separate so that leases still expire while a membership change waits for a
+        # quorum.
         self._tasks.begin(self._end_what_is_due)
         self._tasks.begin(self._keep_current)
         self._tasks.begin(self._see_to_members)
@@ -91,7 +93,7 @@ class LeaderTasks:
         await self._tasks.close()
 
     def follow(self, news: Sequence[Applied] = ()) -> None:
-        """The registry has changed; by these entries, if it did not come whole."""
+        """Handle a registry change. `news` holds the applied entries, or none after a snapshot."""
         registry = self._replica.registry
         for each in news if self._is_current else ():
             said, reply = each.command, each.reply
@@ -108,15 +110,15 @@ class LeaderTasks:
         rung.set_result(None)
 
     async def _rest(self, *, busy: bool) -> float:
-        """Wait until it is time for another look; return how long that may have taken."""
+        """Wait until the next check. Return the intended maximum wait, in seconds."""
         pause = LOOK_EVERY if busy else REST
         await asyncio.wait({self._rung}, timeout=pause)
         return pause
 
-    # --- What ends by itself ------------------------------------------------------------------
+    # --- Expiry -------------------------------------------------------------------------------
 
     async def renew(self, upstream: str, key: str) -> bool:
-        """Extend a lease by its whole time. False: only a `RenewLease` can decide that."""
+        """Renew a lease in memory for its full TTL. Return False if `RenewLease` is needed."""
         term = self._clocks.term
         registry = self._replica.registry
         if not self._clocks.renew_lease(registry, upstream, key, self._loop.time()):
@@ -125,7 +127,7 @@ class LeaderTasks:
         return True
 
     async def renew_lock(self, name: str, token: int) -> bool:
-        """Extend a lock by its whole time. False: it is over, or about to be."""
+        """Renew a lock for its full TTL. Return False if it has expired or is being expired."""
         self._watch_term()
         term = self._clocks.term
         if not term:
@@ -137,14 +139,18 @@ class LeaderTasks:
         return self._clocks.renew_lock(self._replica.registry, name, token, self._loop.time())
 
     async def _confirm_that_we_lead(self, term: int) -> None:
-        """NoQuorum unless we have led since then. To confirm alone may go by the next leader."""
+        """
+        Raise NoQuorum unless this member is still the leader of `term`.
+
+        `confirm` alone is not enough, because it also succeeds through a new leader.
+        """
         await self._replica.confirm()
         leading = self._replica.term if self._replica.leads else 0
         if not self._clocks.still_leads(term, leading):
             raise NoQuorum("the cluster leader has changed", "try again in a moment")
 
     async def _end_what_is_due(self) -> None:
-        """Propose the end of what nobody renews, and of what was said for a while."""
+        """Periodically expire leases, locks, rollouts and temporary backend changes."""
         while True:
             before = self._loop.time()
             pause = await self._rest(busy=self._clocks.are_busy)
@@ -162,7 +168,7 @@ class LeaderTasks:
     async def _see_to_members(self) -> None:
         while True:
             await self._rest(busy=self._has_changes())
-            # First of all: on a disk that hangs nobody ever gets up to date.
+            # Check this first: a leader whose disk hangs never becomes up to date.
             if self._replica.disk_trouble and self._replica.leads:
                 self._hand_over()
             if not self._replica.up_to_date:
@@ -172,7 +178,7 @@ class LeaderTasks:
                 await self._raise_level()
 
     def _has_changes(self) -> bool:
-        """Whether a vote or the lead may have to be given to somebody."""
+        """Return whether a promotion or a leadership transfer may be needed."""
         if not self._replica.leads:
             return False
         replica, registry = self._replica, self._replica.registry
@@ -181,20 +187,20 @@ class LeaderTasks:
 
     @contextmanager
     def _put_off(self) -> Iterator[None]:
-        """What the group can't decide now is tried again at the next look."""
+        """Suppress a failed proposal, which the next check retries."""
         try:
             yield
         except PROPOSAL_ERRORS as error:
             log.debug("operation postponed: %s", error.message)
 
     def _watch_term(self) -> None:
-        """Begin to time leases when we lead and know all that was decided before us; or end."""
+        """Run the lease timers only while this member leads and has applied all earlier terms."""
         leading = self._replica.term if self._replica.up_to_date else 0
         now, registry = self._loop.time(), self._replica.registry
         self._clocks.watch(leading, registry, now, ELECTION_SECONDS)
 
     async def _expire(self) -> None:
-        """End leases, locks and rollouts whose time is up, having seen that we still lead."""
+        """Expire leases, locks and rollouts that are due, after confirming leadership."""
         replica, clocks = self._replica, self._clocks
         if clocks.is_due(replica.registry, self._loop.time()):
             await replica.confirm()
@@ -203,7 +209,7 @@ class LeaderTasks:
                 await replica.propose(command, clocks.term)
 
     async def _keep_current(self) -> None:
-        """After a start or a break, wait until we have heard all that was said meanwhile."""
+        """Maintain `_is_current`: catch up with the log after startup or loss of the leader."""
         while True:
             await self._rest(busy=False)
             if not self._replica.decides:
@@ -214,7 +220,7 @@ class LeaderTasks:
                     self._is_current = True
 
     async def _end_intents(self) -> None:
-        """Propose the end of what was said of backends for a while."""
+        """Propose reverting the temporary backend changes (intents) that have expired."""
         registry = self._replica.registry
         if registry.upstreams is not self._upstreams:
             self._upstreams, self._lasting = registry.upstreams, tuple(intents(registry))
@@ -230,7 +236,7 @@ class LeaderTasks:
     # --- Rollouts -----------------------------------------------------------------------------
 
     async def _vote_for_the_silent(self) -> None:
-        """Say no for who is not there to vote: nobody has to wait for a whole rollout's time."""
+        """Vote no on behalf of an unresponsive member, so that the rollout need not time out."""
         replica = self._replica
         rollout = replica.registry.voting
         if rollout is None:
@@ -250,7 +256,7 @@ class LeaderTasks:
     # --- Members ------------------------------------------------------------------------------
 
     async def _promote(self) -> None:
-        """Give a vote to a learner that has caught up, while there are too few voters."""
+        """Promote a learner that has caught up, if the cluster needs another voter."""
         if self._changing.locked():
             return
         learner = self._next_voter(len(self._replica.status().conf.voters))
@@ -263,7 +269,7 @@ class LeaderTasks:
         log.info("member %s has caught up and is now a voter", learner.name)
 
     def _next_voter(self, voters: int) -> Member | None:
-        """Return a learner that has caught up and wants a vote, where there are so many."""
+        """Return a caught-up learner to promote in a cluster with `voters` voters, or None."""
         members, peers = self._replica.registry.members.values(), self._replica.status().peers
         wishes = self._wishes()
         for member in sorted(members, key=lambda each: each.name):
@@ -277,15 +283,19 @@ class LeaderTasks:
 
     async def add(self, member: Member, by: By) -> None:
         """
-        Take in a learner under a fresh id.
+        Add a learner with a new member ID.
 
-        RefusedError `name-taken`: a member of this name is there, and was heard lately. One
-        that was not heard for long has lost its disk, or is being replaced: it is removed.
+        A member with the same name that has long been unresponsive is removed first: it has lost
+        its disk or is being replaced.
+
+        Raises:
+            RefusedError: `name-taken` if a member with this name was active recently, or `removed`
+                if this ID was removed from the cluster.
         """
         async with self._changing:
             before = member_named(self._replica.registry, member.name)
             if before is not None and before.id == member.id:
-                return  # It asks again: our answer was lost.
+                return  # The request is a retry after a lost response.
             if member.id in self._replica.registry.removed:
                 raise RefusedError(
                     "removed",
@@ -304,9 +314,11 @@ class LeaderTasks:
 
     async def remove(self, name: str, by: By, *, force: bool) -> None:
         """
-        Take a member out. RefusedError: unknown, or too few voters would be up.
+        Remove a member. An eligible learner is promoted first, to preserve the number of voters.
 
-        A learner that is to vote in its place does so first, so that there are never fewer.
+        Raises:
+            RefusedError: The member is unknown or is the only voter, or, without `force`, the
+                remaining voters that are up would not be a quorum.
         """
         async with self._changing:
             member = member_named(self._replica.registry, name)
@@ -333,7 +345,7 @@ class LeaderTasks:
         log.info("member %s has been removed", name)
 
     def is_up(self, member: int) -> bool:
-        """Whether a member was heard within an election timeout."""
+        """Return whether the member was in contact within the last election timeout."""
         return member == self._replica.id or self._silent_for(member) < ELECTION_SECONDS
 
     def _silent_for(self, member: int) -> float:
@@ -355,36 +367,36 @@ class LeaderTasks:
         context = encode_member(member.name, member.address, by, self._wall())
         await self._replica.change(what, member.id, context)
 
-    # --- The rest -----------------------------------------------------------------------------
+    # --- Feature levels and leadership transfer -----------------------------------------------
 
     @property
     def up_s(self) -> float:
-        """For how long this instance has taken part without a break."""
+        """Seconds for which this instance has participated without interruption."""
         return self._loop.time() - self._began_at
 
     def step_back_left(self) -> float:
-        """Return for how many seconds more the version before may take over again."""
+        """Return the seconds left in which an upgrade can be rolled back."""
         registry, wishes = self._replica.registry, self._wishes()
         if registry.level >= LEVEL:
             return 0.0
         new = {name: each.up_s for name, each in wishes.items() if each.level > registry.level}
         new[self._own] = self.up_s
-        # Of who has just joined the registry is empty until it has followed.
+        # A member that has just joined has an empty registry until it catches up.
         up = min((new.get(each.name, 0.0) for each in registry.members.values()), default=0.0)
         return max(STEP_BACK_SECONDS - up, 0.0)
 
     async def _raise_level(self) -> None:
-        """Let new kinds of commands be used, once every member has known them for long."""
+        """Raise the feature level once the rollback window has passed on every member."""
         if self._level_for_good() <= self._replica.registry.level:
             return
-        await self._ask()  # One may have been put back to the version before.
+        await self._ask()  # A member may have been downgraded since its last report.
         if (level := self._level_for_good()) > self._replica.registry.level:
             by = By(member=self._own, source="group")
             command = RaiseLevel(by=by, at=self._wall(), level=level)
             await self._replica.propose(command, self._replica.term)
 
     def _level_for_good(self) -> int:
-        """Return the feature level that nobody is to step back from any more."""
+        """Return the feature level that can be made permanent now."""
         registry, wishes = self._replica.registry, self._wishes()
         if registry.level >= LEVEL or self.step_back_left():
             return registry.level
@@ -392,7 +404,11 @@ class LeaderTasks:
         return common_level(wishes[name].level if name in wishes else 0 for name in others)
 
     def successor(self, *, with_room: bool = False) -> Member | None:
-        """Return the voter that is furthest, and up; None if there is no other."""
+        """
+        Return the most up-to-date other voter that is up, or None.
+
+        With `with_room`, voters that report a disk problem are excluded.
+        """
         replica = self._replica
         status = replica.status()
         peers = status.peers
@@ -409,7 +425,7 @@ class LeaderTasks:
         return wish is not None and wish.full
 
     def _hand_over(self) -> None:
-        """Let one lead whose disk is well; if none is, to pass it round would help nobody."""
+        """Transfer leadership to a voter with a healthy disk. Keep it if there is none."""
         successor = self.successor(with_room=True)
         if successor is not None and self._replica.status().transferee == NOBODY:
             trouble = self._replica.disk_trouble

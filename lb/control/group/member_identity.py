@@ -1,9 +1,10 @@
-"""A member's place in its group, as its data_dir has it: who it is, and its log.
+"""
+A member's persistent identity and log directory in data_dir.
 
-`member.json` says which id this instance has, or has chosen. The log under `raft/` says what it
-has promised under that id. An id is written down before anybody is told of it, and used again
-only while no log has ever been begun under it: whoever lost its log may have lost a vote, and
-gets another id.
+`member.json` holds the member ID that this instance has or has chosen. `raft/` holds the log and
+votes recorded under that ID. An ID is stored before any peer learns it, and is reused for joining
+only if no log was ever created under it. A member that lost its log may have forgotten a vote, so
+it gets a new ID.
 """
 
 from __future__ import annotations
@@ -37,26 +38,27 @@ log = logging.getLogger(__name__)
 SEAT_FILE = "member.json"
 SEAT_FORMAT = 1
 GROUP_BYTES = 16
-MEMBERS_MAX = 1 << 53  # Ids stay whole numbers in every JSON reader.
+MEMBERS_MAX = 1 << 53  # Keeps IDs exact in JSON parsers that use doubles.
 SIZES = Sizes(segment=4 << 20, reserve=16 << 20)
 
-FIRST = (1, 1)  # Index and term of the snapshot that every group begins with.
+FIRST = (1, 1)  # Index and term of a new cluster's initial snapshot.
 
 
 class MemberStage(Enum):
-    """How far a member has come."""
+    """An instance's progress towards membership."""
 
-    JOINING = "joining"  # The id is chosen; no log has been begun.
-    FOUNDING = "founding"  # The log is being begun, and nobody knows of the group.
+    JOINING = "joining"  # The ID is chosen, but no log exists yet.
+    FOUNDING = "founding"  # The log is being created, and no peer knows of the cluster yet.
     MEMBER = "member"
 
 
 @dataclass(frozen=True, slots=True)
 class MemberIdentity:
     """
-    Which member of which group; `group` is empty while that is not known.
+    A cluster ID and member ID. `group` is empty until the cluster is known.
 
-    `stopped` says why it must not go on with its log, and what to do; it is no part of who it is.
+    `stopped`, if set, explains why the member must not resume its log and how to fix that. It is
+    ignored in comparisons.
     """
 
     group: str
@@ -66,17 +68,17 @@ class MemberIdentity:
 
 
 def new_group() -> str:
-    """Return a fresh id for a group."""
+    """Return a random cluster ID."""
     return secrets.token_hex(GROUP_BYTES)
 
 
 def new_member() -> int:
-    """Return a fresh id for a member."""
+    """Return a random, non-zero member ID."""
     return secrets.randbelow(MEMBERS_MAX - 1) + 1
 
 
 class IdentityFiles:
-    """What of a data_dir is a member's. Blocks; not for the loop but at a start."""
+    """Manages `member.json` and `raft/`. Calls block, so use a thread except at startup."""
 
     def __init__(
         self, data_dir: str | Path, files: FileSystem | None = None, disk: Disk | None = None
@@ -89,14 +91,14 @@ class IdentityFiles:
 
     @property
     def has_log(self) -> bool:
-        """Whether there is anything of a log; room that was kept for one, or a copy, is nothing."""
+        """Whether any log data exists. Reserved space and copies do not count."""
         names = self._files.list_directory(self.log_path)
         return bool(segment_files(names)) or any(
             name == CONDEMNED_FILE or snapshot_position(name) for name in names
         )
 
     def read(self) -> MemberIdentity | None:
-        """Return it; None if there has been none. StartError: it can't be told."""
+        """Return the stored identity, or None if there is none. Raise StartError if unreadable."""
         try:
             data = self._disk.read(self._path)
             if data is None:
@@ -112,7 +114,7 @@ class IdentityFiles:
             ) from error
 
     def write(self, identity: MemberIdentity) -> None:
-        """Keep it, for sure."""
+        """Store the identity durably, or raise StartError."""
         body = {
             "group": identity.group,
             "member": identity.member,
@@ -128,7 +130,7 @@ class IdentityFiles:
             ) from error
 
     def stop(self, identity: MemberIdentity, why: str) -> MemberIdentity:
-        """Keep that this member must not go on, as far as the disk lets us."""
+        """Record that this member must not resume. A write error is only logged."""
         identity = replace(identity, stopped=why)
         try:
             self.write(identity)
@@ -140,16 +142,18 @@ class IdentityFiles:
         return identity
 
     def of_log(self) -> MemberIdentity:
-        """Return whose the log is, and write that down: the file that said so is gone."""
+        """Recreate a missing `member.json` from the identity stored in the log."""
         identity = _identity_of(read_log(self._files, self.log_path).recovered.identity)
         self.write(identity)
         return identity
 
     def open(self, identity: MemberIdentity) -> tuple[Storage, Recovered]:
         """
-        Go on with the log of a member. NoLogError, StartError as `Storage.open`.
+        Open the member's existing log.
 
-        DamagedLog: as there; or it is another's, brought here from another box.
+        Raises:
+            NoLogError, StartError: See `Storage.open`.
+            DamagedLog: The log is damaged, or was copied from another member.
         """
         storage, recovered = Storage.open(self._files, self.log_path, SIZES)
         ours = _identity_of(recovered.identity)
@@ -166,10 +170,10 @@ class IdentityFiles:
 
     def salvage(self) -> Registry | None:
         """
-        Return what a log says that nobody may go on with; None if it can't be read.
+        Rebuild the registry from a log that must not be resumed. Return None if it is unreadable.
 
-        What was synced before a sync failed is sure. That is all that was committed; and for
-        whoever is its whole group also what follows, answered or not.
+        Data synced before a failed fsync is durable. All committed entries are applied. If this
+        member is the only voter, later entries are applied too, whether acknowledged or not.
         """
         try:
             recovered = read_log(self._files, self.log_path, condemned=True).recovered
@@ -190,9 +194,10 @@ class IdentityFiles:
 
     def found(self, group: str, registry: Registry, member: int) -> MemberIdentity:
         """
-        Begin a group of which this instance is the only member, with what `registry` holds.
+        Create the log of a new single-member cluster whose state is `registry`.
 
-        It begins with a snapshot, so that whoever joins later is sent one, members and all.
+        The log starts with a snapshot, so that every member that joins later receives a snapshot
+        that includes the membership.
         """
         identity = MemberIdentity(group, member, MemberStage.FOUNDING)
         self.write(identity)
@@ -207,14 +212,14 @@ class IdentityFiles:
         return identity
 
     def join(self, identity: MemberIdentity) -> MemberIdentity:
-        """Begin the log of a member that a group has taken in; the leader sends it the rest."""
+        """Create the empty log of a newly added member. The leader replicates the contents."""
         self._create(identity, ConfState()).close()
         identity = replace(identity, standing=MemberStage.MEMBER)
         self.write(identity)
         return identity
 
     def settle(self, identity: MemberIdentity) -> None:
-        """Be this member by way of a store. A log of our own is of no more use."""
+        """Store the identity for an external store, and move any embedded log aside."""
         self.write(identity)
         if self.has_log:
             log.info(
@@ -222,7 +227,7 @@ class IdentityFiles:
             )
 
     def set_aside(self, why: str) -> str:
-        """Move a log out of the way, that is not to be used again; return its new name."""
+        """Rename the log directory with the suffix `.{why}-N`, and return its new path."""
         for number in range(1, 1000):
             aside = f"{self.log_path}.{why}-{number}"
             if not self._files.exists(aside):
@@ -235,14 +240,14 @@ class IdentityFiles:
         )
 
     def put_back(self, aside: str, identity: MemberIdentity) -> None:
-        """Undo `set_aside`, and whatever was begun in its place."""
+        """Undo `set_aside`, discarding any log that was created since."""
         self.discard_unfinished()
         self._files.rename(aside, self.log_path)
         self._files.sync_directory(str(self._folder))
         self.write(identity)
 
     def discard_unfinished(self) -> None:
-        """Remove a log whose beginning was cut short: nothing was promised by it."""
+        """Delete a log whose creation was interrupted. Nothing in it was ever acknowledged."""
         for name in self._files.list_directory(self.log_path):
             self._files.unlink(f"{self.log_path}/{name}")
 

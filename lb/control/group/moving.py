@@ -1,8 +1,9 @@
-"""A running group's registry, moved into a store, from one into another, or back into own logs.
+"""
+Migrate a running cluster's registry to an external store, between stores, or back.
 
-The group decides first that it takes no more writes, and so knows which write was its last. All
-up to that one is copied, with the revision raised. Then each instance goes over when its file
-says so, and meanwhile routes by what it has.
+The cluster first commits a command that blocks further writes, so that its last write is known.
+That state is copied with a bumped revision. Each instance then switches when its config file is
+changed, and routes by its current registry until then.
 """
 
 from __future__ import annotations
@@ -23,20 +24,26 @@ from lb.control.stores.opening import journal_of
 from lb.errors import AccordError
 from lb.registry import By, MoveRegistry, Registry
 
-OWN_LOGS = "members"  # Where a registry goes that leaves a store.
+OWN_LOGS = "members"  # The migration target that stands for the embedded log.
 
 
 async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str, Any]:
     """
-    Copy the registry into a store and write here no more; `OWN_LOGS`: only the second.
+    Block writes in the current log and copy the registry to its new location.
 
-    Nothing: it stays here after all, if nobody has gone over. `password` is that of our name in
-    the other store.
+    Args:
+        to: A store URL; `OWN_LOGS`, which only blocks writes; or an empty string, which undoes a
+            migration unless an instance has already switched to the destination store.
+        password: The password for the destination store.
+
+    Raises:
+        RefusedError: The destination is invalid, unusable or in use, or another migration is
+            pending.
     """
     config, moved = group.config(), group.member().registry.moved
     if to == (OWN_LOGS if config is None or config.store is None else config.store):
         raise RefusedError("conflict", f"the registry is already stored in {to}")
-    if moved and to not in ("", moved):  # Some may have gone over to there.
+    if moved and to not in ("", moved):  # Some instances may have switched already.
         hint = "run `lb store migrate --undo` first"
         raise RefusedError("conflict", f"the registry was migrated to {moved}", hint)
     if to == OWN_LOGS or (not to and moved in ("", OWN_LOGS)):
@@ -60,7 +67,11 @@ async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str
 
 
 def target_of(config: GroupConfig | None, url: str, password: str) -> GroupConfig:
-    """Return how the other store is spoken to. Our own store's password is for its servers only."""
+    """
+    Return the settings for connecting to the destination store.
+
+    The current store's password is reused only for the same user on the same servers.
+    """
     there = store_place(url)
     if config is None:
         return GroupConfig(listen="127.0.0.1:1", store=url, store_password=password)
@@ -88,7 +99,12 @@ async def _copy(group: Group, journal: Journal, version: int, by: By) -> dict[st
 
 
 async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -> int:
-    """Return which snapshot may be replaced: one of ours that nobody has gone on from."""
+    """
+    Return the version of the snapshot that may be overwritten, or 0 if there is none.
+
+    Raises:
+        StoreError: The snapshot belongs to another cluster, or entries were appended to it.
+    """
     saved = await journal.snapshot()
     if saved is None:
         return 0
@@ -109,7 +125,7 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
 
 
 async def _stop_writing(group: Group, to: str, by: By) -> dict[str, Any]:
-    """Have the group decide where its registry is from now on; empty: here."""
+    """Commit the registry's new location, which blocks writes. An empty `to` unblocks them."""
     reply = await group.propose(MoveRegistry(by=by, at=group.wall(), to=to))
     refuse(reply)
     return {"to": to, "revision": reply.revision}

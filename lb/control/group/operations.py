@@ -1,6 +1,7 @@
-"""What operators and other members ask of the group, answered on any instance.
+"""
+Cluster status, operator commands and peer RPC handlers, available on every instance.
 
-What only a leader can do is in `leader_calls`, and runs there.
+Operations that must run on the leader are in `leader_calls`.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from lb.registry import (
 from lb.registry.moving import refuse_moved
 from lb.renames import public_name
 
-FOUND_SECONDS_MAX = 16.0  # All others are asked meanwhile, whose names may take twelve.
+FOUND_SECONDS_MAX = 16.0  # Covers a query to all peers, whose DNS lookups may take 12 s.
 
 Plain = dict[str, Any]
 Progress = dict[str, tuple[int | None, int | None]]  # By name; see `GroupOperations.progress`.
@@ -58,23 +59,23 @@ ROLES: Mapping[Role, RoleWord] = {
 
 
 class GroupOperations(LeaderCalls):
-    """Of one `Group`. What it refuses is an AccordError; see `store`."""
+    """The operations of one `Group`. They raise the AccordError types defined in `store`."""
 
     def __init__(self, group: Group) -> None:
         super().__init__(group)
         self._loop = asyncio.get_running_loop()
         self._current_at = -math.inf
 
-    # --- How things stand ---------------------------------------------------------------------
+    # --- Status -------------------------------------------------------------------------------
 
     @property
     def term(self) -> int:
-        """The newest term that we know of."""
+        """The latest term that this member has seen, or 0 without a replica."""
         replica = self._group.replica
         return replica.term if replica else 0
 
     def standing(self) -> GroupStanding:
-        """How the group looks from here. Not for threads: the loop alters what this reads."""
+        """Return this instance's view of the cluster. Call only on the event loop's thread."""
         group, replica = self._group, self._group.replica
         registry = group.registry
         state, detail = self._state()
@@ -140,12 +141,12 @@ class GroupOperations(LeaderCalls):
         return replica is not None and replica.decides
 
     def _stuck(self) -> dict[str, str]:
-        """Who says of itself that it takes no part, or that its disk hangs, by name."""
+        """Return the reasons, by name, of members that have stopped or cannot write to disk."""
         said = self._troubles()
         return {name: why for name in sorted(said) if (why := _ails(said[name]))}
 
     def _full(self) -> str:
-        """Name those whose disk has hardly any room left: nothing else shows it before the end."""
+        """Warn about members whose disk is nearly full, which has no other early symptom."""
         known = sorted(self._troubles().items())
         stuck = ("", DISK_SILENT, DISK_FULL)
         names = ", ".join(name for name, it in known if it.get("full", "") not in stuck)
@@ -166,7 +167,7 @@ class GroupOperations(LeaderCalls):
         }
 
     def _age(self) -> float:
-        """Seconds since what we route by was last known to be what the group has agreed on."""
+        """Return the seconds since the registry in use was last known to be current."""
         if self._group.replica is not None:
             self._current_at = max(self._current_at, self._group.replica.current_at)
         return round(self._loop.time() - max(self._current_at, self._group.routed.kept_at), 3)
@@ -201,7 +202,7 @@ class GroupOperations(LeaderCalls):
             shown,
             match=match,
             lag=None if match is None else max(status.commit - match, 0),
-            # The leader may have heard of it when we have not, or we when it has not.
+            # Use the more recent of the leader's contact with the member and this instance's.
             last_contact_ms=min((ago for ago in (contact, mine) if ago is not None), default=None),
             version=said.get("version", ""),
             uptime_s=said.get("uptime_s"),
@@ -211,7 +212,7 @@ class GroupOperations(LeaderCalls):
         )
 
     def _heard_ago(self, member: int) -> int | None:
-        """Milliseconds since we heard a member; followers hear each other's pings and no more."""
+        """Return the milliseconds since contact with a member. Followers exchange only pings."""
         replica, peers = self._group.replica, self._group.peers
         met = peers.connected.get(member) if peers is not None else None
         heard = [] if met is None else [met.last_heard_at]
@@ -222,7 +223,7 @@ class GroupOperations(LeaderCalls):
         return round((self._loop.time() - max(heard)) * 1000) if heard else None
 
     def progress(self) -> Progress:
-        """What we know, as the leader, of each member: how far its log is, and when heard (ms)."""
+        """Return each member's match index and milliseconds since contact. Empty on a follower."""
         replica = self._group.replica
         if replica is None or not replica.leads:
             return {}
@@ -242,14 +243,14 @@ class GroupOperations(LeaderCalls):
                 return {name: (match, ago) for name, match, ago in said["progress"]}
         return {}
 
-    # --- What operators ask -------------------------------------------------------------------
+    # --- Operator commands --------------------------------------------------------------------
 
     async def confirm(self) -> None:
-        """Return when the registry here is as new as any was at the call."""
+        """Wait until the local registry includes all writes committed before this call."""
         await self._group.member().confirm()
 
     async def add_member(self, name: str, address: str, by: By) -> Plain:
-        """Invite an instance that waits to join: it asks to be taken in by itself."""
+        """Invite a waiting instance, which then sends its own join request to the leader."""
         group = self._group
         self._require_own_log("add")
         group.member()
@@ -284,10 +285,12 @@ class GroupOperations(LeaderCalls):
         return {"revision": group.registry.revision, "member": name, "state": "joining"}
 
     async def remove_member(self, name: str, by: By, *, force: bool) -> Plain:
-        """Take a member out; one that leads hands over first, as nobody can tell its own end."""
+        """
+        Remove a member. A leader first transfers leadership, as it cannot report its own removal.
+        """
         if self.standing().leader == name and len(self._group.registry.members) > 1:
             await self.transfer(None, by)
-            # This instance has to know the new leader to ask it.
+            # The removal can be forwarded only once this instance knows the new leader.
             await self._group.until(lambda: self.standing().leader not in ("", name), 1.0)
         try:
             return await self.remove(name, force, by)
@@ -296,11 +299,11 @@ class GroupOperations(LeaderCalls):
             if name == gone.name and await gone.until(lambda: gone.trouble is not None, 1.0):
                 return {
                     "revision": gone.registry.revision
-                }  # We were removed, and cut off before the answer came.
+                }  # This member was removed, and was disconnected before the response arrived.
             raise
 
     async def found(self, by: By) -> Plain:
-        """Found the group though not every listed member has answered."""
+        """Bootstrap the cluster without waiting for all listed members to respond."""
         group = self._group
         self._require_own_log("bootstrap")
         if group.replica is not None or group.trouble is not None:
@@ -312,23 +315,23 @@ class GroupOperations(LeaderCalls):
         return {"cluster": group.registry.id, "revision": group.registry.revision}
 
     async def recover(self, lost: tuple[str, ...], by: By) -> Plain:
-        """Make what we have a new group of one; see `disaster`."""
+        """Start a new single-member cluster from the local registry; see `disaster`."""
         self._require_own_log("recover")
-        # Whoever asks may give up in the midst of it: half of it would leave no group at all.
+        # Shield recovery from the caller's cancellation: stopping halfway would leave no cluster.
         recovery = self._loop.create_task(disaster.recover(self._group, lost, by))
         self._group.recovery = recovery
         return await asyncio.shield(recovery)
 
     async def renumber(self, by: By) -> Plain:
-        """Have revisions go on far above: machines went back in time, and nobody could notice."""
+        """Bump the revision, after a restore from an older state that no member could detect."""
         return await disaster.renumber(self._group, by)
 
     async def move(self, to: str, by: By, password: str = "") -> Plain:
-        """Copy the registry into a store and write there from now on; see `moving`."""
+        """Migrate the registry to another location; see `moving.move_to`."""
         return await move_to(self._group, to, by, password)
 
     def _require_own_log(self, what: str) -> None:
-        """Some things make no sense where a store has the log."""
+        """Reject the command `what` if the cluster uses an external store."""
         config = self._group.config()
         if config is not None and config.store is not None:
             raise RefusedError(
@@ -344,15 +347,15 @@ class GroupOperations(LeaderCalls):
     def backup(self) -> Plain:
         return to_plain(self._group.registry)
 
-    # --- What members ask each other ----------------------------------------------------------
+    # --- Peer RPCs ----------------------------------------------------------------------------
 
     def methods(self) -> Mapping[str, Method]:
-        """Return what the others may call, by name."""
+        """Return the RPC handlers that peers may call, by method name."""
         own = {"who": self._who, "join": self._join, "invite": self._invite}
         return {**{name: refusing(each) for name, each in own.items()}, **self.for_leader()}
 
     def news(self) -> Plain:
-        """What we say of ourselves beside version and config; see `OtherMembers`."""
+        """Return the cluster-related part of the status sent to peers; see `OtherMembers`."""
         config, registry = self._group.config(), self._group.registry
         return {
             "voter": config.voter if config else "auto",
@@ -369,7 +372,7 @@ class GroupOperations(LeaderCalls):
         }
 
     def _store(self) -> str:
-        """Where our log is, if not here."""
+        """Return the URL of the external store in use, or an empty string."""
         config, replica = self._group.config(), self._group.replica
         return ((config and config.store) or "") if replica and not replica.own_log else ""
 
@@ -378,7 +381,7 @@ class GroupOperations(LeaderCalls):
         replica = group.replica
         leader = group.registry.members.get(group.leader)
         at = group.address if replica and replica.leads else leader.address if leader else ""
-        identity = group.identity  # Whether or not it takes part just now.
+        identity = group.identity  # Reported even if the member is not participating.
         return {
             "name": group.name,
             "group": identity.group
@@ -426,13 +429,13 @@ class GroupOperations(LeaderCalls):
 
 
 def _shown(member: Member) -> MemberStanding:
-    """Return what the registry alone says of a member."""
+    """Return a member's status with only the fields that the registry supplies."""
     role: Literal["voter", "learner"] = "voter" if member.voter else "learner"
     return MemberStanding(member.name, member.address, role, member.id)
 
 
 def _ails(said: Plain) -> str:
-    """Return why a member that lives can't be counted on, by what it says of itself; or nothing."""
+    """Return why a running member is unavailable according to its report, or an empty string."""
     if said.get("trouble"):
         state = public_name(said["trouble"])
         return f"is not participating ({state}); run `lb cluster status` on it for details"
@@ -444,10 +447,10 @@ def _ails(said: Plain) -> str:
 
 
 def _lost_voters(standing: GroupStanding, apart: Mapping[str, Sign]) -> str:
-    """Say which voters can't be counted on, how many more may be lost, and what to do."""
+    """Describe the unavailable voters, the remaining failure tolerance and the remedy."""
     silent = [each.name for each in standing.members if each.role == "voter" and each.silent]
     if not standing.quorum:
-        silent = []  # Then there is more to say of them than this: see `lb cluster status`.
+        silent = []  # Without a quorum, `lb cluster status` gives fuller advice.
     more = f"only {standing.spare} more" if standing.spare else "no more"
     found = [in_words({name: sign for name, sign in apart.items() if standing.quorum})]
     silent = [name for name in silent if name not in apart]

@@ -1,4 +1,4 @@
-"""How the other members are: what each says of itself, and what follows from that."""
+"""Poll the other members for their status, and act on the problems that it reveals."""
 
 from __future__ import annotations
 
@@ -26,12 +26,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-NEWS_EVERY = 2.0  # Seconds between two rounds of asking members how they are.
-NEWS_SOON = 0.2  # The same while somebody has just joined.
-CLOCKS_APART_MIN = 10.0  # Seconds; answers may be on their way for NEWS_EVERY.
-LEVEL_SECONDS_MAX = 3.0  # For members that were just upgraded to say so.
+NEWS_EVERY = 2.0  # Seconds between polls.
+NEWS_SOON = 0.2  # Seconds between polls just after a member has joined.
+# Smallest clock skew reported, in seconds. A response may be up to `NEWS_EVERY` old.
+CLOCKS_APART_MIN = 10.0
+LEVEL_SECONDS_MAX = 3.0  # How long to wait for upgraded members to report their feature level.
 LEVEL_EVERY = 0.1
-REMOVED = "removed:"  # How a refusal begins that is final.
+REMOVED = "removed:"  # Prefix of the rejection message that a removed member receives.
 RUNS_ON = (
     "the instance was removed from the cluster but is still running with an outdated registry; "
     "stop it, and to rejoin, remove raft/ from its data_dir and start it again"
@@ -44,22 +45,23 @@ ABSENT = (
 
 
 class OtherMembers:
-    """Asked now and then by `run`, as long as the group is served."""
+    """The latest status of the other members, which `run` refreshes periodically."""
 
     def __init__(self, group: Group) -> None:
-        self.news: dict[str, dict[str, Any]] = {}  # What each last said of itself.
+        self.news: dict[str, dict[str, Any]] = {}  # The latest report, by member name.
         self.divergence = DivergenceCheck()
-        self.dispute = ""  # Registries differ, and nobody can tell whose is wrong.
-        self.clocks = ""  # Whose wall clock is not as ours.
-        self.apart: dict[str, Sign] = {}  # Members that run, and take no part with us.
-        self.stranger = ""  # A group that an instance of our file belongs to, and not ours.
-        self.outsiders: Mapping[str, str] = {}  # Whom our file names, and the group does not have.
+        self.dispute = ""  # Describes a divergence in which no registry has a majority.
+        self.clocks = ""  # Describes any wall-clock skew between members.
+        self.apart: dict[str, Sign] = {}  # Members that are running but not working with this one.
+        self.stranger = ""  # Describes a configured instance that belongs to another cluster.
+        # Configured names that are not members, with advice.
+        self.outsiders: Mapping[str, str] = {}
         self.met = asyncio.Event()  # Set when the members may have changed.
         self._group = group
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
-        """Ask each other member how it is, now and then."""
+        """Poll the other members and run all checks, until cancelled."""
         group = self._group
         asked_at = float("-inf")
         while True:
@@ -68,7 +70,7 @@ class OtherMembers:
                 async with asyncio.timeout(NEWS_SOON if self._awaits_wishes() else NEWS_EVERY):
                     await self.met.wait()
             if self._loop.time() < asked_at + NEWS_SOON:
-                await asyncio.sleep(NEWS_SOON)  # Members that come one after another.
+                await asyncio.sleep(NEWS_SOON)  # Coalesce joins that happen in quick succession.
             asked_at = self._loop.time()
             await self.ask()
             self.clocks = clocks_apart(self.news, group.wall())
@@ -82,11 +84,13 @@ class OtherMembers:
             await self._look_for_strangers()
 
     async def ask(self) -> None:
-        """Have each say how it is now."""
+        """Refresh `news` from all other members."""
         self.news = dict(await self._group.ask_all("standing", {}, NEWS_EVERY))
 
     def _awaits_wishes(self) -> bool:
-        """Whether somebody has joined of whom we, as the leader, do not know if it would vote."""
+        """
+        Return whether this is the leader and a learner has not reported its voting preference.
+        """
         group = self._group
         if group.replica is None or not group.replica.leads:
             return False
@@ -95,9 +99,9 @@ class OtherMembers:
 
     async def compare_states(self) -> None:
         """
-        Stop if most voters have come to another registry, or if our log has gone back.
+        Halt this member if its registry differs from the majority's, or its log lost entries.
 
-        For good: our log and our snapshots are no better at the next start.
+        The halt is recorded on disk, because a restart would not repair the log or the snapshots.
         """
         group, replica = self._group, self._group.replica
         if replica is not None and group.trouble is None:
@@ -107,7 +111,7 @@ class OtherMembers:
         said = {
             name: each["hashes"]
             for name, each in self.news.items()
-            if "hashes" in each and each.get("log", ours) == ours  # Older versions name no log.
+            if "hashes" in each and each.get("log", ours) == ours  # Older versions omit "log".
         }
         voters = {each.name for each in members if each.voter}
         found = self.divergence.compare(group.name, said, voters)
@@ -134,10 +138,10 @@ class OtherMembers:
 
     async def heed_memories(self) -> None:
         """
-        As the leader, have revisions go on above all that any member remembers.
+        On the leader, bump the revision if a member has seen a higher one than the log holds.
 
-        One that knows of later ones than our log does shows that a disk, a machine or a store went
-        back in time: what was given since would be given again.
+        This happens after a disk, machine or store is restored to an older state. Without the bump,
+        revisions issued since then would be reused.
         """
         group, replica = self._group, self._group.replica
         if (
@@ -147,7 +151,7 @@ class OtherMembers:
         ):
             return
         with suppress(*PROPOSAL_ERRORS):  # The next round tries again.
-            await replica.confirm()  # Others may have applied what we have not yet.
+            await replica.confirm()  # Another member may just have applied entries sooner.
             if (known := self._newest_known()) > replica.registry.revision:
                 log.error(
                     "a member has seen revision %d, which is missing from the cluster log", known
@@ -156,14 +160,14 @@ class OtherMembers:
                 await group.propose(Renumber(by=by, at=group.wall(), told=known))
 
     def _newest_known(self) -> int:
-        """Return the newest revision of our group that another member says it knows of."""
+        """Return the highest revision of this cluster that another member has reported."""
         said = [each.get("knows", ("", 0)) for each in self.news.values()]
         said += [sign.knows for sign in self.apart.values()]
         ours = self._group.registry.id
         return max((revision for group, revision in said if group == ours), default=0)
 
     async def settle_election(self) -> None:
-        """As the leader, have the group elect by the rule that the files of all members name."""
+        """On the leader, switch the election algorithm once all members' config files agree."""
         group, replica, config = self._group, self._group.replica, self._group.config()
         rule = config.election if config else None
         if rule is None or replica is None or not replica.own_log or not replica.up_to_date:
@@ -176,7 +180,7 @@ class OtherMembers:
                 await group.propose(SetElection(by=by, at=group.wall(), rule=rule))
 
     async def _tell_address(self) -> None:
-        """Have the others reach us where our config says."""
+        """Update this member's address in the registry if the configured address differs."""
         group = self._group
         own = group.routed.registry.members.get(group.own_id)
         if group.replica is None or own is None or own.address == group.address:
@@ -187,7 +191,7 @@ class OtherMembers:
             await group.replica.propose(move)
 
     async def look_at_absent(self) -> None:
-        """See why members are not with us, of those that run."""
+        """Refresh `apart`, which explains why running members are not working with this one."""
         group, peers = self._group, self._group.peers
         if group.replica is None or peers is None:
             return
@@ -198,7 +202,7 @@ class OtherMembers:
         async def look(member: Member) -> Sign | None:
             if member.id in up:
                 sign = sign_in(self.news.get(member.name, {}), ours)
-                return None if sign.stuck else sign  # It says so itself; see `stuck`.
+                return None if sign.stuck else sign  # `GroupStanding.stuck` reports it instead.
             if (refusal := refusals.get(member.id)) and refusal.code == "second":
                 return Sign(f"{refusal.message} ({refusal.hint})")
             return await look_for(peers, member, ours)
@@ -211,7 +215,7 @@ class OtherMembers:
         }
 
     async def _look_for_strangers(self) -> None:
-        """See whether an instance that our file names has got into another group."""
+        """Check whether configured instances are outside this cluster, or in a different one."""
         group = self._group
         config = group.config()
         known = {each.address for each in group.routed.registry.members.values()} | {group.address}
@@ -233,21 +237,26 @@ class OtherMembers:
             log.warning("%s", self.stranger)
 
     def _heed_refusals(self) -> None:
-        """See whether the others took us out while we were not there to hear of it."""
+        """Detect from peers' rejections that this member was removed while it was disconnected."""
         group = self._group
         assert group.peers is not None
         if any(why.message.startswith(REMOVED) for why in group.peers.refusals.values()):
             group.note_removed()
 
     async def require_level(self, level: int, by: By) -> None:
-        """Have the group use a feature level now, if all know it; there is no way back then."""
+        """
+        Raise the feature level to at least `level` now, which ends the rollback window.
+
+        Raises:
+            RefusedError: `needs-upgrade` if a member does not report support for `level`.
+        """
         group = self._group
-        await group.member().confirm()  # Who has just joined, or was away, may not know all.
+        await group.member().confirm()  # The local registry may be stale after a join or an outage.
         until = self._loop.time() + LEVEL_SECONDS_MAX
         while (replica := group.member()).registry.level < level:
             known = self._level_of_all()
             if known >= level:
-                await self.ask()  # One may have been put back to the version before.
+                await self.ask()  # A member may have been downgraded since its last report.
                 known = self._level_of_all()
             if known >= level:
                 await replica.propose(RaiseLevel(by=by, at=group.wall(), level=known))
@@ -260,10 +269,10 @@ class OtherMembers:
                     f"some members do not support this kind of change yet{named}",
                     "upgrade all members; start those that are down, or remove them",
                 )
-            await asyncio.sleep(LEVEL_EVERY)  # Others are asked by themselves.
+            await asyncio.sleep(LEVEL_EVERY)  # `run` keeps polling in the background.
 
     def have_no_room(self) -> bool:
-        """Whether no voter's disk has any for writes, so that no other leader would take one."""
+        """Return whether every voter has a disk problem, so that no leader could accept a write."""
         group = self._group
         own = bool(group.replica and group.replica.disk_trouble)
         voters = [each.name for each in group.registry.members.values() if each.voter]
@@ -273,7 +282,7 @@ class OtherMembers:
         )
 
     def _level_of_all(self) -> int:
-        """Return the feature level that all members know, by what they last said."""
+        """Return the feature level that all members support, according to their last reports."""
         wishes = self.wishes()
         others = {each.name for each in self._group.member().registry.members.values()}
         others.discard(self._group.name)
@@ -288,7 +297,7 @@ class OtherMembers:
 
 
 def clocks_apart(news: Mapping[str, Mapping[str, Any]], wall: float) -> str:
-    """Name the members whose clock differs from ours: by one of them `until` is shown."""
+    """Describe wall-clock skew, which affects the `until` times shown. Empty if there is none."""
     apart = {name: said["at"] - wall for name, said in news.items() if "at" in said}
     told = [
         f"{name} is {abs(seconds):.0f} s {'ahead' if seconds > 0 else 'behind'}"

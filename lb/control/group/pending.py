@@ -1,7 +1,9 @@
-"""Proposals and reads of this instance that somebody waits for, while the log decides.
+"""
+Track this member's pending proposals and linearizable reads.
 
-A proposal is done when the entry at its place is of its term; when another is there, it is
-certainly not. In between it may be either, and whoever waits must not be told otherwise.
+A proposal succeeds when the entry applied at its index has its term, and has definitely failed when
+that entry has another term. Until then its outcome is unknown, and the caller must not be told
+anything more definite.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ CTX_BYTES = 8
 
 
 class End(Enum):
-    """What became of one try, where it did not come to a reply."""
+    """The outcome of an attempt that produced no reply."""
 
     NOT_DONE = "it is certain that nothing was done"
     UNKNOWN = "it may have been done"
@@ -29,18 +31,19 @@ T = TypeVar("T")
 
 
 def settle(answer: asyncio.Future[T] | None, result: T) -> None:
-    """Tell whoever waits, if somebody still does."""
+    """Resolve the future if there is one and it is still pending."""
     if answer is not None and not answer.done():
         answer.set_result(result)
 
 
 class PendingProposals:
-    """Every try that was handed to the core, by the name that the core knows it by."""
+    """The attempts submitted to the consensus core, keyed by request context (`ctx`)."""
 
     def __init__(self) -> None:
         self._number = 0
         self._unplaced: dict[bytes, Answer] = {}
-        self._placed: dict[int, list[tuple[int, Answer]]] = defaultdict(list)  # By index: term.
+        # Keyed by log index; each tuple starts with the proposal's term.
+        self._placed: dict[int, list[tuple[int, Answer]]] = defaultdict(list)
         self._places: dict[bytes, int] = {}
         self._reads: dict[bytes, asyncio.Future[End | None]] = {}
 
@@ -48,24 +51,24 @@ class PendingProposals:
         return len(self._unplaced) + len(self._placed) + len(self._reads)
 
     def new_ctx(self) -> bytes:
-        """Return a name for the next call."""
+        """Return a unique request context."""
         self._number += 1
         return self._number.to_bytes(CTX_BYTES, "big")
 
     def proposed(self, ctx: bytes) -> Answer:
-        """Wait for what comes of a proposal that is about to be made."""
+        """Register a proposal before it is submitted, and return the future for its outcome."""
         answer: Answer = asyncio.get_running_loop().create_future()
         self._unplaced[ctx] = answer
         return answer
 
     def asked(self, ctx: bytes) -> asyncio.Future[End | None]:
-        """Wait until a read may be answered, which is told by None."""
+        """Register a read. Its future resolves to None once the read may be served."""
         answer: asyncio.Future[End | None] = asyncio.get_running_loop().create_future()
         self._reads[ctx] = answer
         return answer
 
     def forget(self, ctx: bytes) -> None:
-        """Nobody waits for this one any more."""
+        """Stop tracking a request whose caller is no longer waiting."""
         self._unplaced.pop(ctx, None)
         self._reads.pop(ctx, None)
         place = self._places.pop(ctx, None)
@@ -75,40 +78,44 @@ class PendingProposals:
                 del self._placed[place]
 
     def place(self, placed: Placed, applied: int) -> None:
-        """A proposal has a place. A leader may tell of it when it has long been applied here."""
+        """
+        Record a proposal's index and term, which may arrive after the entry was applied.
+
+        `applied` is the current applied index.
+        """
         answer = self._unplaced.pop(placed.ctx, None)
         if answer is None or answer.done():
             return
         if placed.index <= applied:
-            # It was applied before we knew that it was ours, and its reply was not kept.
+            # The entry was applied before it was matched to this proposal, so its reply is lost.
             answer.set_result(End.UNKNOWN)
         else:
             self._placed[placed.index].append((placed.term, answer))
             self._places[placed.ctx] = placed.index
 
     def applied(self, entry: Entry, applied: Applied) -> None:
-        """An entry has been applied: those who wait for that place know how it ended."""
+        """Resolve the proposals that were waiting on this entry's index."""
         for term, answer in self._placed.pop(entry.index, ()):
             settle(answer, applied if term == entry.term else End.NOT_DONE)
 
     def skipped(self, index: int) -> None:
-        """A snapshot has taken the place of all up to `index`: nobody hears how those ended."""
+        """Resolve proposals up to `index` as unknown, because a snapshot replaced their entries."""
         for place in [place for place in self._placed if place <= index]:
             for _, answer in self._placed.pop(place):
                 settle(answer, End.UNKNOWN)
 
     def answer_read(self, ctx: bytes) -> None:
-        """A read may be answered."""
+        """Allow a pending read to be served."""
         settle(self._reads.pop(ctx, None), None)
 
     def fail(self, failed: Failed) -> None:
-        """The core follows a call no further. One with a place is followed here all the same."""
+        """Resolve a request that the core dropped. Proposals that have an index stay pending."""
         end = End.NOT_DONE if failed.outcome is CallOutcome.NOT_DONE else End.UNKNOWN
         settle(self._unplaced.pop(failed.ctx, None), end)
         settle(self._reads.pop(failed.ctx, None), End.NOT_DONE)
 
     def end(self) -> None:
-        """This member stops: nobody is left waiting."""
+        """Resolve all pending requests, because the member is stopping."""
         placed = [answer for answers in self._placed.values() for _, answer in answers]
         for answer in (*self._unplaced.values(), *placed):
             settle(answer, End.UNKNOWN)

@@ -1,12 +1,13 @@
-"""What a store's entries come to: the registry, and who leads, alike on every member.
+"""
+The entry format and deterministic state machine for a log in an external store.
 
-An entry is a batch: what one instance had to say while its last write was under way. Batches are
-numbered by their writer, and none is taken after a later one of the same writer. So one that was
-appended twice, or that a slow network brings after its sender gave up, acts once or not at all.
+An entry is a batch of the items that one instance queued during its previous write. Each writer
+numbers its batches, and a batch is ignored unless its number exceeds the writer's last. A batch
+that is appended twice, or arrives after its writer gave up, is thus applied at most once.
 
-Who leads is decided by the entries too: whoever does not hear the leader asks for it here, and
-takes its place if it does not answer. What a leader may only do while it leads names its term,
-and is passed over when that has ended. So no clock and no lease of the store has to be trusted.
+Leader election also goes through the log. A member that cannot reach the leader appends a probe,
+and claims the next term if the leader does not respond. Leader-only items carry their term and are
+ignored after it ends. Safety therefore depends on neither clocks nor the store's leases.
 """
 
 from __future__ import annotations
@@ -33,32 +34,32 @@ from lb.raft.messages import Entry as LogEntry
 from lb.registry import Registry
 from lb.registry.wire import unpack
 
-WRITERS_MAX = 1_000  # Whose last batch is remembered; an instance is another at each start.
+WRITERS_MAX = 1_000  # Writers tracked for deduplication. Each start uses a new writer ID.
 
-PACK_FROM_BYTES: Final = 1_000  # Single writes are smaller: to pack them would only take time.
-UNPACKED_BYTES_MAX: Final = 64 << 20  # More than any store takes in one entry.
+PACK_FROM_BYTES: Final = 1_000  # Single writes are smaller and not worth compressing.
+UNPACKED_BYTES_MAX: Final = 64 << 20  # Exceeds the entry size limit of every store.
 
 _PLAIN: Final = 1
 _PACKED: Final = 2  # The items are compressed with zlib.
-_HEAD: Final = struct.Struct(">BQQ")  # Form, writer, number; the items follow.
+_HEAD: Final = struct.Struct(">BQQ")  # Format, writer ID, batch number; the items follow.
 _ITEM: Final = struct.Struct(">BQI")  # Kind, term, length; the data follows.
 _MEMBER: Final = struct.Struct(">Q")
 
 
 class ItemKind(IntEnum):
-    """What is in a batch."""
+    """The type of an item in a batch."""
 
     COMMAND = 1
-    CHANGE = 2  # Of the members.
-    LEAD = 3  # A member is to lead in the next term.
-    ASK = 4  # Is the leader there?
-    HERE = 5  # It is.
-    BATCH = 6  # Another member's, applied after this one.
+    CHANGE = 2  # A membership change.
+    LEAD = 3  # Makes a member the leader of the next term.
+    ASK = 4  # Probes whether the leader is alive.
+    HERE = 5  # The leader's response to ASK.
+    BATCH = 6  # A batch forwarded by another member, applied after the enclosing one.
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """With a `term`, it is passed over unless that is the one in which it is read."""
+    """One operation in a batch. With a non-zero `term`, it is ignored in any other term."""
 
     kind: ItemKind
     data: bytes = b""
@@ -66,13 +67,13 @@ class Item:
 
     @property
     def size(self) -> int:
-        """How many bytes it takes in an entry."""
+        """The encoded size in bytes, before compression."""
         return _ITEM.size + len(self.data)
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one instance appended at once."""
+    """The items that one writer appends together."""
 
     writer: int
     number: int
@@ -80,7 +81,7 @@ class Batch:
 
     @property
     def name(self) -> str:
-        """Like no other's."""
+        """A unique name made of the writer ID and batch number."""
         return f"{self.writer:016x}-{self.number:016x}"
 
     def encode(self) -> bytes:
@@ -93,18 +94,23 @@ class Batch:
         return _HEAD.pack(form, self.writer, self.number) + items
 
 
-BATCH_BYTES: Final = _HEAD.size  # That a batch takes without its items.
+BATCH_BYTES: Final = _HEAD.size  # The size of a batch's header.
 
 
 def decode_entry(data: bytes) -> list[Batch]:
-    """Read a batch, then those of other members that share its entry; raises as `decode_batch`."""
+    """Decode an entry's batch and then the batches forwarded in it. Raises as `decode_batch`."""
     batch = decode_batch(data)
     shared = [item.data for item in batch.items if item.kind is ItemKind.BATCH]
     return [batch, *map(decode_batch, shared)]
 
 
 def decode_batch(data: bytes) -> Batch:
-    """Read what `encode` made. CannotApplyError: this version can't, so nothing after it either."""
+    """
+    Decode the output of `Batch.encode`.
+
+    Raises:
+        CannotApplyError: This version cannot read the batch, so no later entry may be applied.
+    """
     try:
         form, writer, number = _HEAD.unpack_from(data)
         body = data[_HEAD.size :]
@@ -128,40 +134,44 @@ def decode_batch(data: bytes) -> Batch:
 
 
 def lead(member: int, term: int) -> Item:
-    """Have a member lead after this term."""
+    """Return an item that ends `term` and makes `member` the leader of the next term."""
     return Item(ItemKind.LEAD, _MEMBER.pack(member), term)
 
 
 class Replay:
-    """The sum of all entries up to `position`."""
+    """The state that results from applying all entries up to `position`."""
 
     def __init__(self, registry: Registry, position: int = 0) -> None:
         self.machine = StateMachine(registry)
         self.position = position
-        self.last = (0, 0)  # Writer and number of the entry there, by which it is known again.
-        self.index = 0  # Commands and changes of members so far.
+        self.last = (0, 0)  # Writer and number of the last batch, which identify its entry.
+        self.index = 0  # The number of commands and membership changes applied.
         self.term = 0
         self.leader = NOBODY
-        self.doubted = False  # Whether somebody has asked for the leader, without an answer.
-        self._writers: dict[int, int] = {}  # The last number of each; who wrote last is last.
+        self.doubted = False  # A probe of the leader is still unanswered.
+        self._writers: dict[int, int] = {}  # Last batch number by writer, least recent first.
 
     @property
     def registry(self) -> Registry:
         return self.machine.registry
 
     def take(self, position: int, batch: Batch) -> Sequence[Applied | None]:
-        """Take in the next entry; for each item say what it did, None where it did nothing."""
+        """
+        Apply the next batch and return one result per item, or none if the batch is stale.
+
+        The result is None for election items and for items from another term.
+        """
         self.position, self.last = position, (batch.writer, batch.number)
         before = self._writers.pop(batch.writer, 0)
         self._writers[batch.writer] = max(before, batch.number)
         if batch.number <= before:
-            return ()  # It was here before, or its writer has gone on without it.
+            return ()  # A duplicate, or a batch that its writer has abandoned.
         if len(self._writers) > WRITERS_MAX:
             del self._writers[next(iter(self._writers))]
         return [self._apply(item) for item in batch.items]
 
     def has(self, writer: int, number: int) -> bool:
-        """Whether a batch is in it, or in doubt: of all writers only the latest are remembered."""
+        """Return whether a batch was seen, or may have been because its writer was evicted."""
         forgets = len(self._writers) >= WRITERS_MAX and writer not in self._writers
         return forgets or self._writers.get(writer, 0) >= number
 
@@ -196,7 +206,7 @@ class Replay:
     # --- Snapshots ----------------------------------------------------------------------------
 
     def frozen(self) -> Snapshot:
-        """Return it as it is now, to be encoded in a thread."""
+        """Return an immutable copy of the state, which can be encoded in another thread."""
         head = {
             "last": self.last,
             "index": self.index,
@@ -209,7 +219,7 @@ class Replay:
 
     @classmethod
     def decode(cls, position: int, data: bytes) -> Replay:
-        """Read a snapshot back; BadStateError if this version can't."""
+        """Decode a snapshot taken at `position`. Raise BadStateError if it cannot be read."""
         try:
             line, state = data.split(b"\n", 1)
             head = orjson.loads(line)
@@ -225,7 +235,7 @@ class Replay:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A `Replay` that does not change any more."""
+    """An immutable copy of a `Replay`."""
 
     position: int
     head: dict[str, object]

@@ -1,12 +1,11 @@
-"""A member at work: the pure core, its disk, its clock, and what others say.
+"""
+A replica with an embedded log: connects the consensus core to the disk, clock and network.
 
-All of it happens in one loop: the inbox first, then a tick if one is due (`Pace`), then what
-the core hands out (`driver`). Only the disk is waited for elsewhere, in the storage thread. A core
-that finds itself in a state that can't be, or an entry that this version does not know, stops
-this member and nothing else: traffic goes on by what was applied last.
+Everything runs on one event loop: incoming messages first, then any tick that is due (`Pace`), then
+the core's output (`driver`). Disk writes run in the storage thread. An inconsistent core or an
+unsupported entry halts only this replica; traffic is still routed by the last applied registry.
 
-Not here: who the members are and what a leader sees to (`leader_tasks`), and the time before there
-is a group (`group`).
+Membership changes and other leader duties are in `leader_tasks`. Startup is in `group`.
 """
 
 from __future__ import annotations
@@ -71,27 +70,31 @@ from lb.registry.wire import encode_command
 log = logging.getLogger(__name__)
 
 TICK = 0.02  # Seconds.
-ELECTION_TICKS = 50  # A follower waits one to two seconds for its leader.
+ELECTION_TICKS = 50  # The randomized election timeout is one to two seconds.
 HEARTBEAT_TICKS = 5
 ELECTION_SECONDS = TICK * ELECTION_TICKS
-# Whoever heard its leader less than this many ticks ago can sleep for two heartbeats.
+# A follower that heard from its leader within this many ticks may sleep for two heartbeats.
 CALM_TICKS = ELECTION_TICKS - 2 * HEARTBEAT_TICKS
 
-ANSWER_SECONDS_MAX = 4.5  # For a proposal or a read; the design promises an answer within 5 s.
-AGAIN_SECONDS = 0.05  # Between two tries of one proposal, unless there is news of a leader.
-INBOX_MAX = 8192  # Messages; more are dropped, as a network may.
+ANSWER_SECONDS_MAX = 4.5  # Timeout of a proposal or read; callers are promised a response in 5 s.
+AGAIN_SECONDS = 0.05  # Delay between retries, unless the leader changes sooner.
+INBOX_MAX = 8192  # Further messages are dropped, which the protocol tolerates like packet loss.
 WAITING_MAX = 4096
-NO_ROOM_AGAIN = 1.0  # Seconds until a snapshot that found no room on the disk is tried again.
+NO_ROOM_AGAIN = 1.0  # Seconds before retrying a snapshot install that ran out of disk space.
 
 
 @dataclass(frozen=True, slots=True)
 class Outside:
     """
-    What a replica needs of others, and whom it tells.
+    The callbacks through which a replica uses the network and reports events.
 
-    `send` puts a message's bytes on their way to a member, or returns False. `applied` hears of
-    entries, in order; `restored` of a registry that came whole, from a snapshot; `looked` of
-    each change of role or leader. `halted` says that this member has stopped, and why.
+    Attributes:
+        send: Sends an encoded message to a member ID. Returns False if it cannot.
+        reaches: Returns whether a member is connected.
+        applied: Receives applied entries, in order.
+        restored: Receives a registry that was restored from a snapshot.
+        looked: Receives each change of role or leader.
+        halted: Receives the reason and a hint when the replica halts.
     """
 
     send: Callable[[int, bytes], bool]
@@ -103,10 +106,10 @@ class Outside:
 
 
 class Replica:
-    """One member. `start` begins, `close` ends; in between it obeys nobody but its group."""
+    """One member of a cluster with an embedded log. It runs from `start` until `close`."""
 
-    own_log = True  # In which members vote, and each has its place.
-    complaint = ""  # Why nothing can be decided, where that is somebody else's fault.
+    own_log = True  # The log is embedded: members vote and have a match index.
+    complaint = ""  # The external store's error, if any; see `JournalReplica`.
 
     def __init__(self, storage: Storage, recovered: Recovered, outside: Outside) -> None:
         meta = recovered.snapshot
@@ -115,8 +118,8 @@ class Replica:
             registry = decode_state(recovered.data)
         self.machine = StateMachine(registry, recovered.hard.commit)
         self.sync_times = NO_SYNCS
-        self.heard_at: dict[int, float] = {}  # When each member was heard last, by the loop.
-        self.led_since = 0.0  # When it began to lead, or to wait for a leader.
+        self.heard_at: dict[int, float] = {}  # Loop time of the last message, by member ID.
+        self.led_since = 0.0  # Loop time of the last change of role or leader.
         self._outside = outside
         self._loop = asyncio.get_running_loop()
         self._log = MemoryLog(
@@ -140,15 +143,15 @@ class Replica:
         self._disk = StorageThread(storage, self._loop.call_soon_threadsafe, self._synced)
         self._inbox: list[Message] = []
         self._woken = False
-        self._next_turn = 0.0  # When it may begin, by `monotonic`.
+        self._next_turn = 0.0  # Earliest start of the next turn, on the `monotonic` clock.
         self._running = False
         self._ticker: asyncio.TimerHandle | None = None
         self._pace = Pace(TICK, self._loop.time())
-        self._since_beat = 0  # Ticks of a leader since its last heartbeat.
+        self._since_beat = 0  # Ticks since the last heartbeat, while leading.
         self._waiting = PendingProposals()
         self._news: asyncio.Future[None] = self._loop.create_future()
         self._unreachable: set[int] = set()
-        self._installs: dict[int, Snapshot] = {}  # By the persist that names them.
+        self._installs: dict[int, Snapshot] = {}  # Keyed by `Persist.seq`.
         self._snapshots = Snapshots(
             self.node, self.machine, self._log, self._disk, self._do_if_running
         )
@@ -156,10 +159,10 @@ class Replica:
         for note in recovered.notes:
             log.warning("%s", note)
 
-    # --- Beginning and end --------------------------------------------------------------------
+    # --- Startup and shutdown -----------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin. A member that is its whole group leads at once."""
+        """Start the replica. A sole voter campaigns immediately."""
         self._disk.start()
         self._running = True
         self._pace = Pace(TICK, self._loop.time())
@@ -168,7 +171,7 @@ class Replica:
             self._do(self.node.campaign)
 
     async def close(self) -> None:
-        """Stop; what was promised is on the disk."""
+        """Stop the replica and close its storage. All acknowledged writes are durable."""
         self._stop()
         tasks = [task for task in (self._restoring, self._snapshots.task) if task is not None]
         for task in tasks:
@@ -183,13 +186,13 @@ class Replica:
         self._waiting.end()
 
     def halt(self, why: str, hint: str) -> None:
-        """Stop for good: this member can't go on, and says so."""
+        """Stop permanently after an unrecoverable error, and report the reason."""
         if self._running:
             self._stop()
             log.critical("this cluster member has stopped: %s; %s", why, hint)
             self._outside.halted(why, hint)
 
-    # --- What others see ----------------------------------------------------------------------
+    # --- State --------------------------------------------------------------------------------
 
     @property
     def registry(self) -> Registry:
@@ -210,26 +213,26 @@ class Replica:
 
     @property
     def leads(self) -> bool:
-        """Whether it leads, as far as it knows."""
+        """Whether this member considers itself the leader. It may already have been deposed."""
         return self._running and self.node.role is Role.LEADER
 
     @property
     def decides(self) -> bool:
-        """Whether a leader is known that was heard lately; it has heard a quorum itself."""
+        """Whether this member leads or recently heard from a leader, which implies a quorum."""
         if not self._running or self.node.leader == NOBODY:
             return False
         return self.leads or self._loop.time() - self.current_at < 2 * ELECTION_SECONDS
 
     @property
     def current_at(self) -> float:
-        """When we led, or heard our leader."""
+        """The loop time of the last message from the leader. On the leader, the current time."""
         if self.leads:
             return self._loop.time()
         return self.heard_at.get(self.node.leader, -math.inf)
 
     @property
     def votes_alone(self) -> bool:
-        """Whether nobody's vote but ours is needed."""
+        """Whether this member is the only voter."""
         return self.node.conf.voters == {self.node.id}
 
     @property
@@ -238,12 +241,12 @@ class Replica:
 
     @property
     def went_back(self) -> str:
-        """Say by what it shows that our log is an older one, or another; empty: nothing."""
+        """Evidence that the log lost entries or diverged, or an empty string."""
         return driver.went_back(self.node)
 
     @property
     def dispute(self) -> str:
-        """Say why members that reach each other may have no leader; empty: that is not so."""
+        """A log conflict that may explain why connected members have no leader, or empty."""
         return driver.dispute(self.node)
 
     @property
@@ -257,16 +260,17 @@ class Replica:
 
     @property
     def up_to_date(self) -> bool:
-        """Whether a leader that leads has all its predecessors' entries applied."""
+        """Whether this member leads and has applied all entries from earlier terms."""
         return self.leads and self.node.ledger.log.matches(self.node.applied_index, self.node.term)
 
-    # --- What is asked for --------------------------------------------------------------------
+    # --- Requests -----------------------------------------------------------------------------
 
     async def propose(self, command: Command, term: int = 0) -> Reply:
         """
-        Commit a command and apply it here; see `store.Store.propose`.
+        Commit a command and apply it locally; see `store.Store.propose`.
 
-        With a `term`, only as that term's leader: such a command is never passed on.
+        With a non-zero `term`, the command is proposed only if this member leads that term, and is
+        never forwarded.
         """
         data = encode_command(command)
         require_fits(len(data), self.node.config.max_entry_bytes, "log")
@@ -283,7 +287,13 @@ class Replica:
         return applied.reply
 
     async def change(self, what: MemberChange, member: int, context: bytes = b"") -> Applied:
-        """Change the members. Of the leader only; NoQuorum, NotStored, UnknownOutcome."""
+        """
+        Commit a membership change. Only the leader may call this.
+
+        Raises:
+            NoQuorum, NotStored: The change was not applied.
+            UnknownOutcome: The change may have been applied.
+        """
         change = ConfChange(what, member, context)
 
         def attempt(ctx: bytes) -> None:
@@ -292,7 +302,12 @@ class Replica:
         return await self._decide(attempt, repeatable=False)
 
     async def confirm(self) -> None:
-        """Return once the registry here is as new as any was at the call; NoQuorum."""
+        """
+        Wait until all writes committed before this call are applied locally (ReadIndex).
+
+        Raises:
+            NoQuorum: The read was not confirmed within `ANSWER_SECONDS_MAX`.
+        """
         until = self._loop.time() + ANSWER_SECONDS_MAX
         while True:
             ctx = self._waiting.new_ctx()
@@ -315,7 +330,12 @@ class Replica:
         self._do(lambda: self.node.transfer(to))
 
     async def _decide(self, attempt: Callable[[bytes], None], *, repeatable: bool) -> Applied:
-        """Try until it is decided, or time is up; then say what is known."""
+        """
+        Retry a proposal until it is applied or `ANSWER_SECONDS_MAX` has passed.
+
+        An attempt with an unknown outcome is retried only if the proposal is `repeatable`. After
+        such an attempt, any failure is raised as UnknownOutcome.
+        """
         until = self._loop.time() + ANSWER_SECONDS_MAX
         perhaps = False
         while True:
@@ -362,7 +382,7 @@ class Replica:
             self._waiting.forget(ctx)
 
     def _require_leader(self) -> None:
-        """NotLeader unless there is a leader whom a call can reach."""
+        """Raise NotLeader unless this member leads or is connected to the leader."""
         leader = self.node.leader
         if not self._running or leader == NOBODY:
             raise NotLeader(leader)
@@ -370,7 +390,7 @@ class Replica:
             raise NotLeader(leader)
 
     async def _wait_for_news(self, until: float) -> None:
-        """Wait a little, or until something is heard of a leader; NoQuorum when time is up."""
+        """Wait for the retry delay or a leader change. Raise NoQuorum after loop time `until`."""
         left = until - self._loop.time()
         if left <= 0 or not self._running:
             raise self._no_quorum()
@@ -386,10 +406,10 @@ class Replica:
             "run `lb cluster status` for details; traffic is still being served",
         )
 
-    # --- What comes in ------------------------------------------------------------------------
+    # --- Incoming events ----------------------------------------------------------------------
 
     def hear(self, frm: int, data: bytes) -> None:
-        """Take in a message, from the member that its connection was made by."""
+        """Queue an encoded message. `frm` is the authenticated member ID of its connection."""
         if not self._running:
             return
         try:
@@ -400,13 +420,13 @@ class Replica:
         if message.frm != frm or message.to != self.id or len(self._inbox) >= INBOX_MAX:
             return
         if message.type is MessageType.PROPOSE and self._disk.full and self.leads:
-            return  # A full disk has room only for votes; the sender asks the next leader.
+            return  # The remaining space is for votes. The sender tries the next leader.
         self.heard_at[frm] = self._loop.time()
         self._inbox.append(message)
         self._wake()
 
     def _wake(self) -> None:
-        """Have all that comes together handled in one turn: at once, or under load in a moment."""
+        """Schedule one turn for all queued work, after a short batching delay if under load."""
         if self._woken:
             return
         self._woken = True
@@ -417,7 +437,7 @@ class Replica:
             self._loop.call_soon(self._turn)
 
     def miss(self, member: int) -> None:
-        """Take in that a member's process has ended: if it leads, nobody need wait for it."""
+        """Report that a member's process exited, so that a leader is replaced without delay."""
         self._do_if_running(lambda: self.node.report_gone(member))
 
     def _turn(self) -> None:
@@ -434,10 +454,10 @@ class Replica:
 
     def _tick(self) -> None:
         """
-        Let time pass, as much as was slept through, however late we are.
+        Deliver the ticks that were slept through, and no more even if the timer fired late.
 
-        Messages that have come meanwhile are heard before the last tick passes, and nothing is
-        due before that one. So a pause makes nobody campaign against a living leader.
+        Queued messages are processed before the last tick, and no timeout can expire before that
+        tick. A pause of this process therefore does not trigger an election against a live leader.
         """
 
         def work() -> None:
@@ -455,11 +475,11 @@ class Replica:
     def _pass_tick(self) -> None:
         self.node.tick()
         if self.leads:
-            # All else was handled before the tick, so what is ready now is a heartbeat.
+            # All other work was handled before the tick, so any output now is a heartbeat.
             self._since_beat = 0 if self.node.has_ready() else self._since_beat + 1
 
     def _sleep(self) -> None:
-        """Sleep until the next tick at which anything can be due."""
+        """Set the timer for the next tick on which the core may have work."""
         ticks = 1
         if calm(self.node, self.heard_at, self._loop.time() - CALM_TICKS * TICK):
             ticks = 2 * HEARTBEAT_TICKS
@@ -471,7 +491,11 @@ class Replica:
         self._ticker = self._loop.call_at(self._pace.due, self._tick)
 
     def _do(self, work: Callable[[], None], *, at_once: bool = True) -> None:
-        """Have the core do something, and carry out what comes of it, now or in a moment."""
+        """
+        Run `work` on the core and process its output, in the next turn if not `at_once`.
+
+        An unexpected exception halts the replica.
+        """
         if not self._running:
             raise NotLeader(NOBODY)
         try:
@@ -492,9 +516,9 @@ class Replica:
                 "report the traceback above, and restart this instance",
             )
         except (NotLeader, Dropped):
-            raise  # The answer to a call.
+            raise  # These are normal rejections, which the caller handles.
         except Exception:
-            # Half done, it must not go on: what comes next would be built on it.
+            # The state may be partly updated, so continuing would be unsafe.
             log.exception("this cluster member has failed; this is a bug")
             self.halt(
                 "an internal error occurred",
@@ -506,7 +530,7 @@ class Replica:
             self._do(work)
 
     def _synced(self, synced: Synced) -> None:
-        """The disk has made sure of writes."""
+        """Handle writes that the storage thread has made durable."""
         self.sync_times = (*self.sync_times[1:], synced.seconds)
 
         def work() -> None:
@@ -516,16 +540,16 @@ class Replica:
 
         self._do_if_running(work)
 
-    # --- The core's hands: see `drive.Effects` --------------------------------------------------
+    # --- Implementation of `driver.Effects` ---------------------------------------------------
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Put messages on their way."""
+        """Send messages, and record the peers that are unreachable."""
         for message in messages:
             if not self._outside.send(message.to, encode(message)):
                 self._unreachable.add(message.to)
 
     def save(self, persist: Persist, install: Snapshot | None) -> None:
-        """Have the disk make sure of something."""
+        """Submit `persist` to the storage thread, after the snapshot `install` if there is one."""
         if install is None:
             self._disk.submit(persist)
             return
@@ -549,7 +573,7 @@ class Replica:
         put()
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Start again from a snapshot. It is read in a thread: it may be large."""
+        """Restore the state machine from a snapshot, decoding it in a thread as it may be large."""
         self._restoring = self._loop.create_task(self._restore(snapshot, self._restoring))
         self._restoring.add_done_callback(self._see_to_bug)
 
@@ -559,15 +583,15 @@ class Replica:
         self._loop.call_exception_handler(
             {"message": "a snapshot failed; this is a bug", "exception": error}
         )
-        # What the core hands out next would be applied to another state.
+        # Later entries would otherwise be applied to the wrong state.
         self.halt(
             "it could not install a snapshot",
             "report the traceback above, and restart this instance",
         )
 
     async def _restore(self, snapshot: Snapshot, before: asyncio.Task[None] | None) -> None:
-        if before is not None:  # An older one, which may take longer than this.
-            await asyncio.gather(before, return_exceptions=True)  # Cancelled with us.
+        if before is not None:  # An earlier restore must not finish after this one.
+            await asyncio.gather(before, return_exceptions=True)  # Cancelled with this task.
         try:
             registry = await asyncio.to_thread(decode_state, snapshot.data)
         except BadStateError as error:
@@ -581,7 +605,7 @@ class Replica:
         self._do_if_running(lambda: self.node.applied(snapshot.meta.index))
 
     def apply(self, entries: Sequence[Entry]) -> None:
-        """Apply a page of entries."""
+        """Apply committed entries, and halt at the first one that is unsupported."""
         news: list[Applied] = []
         for entry in entries:
             try:
@@ -599,22 +623,22 @@ class Replica:
         self._snapshots.take_if_due()
 
     def place(self, placed: Placed) -> None:
-        """Hear where a proposal is in the log."""
+        """Record the log index and term that were assigned to a proposal."""
         self._waiting.place(placed, self.node.applied_index)
 
     def answer_read(self, read: ReadState) -> None:
         self._waiting.answer_read(read.ctx)
 
     def fail(self, failed: Failed) -> None:
-        """Hear what is not followed any further."""
+        """Resolve a proposal or read that the core has stopped tracking."""
         self._waiting.fail(failed)
 
     def look(self, soft: SoftState) -> None:
-        """Hear who leads."""
+        """Handle a change of role or leader."""
         news, self._news = self._news, self._loop.create_future()
         news.set_result(None)
         self.led_since = self._loop.time()
-        self._since_beat = 0  # Whoever begins to lead is heard at once.
+        self._since_beat = 0  # A new leader sends a heartbeat immediately.
         if self._running:
-            self._sleep()  # What was slept through as one role may be due in another.
+            self._sleep()  # The new role may need an earlier tick.
         self._outside.looked(soft)

@@ -1,7 +1,8 @@
-"""A member's snapshots of its own state: when one is taken, and what of the log goes with it.
+"""
+Snapshots and log compaction for the embedded log (Raft paper, section 7).
 
-By count and by size, so that the log is bounded in both, on the disk and in memory. On a disk
-that is full one is taken at once, and stands for all of the log that it can.
+Snapshots are triggered by entry count and by size, which limits the log on disk and in memory. If
+the disk is full, a snapshot is taken immediately and the log is compacted as far as possible.
 """
 
 from __future__ import annotations
@@ -21,16 +22,16 @@ from lb.registry import Registry
 
 log = logging.getLogger(__name__)
 
-SNAPSHOT_ENTRIES = 10_000  # Applied since the last snapshot; then there is another.
-SNAPSHOT_BYTES = 4 << 20  # The same, of entries' data, or as much as the last snapshot has.
-TRAILING_ENTRIES = 5_000  # Kept behind a snapshot, for members that lag a little,
-TRAILING_BYTES = 2 << 20  # as far as they have no more than this.
-NO_ROOM_AGAIN = 30.0  # Seconds until a snapshot that found no room is tried again.
-RELIEF_EVERY = 5.0  # Seconds between two tries to make room on a full disk.
+SNAPSHOT_ENTRIES = 10_000  # Take a snapshot after this many applied entries.
+SNAPSHOT_BYTES = 4 << 20  # Or after this many bytes, or the last snapshot's size if larger.
+TRAILING_ENTRIES = 5_000  # Entries retained before a snapshot, so that slow followers catch up.
+TRAILING_BYTES = 2 << 20  # Size limit of those retained entries.
+NO_ROOM_AGAIN = 30.0  # Seconds before retrying a snapshot that ran out of disk space.
+RELIEF_EVERY = 5.0  # Seconds between attempts to free space on a full disk.
 
 
 class Snapshots:
-    """Those of one member. `carry_out` has its core do something, unless the member has stopped."""
+    """Takes a member's snapshots. `carry_out` runs work on the core unless the member stopped."""
 
     def __init__(
         self,
@@ -48,25 +49,25 @@ class Snapshots:
         self._loop = asyncio.get_running_loop()
         self._entries_since = self._bytes_since = 0
         self._relieved_at = -math.inf
-        self.task: asyncio.Task[None] | None = None  # While one is being taken.
+        self.task: asyncio.Task[None] | None = None  # The snapshot in progress, if any.
 
     def restart(self) -> None:
-        """The state came whole, from another's snapshot."""
+        """Reset the counters after a snapshot is taken or installed."""
         self._entries_since = self._bytes_since = 0
 
     def count(self, entry: Entry) -> None:
-        """An entry was applied."""
+        """Count an applied entry towards the next snapshot."""
         self._entries_since += 1
         self._bytes_since += entry.size
 
     def take_if_due(self) -> None:
-        """Take one if enough has come together; a large state is not written for little."""
+        """Take a snapshot if one is due. The size threshold grows with the size of the state."""
         worth = max(SNAPSHOT_BYTES, len(self._log.snapshot_data()))
         if self._entries_since >= SNAPSHOT_ENTRIES or self._bytes_since >= worth:
             self._take()
 
     def relieve(self) -> None:
-        """Have a snapshot stand for all of the log that it can: the disk is full."""
+        """Free space on a full disk by compacting as much of the log as possible."""
         now = self._loop.time()
         if now < self._relieved_at + RELIEF_EVERY:
             return
@@ -82,25 +83,25 @@ class Snapshots:
         self.restart()
         index = self._node.applied_index
         meta = SnapMeta(index, self._log.term(index), self._node.conf_at(index))
-        # The registry as it is now, at that index.
+        # Capture the registry now, while it corresponds to `index`.
         work = self._write(meta, self._machine.registry, keep=not self._disk.full)
         self.task = self._loop.create_task(work)
         self.task.add_done_callback(self._wrote)
 
     async def _write(self, meta: SnapMeta, registry: Registry, *, keep: bool) -> None:
-        # The registry never changes in place, so it may be read beside everything else.
+        # The registry is immutable, so another thread can safely read it.
         snapshot = Snapshot(meta, await asyncio.to_thread(encode_state, registry))
         written: asyncio.Future[bool] = self._loop.create_future()
 
         def done(room: bool) -> None:
-            if not written.done():  # We may be closing.
+            if not written.done():  # Shutdown may have cancelled the future.
                 written.set_result(room)
 
         self._disk.save_snapshot(snapshot, done)
         if not await written:
             log.error("not enough disk space for a snapshot of the cluster state: free disk space")
             await asyncio.sleep(NO_ROOM_AGAIN)
-            self._entries_since += SNAPSHOT_ENTRIES  # The next entry brings the next try.
+            self._entries_since += SNAPSHOT_ENTRIES  # Retry at the next applied entry.
         elif meta.index > self._log.snapshot_meta().index:
             self._log.put_snapshot(snapshot)
             self._carry_out(partial(self._compact, keep=keep))
@@ -113,7 +114,7 @@ class Snapshots:
             )
 
     def _compact(self, *, keep: bool) -> None:
-        """Forget what a snapshot stands for; `keep` a little, for members that lag."""
+        """Discard the entries that the snapshot covers. `keep` retains some for slow followers."""
         index = self._log.snapshot_meta().index
         if keep:
             index = self._log.before(index, TRAILING_ENTRIES, TRAILING_BYTES)

@@ -1,7 +1,8 @@
-"""What the log's entries do: to the registry, one after the other, alike on every member.
+"""
+The replicated state machine: applies log entries to the registry, in order, on every member.
 
-An entry that this version can't read ends the applying. Passing over it would leave this member
-with another registry than the rest, and nobody would know.
+An entry that this version cannot read stops the state machine. Skipping it would make this member's
+registry diverge silently from the others.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from lb.registry import (
 from lb.registry.wire import UnknownCommandError, decode_command, unpack
 
 STATE_FORM = 1
-STATE_BYTES_MAX = 256 << 20  # Unpacked.
+STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
 
 CHANGES = {
     MemberChange.ADD_LEARNER: "add",
@@ -39,21 +40,26 @@ CHANGES = {
 
 
 class CannotApplyError(AccordError):
-    """This version does not know an entry: nothing after it may be applied here either."""
+    """This version does not support an entry, so no later entry may be applied either."""
 
 
 class BadStateError(StartError):
-    """The state in a snapshot is none that this version reads."""
+    """This version cannot decode the state in a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
     """
-    What one entry did. `registry` is the one after it.
+    The result of applying one entry.
 
-    `command` and `reply` are those of an ordinary entry; `member_change` is `add`, `promote` or
-    `remove`, `member` the name that it is about, and `by`, `at` whose change it was and when.
-    `changed`: it took a revision. `replayed`: it was known to be committed before this start.
+    Attributes:
+        registry: The registry after the entry.
+        changed: The entry created a new revision.
+        command, reply: The command and its result, for a normal entry.
+        member_change: `add`, `promote` or `remove`, for a membership change.
+        member: The name of the member that the change affects.
+        by, at: The author and wall-clock time of the membership change.
+        replayed: The entry was known to be committed before this replica started.
     """
 
     index: int
@@ -70,24 +76,24 @@ class Applied:
 
     @property
     def revision(self) -> int:
-        """The registry's revision after it."""
+        """The registry's revision after the entry."""
         return self.registry.revision
 
     @property
     def written(self) -> tuple[By | None, float]:
-        """Whose write it is, and when that was by the writer's clock: alike on all members."""
+        """The entry's author and the writer's wall-clock time, which are equal on all members."""
         return (self.by, self.at) if self.command is None else (self.command.by, self.command.at)
 
 
 class StateMachine:
-    """The registry as of an index of the log; up to `replayed_to` all was applied before."""
+    """Holds the registry and applies entries. Those up to `replayed_to` are marked as replayed."""
 
     def __init__(self, registry: Registry, replayed_to: int = 0) -> None:
         self.registry = registry
         self._replayed_to = replayed_to
 
     def apply(self, entry: Entry) -> Applied:
-        """Apply the next entry. CannotApplyError: it is not known here, and nothing changed."""
+        """Apply the next entry. If it is unsupported, raise CannotApplyError and change nothing."""
         try:
             applied = self._apply(entry)
         except (UnknownCommandError, BadChangeError) as error:
@@ -130,12 +136,12 @@ class StateMachine:
 
 
 def encode_state(registry: Registry) -> bytes:
-    """Make the bytes of a snapshot."""
+    """Encode a registry as snapshot data: a format byte followed by zlib-compressed JSON."""
     return bytes([STATE_FORM]) + zlib.compress(orjson.dumps(to_plain(registry)), 1)
 
 
 def decode_state(data: bytes) -> Registry:
-    """Read them back; BadStateError if this version can't."""
+    """Decode the output of `encode_state`. Raise BadStateError if this version cannot."""
     if not data or data[0] != STATE_FORM:
         raise BadStateError(
             f"the snapshot has format {data[0] if data else 'none'}, but this version reads "

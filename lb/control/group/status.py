@@ -1,4 +1,4 @@
-"""How the group looks from here."""
+"""The data types of the cluster status, as seen from this instance."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 SILENT_MS = 3_000  # Three election timeouts.
-NO_SYNCS = 0.0, 0.0, 0.0  # Seconds that the last writes of the log took, the newest last.
+NO_SYNCS = 0.0, 0.0, 0.0  # Durations of the latest log syncs in seconds, newest last.
 
 Role = Literal["leader", "follower", "candidate", "learner", "forming", "removed", "damaged"]
 GroupState = Literal["ok", "forming", "no-quorum", "removed", "damaged", "stopped-apply"]
@@ -16,9 +16,9 @@ GroupState = Literal["ok", "forming", "no-quorum", "removed", "damaged", "stoppe
 @dataclass(frozen=True, slots=True)
 class MemberStanding:
     """
-    One member, as far as this instance can tell; None where it cannot.
+    The status of one member. A field is None if this instance does not know its value.
 
-    `match` is how far the leader knows its log to be, `lag` how many entries that is behind.
+    `match` is the member's match index, and `lag` is how far that trails the commit index.
     """
 
     name: str
@@ -32,23 +32,26 @@ class MemberStanding:
     uptime_s: float | None = None
     config_hash: str = ""
     live: bool = False
-    alarms: Mapping[str, str] = field(default_factory=dict)  # What it says is wrong with it.
+    alarms: Mapping[str, str] = field(default_factory=dict)  # Problems that the member reports.
 
     @property
     def silent(self) -> bool:
-        """Whether it was not heard for so long that nobody may count on it."""
+        """Whether the member has been out of contact long enough to count as unavailable."""
         return self.last_contact_ms is not None and self.last_contact_ms > SILENT_MS
 
 
 @dataclass(frozen=True, slots=True)
 class GroupStanding:
     """
-    How the group looks from here.
+    The cluster status, as seen from this instance.
 
-    `leader` is a name, empty while there is none. `age_s` is how long ago the registry was last
-    known to be current. `store` is where the log is, if it is not ours.
-    `detail` says what is wrong and what to do, `waiting_for` whom a first start waits for.
-    `step_back_s` is for how long, after an upgrade, the version before can be put back.
+    Attributes:
+        leader: The leader's name, or empty if there is none.
+        waiting_for: The instances that cluster formation is waiting for.
+        detail: Any problems, with advice.
+        age_s: Seconds since the registry was last known to be current.
+        store: The external store's URL, or empty for the embedded log.
+        step_back_s: Seconds left in which an upgrade can be rolled back.
     """
 
     id: str
@@ -68,18 +71,20 @@ class GroupStanding:
     sync_times: tuple[float, ...] = NO_SYNCS
     store: str = ""
     step_back_s: float = 0.0
-    stuck: Mapping[str, str] = field(default_factory=dict)  # Who lives and takes no part, and why.
-    outsiders: Mapping[str, str] = field(default_factory=dict)  # Named by our file, and no members.
+    # Members that are running but not participating: name -> reason.
+    stuck: Mapping[str, str] = field(default_factory=dict)
+    # Instances that are in the config file but are not members: name -> advice.
+    outsiders: Mapping[str, str] = field(default_factory=dict)
 
     def wrong_elsewhere(self, own: str) -> list[str]:
-        """Return what is wrong with other instances than the one of that name."""
+        """Return the problems of all instances except the one named `own`."""
         others = [each for each in self.members if each.name != own]
         said = [f"{each.name}: {text}" for each in others for text in each.alarms.values()]
         return said + [f"{name}: {why}" for name, why in self.outsiders.items()]
 
     @property
     def spare(self) -> int:
-        """How many more voters may be lost: those that are silent or stuck are lost already."""
+        """How many more voters can fail. Unresponsive and stuck voters count as failed already."""
         voters = [each for each in self.members if each.role == "voter"]
         left = sum(not each.silent and each.name not in self.stuck for each in voters)
         return max(0, left - len(voters) // 2 - 1)

@@ -1,5 +1,8 @@
-"""Where commands are committed: `Store` is all that the rest of the control plane knows of it, and
-`group.Group` is the one there is. Below that, see `journal_replica.AnyReplica`."""
+"""
+The `Store` interface through which the control plane commits commands, and its errors.
+
+`group.Group` is the only implementation. It delegates to a `journal_replica.AnyReplica`.
+"""
 
 from __future__ import annotations
 
@@ -11,41 +14,41 @@ from lb.registry import Command, Registry, Reply
 
 OnChange = Callable[[Registry], None]
 
-# What is wrong with a disk that takes nothing, as members say it: it hangs, or has no room at all.
+# The values that members report for a disk that hangs or has no free space.
 DISK_SILENT, DISK_FULL = "does not answer", "is full"
 
 
-class NoQuorum(OperatorError):  # noqa: N818  # The words that people know it by.
-    """The group cannot decide now: nothing was changed. Never raised by an instance alone."""
+class NoQuorum(OperatorError):  # noqa: N818  # Named after the familiar term.
+    """The cluster cannot commit now, and nothing changed. Never raised when standalone."""
 
-    code = "no-quorum"  # As other members hear it.
+    code = "no-quorum"  # The error code sent to peers.
     exit_status = ExitCode.REFUSED
 
 
-class UnknownOutcome(OperatorError):  # noqa: N818  # As above.
-    """Sent, and not known to be committed: safe to repeat with the same idempotency key."""
+class UnknownOutcome(OperatorError):  # noqa: N818
+    """A write may or may not have committed. Retrying with the same idempotency key is safe."""
 
-    code = "unknown-outcome"  # As other members hear it.
+    code = "unknown-outcome"  # The error code sent to peers.
     exit_status = ExitCode.UNKNOWN_OUTCOME
 
 
 def unknown_outcome() -> UnknownOutcome:
-    """Return it of a write that was sent on its way, and nothing was heard of since."""
+    """Return the error for a write that was sent but never confirmed."""
     return UnknownOutcome(
         "the write was sent, but it is unknown whether the cluster committed it",
         "retry with the same idempotency key; the write will not be applied twice",
     )
 
 
-class NotStored(OperatorError):  # noqa: N818  # As above.
-    """The command could not be kept, and so was not applied: nothing was changed."""
+class NotStored(OperatorError):  # noqa: N818
+    """The command could not be stored, so it was not applied and nothing changed."""
 
-    code = "no-quorum"  # As other members hear it.
+    code = "no-quorum"  # The error code sent to peers.
     exit_status = ExitCode.REFUSED
 
 
 class RefusedError(OperatorError):
-    """The group does not do that, and `code` names the problem. Nothing was changed."""
+    """The cluster rejected the request, and nothing changed. `code` identifies the problem."""
 
     exit_status = ExitCode.REFUSED
 
@@ -54,12 +57,12 @@ class RefusedError(OperatorError):
         self.code = code
 
 
-# A proposal ended without what it was for, or may have. Who tends to things tries again later.
+# The errors of a proposal that failed or may have failed. Background tasks retry after these.
 PROPOSAL_ERRORS: Final = (NoQuorum, NotStored, UnknownOutcome, RefusedError)
 
 
 def require_fits(size: int, bytes_max: int, where: str) -> None:
-    """Refuse what is too large for one entry, of a log or a store."""
+    """Raise RefusedError if `size` bytes exceed the entry limit of the log or store `where`."""
     if size > bytes_max:
         raise RefusedError(
             "too-large",
@@ -70,14 +73,14 @@ def require_fits(size: int, bytes_max: int, where: str) -> None:
 
 
 def refuse(reply: Reply) -> None:
-    """Raise what the registry refuses."""
+    """Raise RefusedError if the registry rejected the command."""
     if reply.refusal is not None:
         refusal = reply.refusal
         raise RefusedError(refusal.code.value, refusal.detail, refusal.hint)
 
 
 class Store(Protocol):
-    """The registry as this instance has it, and the one way to change it."""
+    """Read access to the local registry, and the only way to change it."""
 
     @property
     def registry(self) -> Registry:
@@ -94,5 +97,7 @@ class Store(Protocol):
         ...
 
     def subscribe(self, on_change: OnChange) -> None:
-        """Have `on_change` called in the loop after each change that one routes by."""
+        """
+        Register a callback that runs on the event loop after each change that affects routing.
+        """
         ...

@@ -1,7 +1,8 @@
-"""Work that goes on as long as its owner does, beside everything else.
+"""
+Background tasks that run for their owner's lifetime and restart after an exception.
 
-A mistake in it is the loop's to report, and then it begins again after a while: a member whose
-leases are timed no more, or who asks nobody any more how they are, would look well and not be.
+The exception is reported to the event loop's handler. Without the restart, a member that no longer
+expires leases or polls its peers would still appear healthy.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-AGAIN_SECONDS = 1.0  # From a mistake to the next beginning.
+AGAIN_SECONDS = 1.0  # Delay before a failed task is restarted.
 
 Chore = Callable[[], Coroutine[Any, Any, None]]
 
 
 class RestartingTasks:
-    """A few tasks, each of them begun again when it fails. Make it in a running loop."""
+    """A set of tasks that restart on failure. Create it inside a running event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -25,7 +26,7 @@ class RestartingTasks:
         self._closed = False
 
     def begin(self, chore: Chore) -> None:
-        """Do this from now on; it may end by itself. Nothing is begun after `close`."""
+        """Start `chore`, which is not restarted if it returns. Does nothing after `close`."""
         if self._closed:
             return
         task = self._loop.create_task(chore())

@@ -1,4 +1,4 @@
-"""Items on their way to a store, and which of them go together in one batch."""
+"""The queue that batches items for an external store (group commit)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from dataclasses import dataclass
 from lb.control.group.replay import Item
 from lb.control.group.state_machine import Applied
 
-GATHER_SECONDS_MAX = 0.1  # After a write the next waits for company: as long as that took, or this.
+# After a write, the next batch waits for more items for as long as that write took, up to this
+# limit.
+GATHER_SECONDS_MAX = 0.1
 
 
 @dataclass(slots=True)
 class Waiting:
-    """An item on its way; `perhaps`: it may be in the store."""
+    """A queued or in-flight item. `perhaps` means that it may already be in the store."""
 
     item: Item
     answer: asyncio.Future[Applied | None]
@@ -23,14 +25,14 @@ class Waiting:
 
 
 class WriteQueue:
-    """Those that are in no batch yet, which may have `room` bytes of items."""
+    """Items that are not in a batch yet. A batch holds at most `room` bytes of items."""
 
     def __init__(self, room: int) -> None:
         self.room = room
         self._waiting: deque[Waiting] = deque()
         self._grown = asyncio.Event()
-        self._company = 0  # How many wrote, or waited to, when the last write ended,
-        self._until = 0.0  # and for how long the next waits for as many.
+        self._company = 0  # Items sent or queued when the last write finished.
+        self._until = 0.0  # Loop time until which the next batch waits for that many items.
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -42,29 +44,29 @@ class WriteQueue:
         return waiting
 
     async def next_batch(self) -> list[Waiting]:
-        """Wait for something to send, and take as much of it as fits into one entry."""
+        """Wait for items, then dequeue as many as fit in one entry."""
         while True:
             await self._gather()
             room, taken = self.room, []
             while self._waiting and self._waiting[0].item.size <= room:
                 waiting = self._waiting.popleft()
-                if not waiting.answer.done():  # Else nobody waits any more.
+                if not waiting.answer.done():  # Skip items whose callers have given up.
                     taken.append(waiting)
                     room -= waiting.item.size
             if taken:
                 return taken
 
     def sent(self, items: int, seconds: float) -> None:
-        """So many were sent just now, and the store took so long for them."""
+        """Record that a batch of `items` items has just been written in `seconds`."""
         self._company = items + len(self._waiting)
         self._until = asyncio.get_running_loop().time() + min(seconds, GATHER_SECONDS_MAX)
 
     async def _gather(self) -> None:
         """
-        Wait for one, and then for those who were answered just now, since they may write again.
+        Wait for one item, then briefly for the callers of the last batch, which may write again.
 
-        Otherwise half of all writers would always wait for the other half, and the store would
-        have twice as much to do.
+        Otherwise, writers would split into two halves that alternate, doubling the number of writes
+        to the store.
         """
         await self._grow_to(1)
         with suppress(TimeoutError):
@@ -77,7 +79,7 @@ class WriteQueue:
             await self._grown.wait()
 
     def clear(self) -> list[Waiting]:
-        """Take all that is left."""
+        """Remove and return all queued items."""
         left = list(self._waiting)
         self._waiting.clear()
         return left

@@ -1,1 +1,1 @@
-"""Connections between members of a group."""
+"""The peer transport: authenticated connections between cluster members."""

@@ -1,12 +1,12 @@
 """
-One connection between two members: its handshake, then messages, calls and proof of life.
+One peer connection: the handshake, followed by consensus messages, RPCs and pings.
 
-Both ends are alike once they are open. Each sends a ping twice a second, whatever else it sends,
-and answers those it gets; so each hears something all the time, and silence means that the link
-or the other process is dead. What is sent leaves in the same turn of the loop, and all frames of
-one read are handed on in that read, in order.
+After the handshake, both ends behave identically. Each sends a ping twice a second regardless of
+other traffic, and replies to the pings that it receives, so silence means that the link or the peer
+is dead. Outgoing frames are written in the same event loop iteration. All frames from one read are
+dispatched during that read, in order.
 
-`Peers` decides everything: whom to admit, what a method is, when silence has been too long.
+`Peers` owns the policy: admission, RPC dispatch and timeouts.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 
 Plain = dict[str, Any]
 
-QUEUE_BYTES_MAX: Final = 8 << 20  # That wait for a peer who reads slowly.
-CALLS_MAX: Final = 256  # Of ours on one connection, unanswered.
+QUEUE_BYTES_MAX: Final = 8 << 20  # Maximum bytes buffered for a peer that reads slowly.
+CALLS_MAX: Final = 256  # Maximum outstanding outgoing calls per connection.
 METHOD_CHARS_MAX: Final = 64
 
 _CALL: Final = struct.Struct("<IB")  # number, length of the method's name
@@ -55,8 +55,8 @@ _NUMBER: Final = struct.Struct("<I")
 _NUMBERS: Final = 1 << 32
 
 
-class CallRefused(AccordError):  # noqa: N818  # A method's answer, not a fault.
-    """A method will not do what it was asked. `code` is one word for programs."""
+class CallRefused(AccordError):  # noqa: N818  # A normal RPC response, not a fault.
+    """Raised by an RPC handler to reject a call. `code` is a machine-readable word."""
 
     def __init__(self, code: str, detail: str, hint: str = "") -> None:
         super().__init__(detail, hint)
@@ -64,15 +64,17 @@ class CallRefused(AccordError):  # noqa: N818  # A method's answer, not a fault.
 
 
 class PeerRefused(CallRefused):
-    """A peer, or the way to it, said no: at the handshake, or to a call."""
+    """The handshake or the call was rejected."""
 
 
-class PeerUnreachable(AccordError):  # noqa: N818  # What it says is a state.
+class PeerUnreachable(AccordError):  # noqa: N818  # Named after the state.
     """
-    No way to a peer.
+    A peer cannot be reached.
 
-    `sent`: the call had left, so that it may have been carried out. `there`: somebody is, and one
-    of us does not believe the other's certificate. `nameless`: nobody tells where it would be.
+    Attributes:
+        sent: The call was already sent, so it may have been executed.
+        there: A process is listening, but one side does not trust the other's certificate.
+        nameless: DNS failed temporarily, so the peer's address is unknown.
     """
 
     def __init__(
@@ -84,20 +86,20 @@ class PeerUnreachable(AccordError):  # noqa: N818  # What it says is a state.
         self.nameless = nameless
 
 
-class PeerTimeout(AccordError):  # noqa: N818  # The same.
-    """No answer in time: it may have been carried out."""
+class PeerTimeout(AccordError):  # noqa: N818
+    """No response arrived in time. The call may have been executed."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStanding:
-    """A member that we can send to."""
+    """A connected member."""
 
     name: str
     last_heard_at: float  # On the loop's clock, which is monotonic.
 
 
 class State(Enum):
-    """How far a connection is."""
+    """The lifecycle state of a connection. `GREETING` is the handshake."""
 
     GREETING = "greeting"
     OPEN = "open"
@@ -106,10 +108,11 @@ class State(Enum):
 
 class PeerConnection(asyncio.Protocol):
     """
-    One end. `opening` is done when it is open or ended, `finished` when it has ended, `over` when
-    its socket is closed too; none of them with an error.
+    One end of a peer connection.
 
-    Groups of methods: what the loop calls, what `Peers` and methods call, what frames do.
+    Three futures track its progress, and none of them ever holds an exception. `opening` resolves
+    when the handshake completes or fails, `finished` when the connection ends, and `over` when the
+    socket is closed as well.
     """
 
     def __init__(self, peers: Peers, side: Dialer | Answerer, purpose: Purpose, where: str) -> None:
@@ -120,18 +123,19 @@ class PeerConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._calls: dict[int, asyncio.Future[Plain]] = {}
         self._call_number = 0
-        self._held: list[bytes] | None = None  # Frames after the first of this turn.
+        self._held: list[bytes] | None = None  # Frames buffered after the first of this iteration.
         self._held_bytes = 0
-        self._written = 0  # Bytes given to the transport,
-        self._left = 0  # and how many of them had left at the last look,
-        self._moved_at = self._loop.time()  # when that had last changed.
+        self._written = 0  # Total bytes of all frames written.
+        self._left = 0  # How many of those bytes had been flushed at the last check.
+        self._moved_at = self._loop.time()  # When flushing last made progress.
         self._purpose = purpose
         self._acts = self._greeting_acts()
         self.state = State.GREETING
         self.reason: Refusal | None = None
-        self.proved = False  # Whether the other side has, so that its words may be believed.
+        self.proved = False  # The peer has authenticated, so its messages can be trusted.
         self.where = where
-        self.names: tuple[str, ...] = ()  # Of its certificate, where an authority vouches.
+        # The names in the peer's certificate, if a CA verified it.
+        self.names: tuple[str, ...] = ()
         self.opening: asyncio.Future[None] = self._loop.create_future()
         self.finished: asyncio.Future[None] = self._loop.create_future()
         self.over: asyncio.Future[None] = self._loop.create_future()
@@ -140,14 +144,14 @@ class PeerConnection(asyncio.Protocol):
         self.last_heard_at = self.born
         self.ended_at = 0.0
 
-    # What the loop calls
+    # asyncio.Protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Begin the handshake."""
         # uvloop's transports have the methods of asyncio's and none of their base classes.
         self._transport = cast("asyncio.Transport", transport)
         if self.is_closed():
-            self._transport.abort()  # Whoever wanted it has given up meanwhile.
+            self._transport.abort()  # The connection attempt was abandoned in the meantime.
             return
         sock = transport.get_extra_info("socket")
         if sock is not None:
@@ -160,7 +164,7 @@ class PeerConnection(asyncio.Protocol):
             self._write(FrameKind.HELLO, self._side.hello(self._purpose, shown))
 
     def data_received(self, data: bytes) -> None:
-        """Hand on every frame that is whole now."""
+        """Dispatch every complete frame."""
         if self.is_closed():
             return
         self.last_byte = self._loop.time()
@@ -181,35 +185,35 @@ class PeerConnection(asyncio.Protocol):
             self.end(Refusal("bad-message", error.message))
 
     def eof_received(self) -> bool:
-        """Close: half of a connection is of no use."""
+        """Close the transport, because a half-closed connection is useless."""
         return False
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Tell everybody who waits."""
+        """Fail pending calls and resolve the lifecycle futures."""
         if isinstance(error, ssl.SSLError):
-            # It likes our certificate less than we like its, or what came was changed on its way.
+            # The peer rejected our certificate, or the data was modified in transit.
             self.end(Refusal("lost", f"the connection was lost: {told_of_tls(error)}"))
         self.end(self.reason)
         self._transport = None
         if not self.over.done():
             self.over.set_result(None)
 
-    # What Peers and methods call
+    # Interface for `Peers` and RPC handlers
 
     @property
     def ours(self) -> Claim:
-        """What we claimed."""
+        """The identity that this side presented in the handshake."""
         return self._side.ours.claim
 
     @property
     def peer(self) -> Claim:
-        """What the other side claims; verified once it is open."""
+        """The identity that the peer presented. It is verified once the connection is open."""
         assert self._side.peer is not None, "asked before the greetings were exchanged"
         return self._side.peer
 
     @property
     def boot(self) -> bytes:
-        """Which life of the peer this is: no two processes have the same."""
+        """The peer's boot ID, which is unique to each process."""
         return self._side.boot
 
     @property
@@ -218,17 +222,17 @@ class PeerConnection(asyncio.Protocol):
         return self._side.peer is not None
 
     def is_closed(self) -> bool:
-        """Whether it is over for us, though what was sent last may be on its way."""
+        """Return whether the connection has ended, even if data is still being flushed."""
         return self.state is State.CLOSED
 
     @property
     def dialled(self) -> bool:
-        """Whether it was us who connected."""
+        """Whether this side initiated the connection."""
         return isinstance(self._side, Dialer)
 
     @property
     def purpose(self) -> Purpose:
-        """What its dialer wants it for."""
+        """The purpose that the initiating side declared."""
         return self._side.purpose
 
     @property
@@ -237,18 +241,18 @@ class PeerConnection(asyncio.Protocol):
 
     @property
     def of_one_group(self) -> bool:
-        """Whether both ends are members of the same group."""
+        """Whether both ends are members of the same cluster."""
         return self.ours.is_member and self.peer.is_member and self.ours.group == self.peer.group
 
     @property
     def waiting(self) -> int:
-        """Bytes that have not left."""
+        """The number of bytes buffered for sending."""
         if self._transport is None:
             return 0
         return self._held_bytes + self._transport.get_write_buffer_size()
 
     def send(self, data: bytes) -> bool:
-        """Send a message of Raft's. False: it is closed, or too much waits already."""
+        """Send a consensus message. Return False if not open or if the send buffer is full."""
         assert len(data) <= BODY_BYTES_MAX, "messages keep to a bound of their own"
         if self.state is not State.OPEN or self.waiting + len(data) > QUEUE_BYTES_MAX:
             return False
@@ -260,14 +264,21 @@ class PeerConnection(asyncio.Protocol):
             self._write(FrameKind.PING, b"")
 
     def stuck_for(self, now: float) -> float:
-        """How long the peer has taken nothing of what waits for it."""
+        """Return the seconds for which buffered data has made no progress. `now` is loop time."""
         left = self._written - self.waiting
         if left != self._left or left == self._written:
             self._left, self._moved_at = left, now
         return now - self._moved_at
 
     async def call(self, method: str, params: Plain) -> Plain:
-        """Have the other side carry out a method. It has no time limit of its own."""
+        """
+        Call `method` on the peer and return its result. The caller must apply a timeout.
+
+        Raises:
+            PeerRefused: The peer rejected the call.
+            PeerUnreachable: The connection is closed or lost, or too many calls are pending.
+            OurError: The parameters do not fit in a frame.
+        """
         body = orjson.dumps(params)
         name = method.encode()
         assert len(name) <= METHOD_CHARS_MAX, "methods are named in the program"
@@ -303,13 +314,13 @@ class PeerConnection(asyncio.Protocol):
             self._write(FrameKind.FAILURE, _NUMBER.pack(number) + text)
 
     def refuse(self, refusal: Refusal) -> None:
-        """End it and tell the other side why, as far as it still listens."""
+        """Close the connection, sending the reason unless it came from the peer."""
         if self.state is not State.CLOSED and not refusal.heard:
             self._write(FrameKind.REFUSED, refusal.to_bytes())
         self.end(refusal)
 
     def end(self, reason: Refusal | None = None) -> None:
-        """Close after what was sent has left. Nothing that arrives from now on is looked at."""
+        """Close once buffered data is flushed. Pending calls fail, and further input is ignored."""
         if self.state is State.CLOSED:
             return
         self.state, self.reason, self.ended_at = State.CLOSED, reason, self._loop.time()
@@ -328,21 +339,21 @@ class PeerConnection(asyncio.Protocol):
             self.opening.set_result(None)
 
     def abort(self) -> None:
-        """Let go at once."""
+        """Close immediately, discarding buffered data."""
         self.end(self.reason)
         if self._transport is not None:
             self._transport.abort()
 
     def give_up(self) -> None:
-        """Let go of one that was still being made: the loop says no more of it."""
+        """Abandon a connection attempt, for which the loop will not call `connection_lost`."""
         self.abort()
         if not self.over.done():
             self.over.set_result(None)
 
-    # What frames do
+    # Frame handlers
 
     def _greeting_acts(self) -> dict[int, Callable[[bytes], None]]:
-        """What may come while we make sure of each other."""
+        """Return the handlers for the frames allowed at the start of the handshake."""
         if isinstance(self._side, Dialer):
             return {FrameKind.WELCOME: self._welcomed, FrameKind.REFUSED: self._refused}
         return {FrameKind.HELLO: self._hello, FrameKind.REFUSED: self._refused}
@@ -372,7 +383,7 @@ class PeerConnection(asyncio.Protocol):
         self._get_ready()
 
     def _check_name(self) -> None:
-        """Hold the claim against a certificate that was vouched for, before it is used at all."""
+        """With CA-signed certificates, check the claimed name before the claim is used."""
         if self._side.ours.mode is Mode.CERTIFICATES and self.peer.name not in self.names:
             raise Refusal(
                 "wrong-name",
@@ -382,7 +393,7 @@ class PeerConnection(asyncio.Protocol):
             )
 
     def _get_ready(self) -> None:
-        """Both have proved themselves: judge whether we want to know each other."""
+        """After mutual authentication, run the admission check and send READY."""
         self.proved = True
         self._reader.open_up()
         self._acts = {FrameKind.READY: self._ready, FrameKind.REFUSED: self._refused}
@@ -415,7 +426,7 @@ class PeerConnection(asyncio.Protocol):
             self._write(FrameKind.PONG, body)
 
     def _pong(self, body: bytes) -> None:
-        """Nothing more: that it came shows that the other side is there."""
+        """Do nothing: `data_received` has already recorded that the peer is alive."""
 
     def _call(self, body: bytes) -> None:
         if len(body) < _CALL.size:
@@ -438,15 +449,18 @@ class PeerConnection(asyncio.Protocol):
             answer.set_exception(PeerRefused(why.code, why.message, why.hint))
 
     def _waiting_for(self, body: bytes) -> asyncio.Future[Plain] | None:
-        """Find who waits for an answer; nobody does when it comes too late."""
+        """Remove and return the future for a response, or None if the response is too late."""
         if len(body) < _NUMBER.size:
             raise BadFrameError("truncated response")
         answer = self._calls.pop(_NUMBER.unpack_from(body)[0], None)
         return None if answer is None or answer.done() else answer
 
     def _write(self, kind: int, body: bytes) -> None:
-        """Send the first frame of a turn at once, and all that follow it in that turn together:
-        the loop would make a call to the kernel for each."""
+        """
+        Write the first frame of a loop iteration immediately, and coalesce the rest.
+
+        Otherwise, each frame would cost a system call.
+        """
         if self._transport is None:
             return
         frame = frame_of(kind, body)

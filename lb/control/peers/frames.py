@@ -1,12 +1,11 @@
 """
-Frames between members: cut out of a stream.
+Length-prefixed framing for peer connections. This module does no I/O.
 
-    u32 length of all that follows   u8 kind   body
+    u32 length of the rest   u8 frame type   body
 
-Numbers are little-endian. The stream is TLS's, so nothing of it was seen or changed on the way.
+Integers are little-endian. TLS provides confidentiality and integrity for the stream.
 
-Pure: bytes in, bytes out. What the kinds mean is for `connection`, their bytes are in
-docs/reference/peer-protocol.md.
+`connection` interprets the frames, and docs/reference/peer-protocol.md specifies their bodies.
 """
 
 from __future__ import annotations
@@ -18,8 +17,8 @@ from typing import Final
 
 from lb.errors import AccordError
 
-BODY_BYTES_MAX: Final = (4 << 20) + 1024  # A message of Raft's, and room for what calls add.
-GREETING_BYTES_MAX: Final = 4096  # The same before anybody has proved anything.
+BODY_BYTES_MAX: Final = (4 << 20) + 1024  # A consensus message, plus room for RPC overhead.
+GREETING_BYTES_MAX: Final = 4096  # The body limit before the peer has authenticated.
 
 _HEAD: Final = struct.Struct("<IB")
 _LENGTH: Final = struct.Struct("<I")
@@ -28,7 +27,7 @@ _HEAD_BYTES: Final = _HEAD.size
 
 
 class FrameKind(IntEnum):
-    """What a frame is. Numbers are on wires: they are never given another meaning."""
+    """The frame type. These numbers are part of the wire protocol and must never be reused."""
 
     HELLO = 1
     WELCOME = 2
@@ -44,20 +43,20 @@ class FrameKind(IntEnum):
 
 
 class BadFrameError(AccordError):
-    """Bytes that no member of ours sends, or not in this place."""
+    """A frame is malformed, or is not valid at this point in the stream."""
 
 
 def frame_of(kind: int, body: bytes) -> bytes:
-    """Return a frame as it travels."""
+    """Encode a frame."""
     return _HEAD.pack(1 + len(body), kind) + body
 
 
 class FrameReader:
     """
-    Cuts what arrives into frames.
+    An incremental frame parser.
 
-    Until `open_up` a frame may have `GREETING_BYTES_MAX`. A length is held against its bound as
-    soon as it is there, before the frame it speaks of is waited for.
+    Bodies are limited to `GREETING_BYTES_MAX` until `open_up` is called. Each length is validated
+    as soon as it arrives, without waiting for the body.
     """
 
     def __init__(self) -> None:
@@ -65,15 +64,18 @@ class FrameReader:
         self._body_max = GREETING_BYTES_MAX
 
     def open_up(self) -> None:
-        """Take frames of any size from here on."""
+        """Raise the body limit to `BODY_BYTES_MAX`."""
         self._body_max = BODY_BYTES_MAX
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
         """
-        Take in what arrived and yield each frame that is whole now, as kind and body.
+        Consume received bytes, and yield (type, body) for each complete frame.
 
-        BadFrameError: nothing after this can be trusted. What was yielded before is good.
-        `open_up` counts from the next frame on, also within one `feed`.
+        A call to `open_up` takes effect from the next frame, even within one `feed`.
+
+        Raises:
+            BadFrameError: A length is invalid. Earlier frames are valid, but the rest of the stream
+                is unusable.
         """
         buffer = self._buffer
         if buffer:
@@ -95,7 +97,7 @@ class FrameReader:
         buffer += data[start:]
 
     def _whole(self, buffer: bytearray) -> bool:
-        """Whether a first frame is there, so that nothing is copied for each piece of it."""
+        """Return whether the first frame is complete, to avoid a copy for every fragment."""
         if len(buffer) < _LENGTH_BYTES:
             return False
         return len(buffer) >= _LENGTH_BYTES + self._judged(buffer, 0)

@@ -1,24 +1,25 @@
 """
-How two members make sure of each other before either listens to what the other says.
+The mutual authentication handshake that starts every peer connection.
 
-    dialer -> answerer   HELLO    protocols, what guards it, nonce, claim
-    answerer -> dialer   WELCOME  the same of the other side
-    dialer -> answerer   PROOF    I have the secret, and said, heard and saw just that
-    answerer -> dialer   PROOF    so have and did I
-    both ways            READY    I take you for what you claim  (or REFUSED, and why)
+    dialer -> answerer   HELLO    protocol range, authentication mode, nonce, identity claim
+    answerer -> dialer   WELCOME  the same fields for the answerer
+    dialer -> answerer   PROOF    HMAC of the transcript
+    answerer -> dialer   PROOF    HMAC of the transcript
+    both ways            READY    the peer is admitted (or REFUSED, with a reason)
 
-All of it goes through TLS, where anybody can be at the other end: a certificate may be one that
-was drawn at a start. So a proof is an HMAC-SHA256, by the secret, over all of HELLO and WELCOME
-and over the fingerprint of the answerer's certificate. It binds both nonces, both claims, both
-ranges of protocols, and this very connection: somebody in between has to show a certificate of
-its own, and is proved another thing than the answerer expects. Each side proves something else,
-so that nothing can be sent back to where it came from. The dialer proves first: who only connects
-learns nothing that a secret could be guessed from.
+The handshake runs inside TLS, but TLS alone may not authenticate the peer, because the certificate
+can be self-signed at startup. Each proof is therefore an HMAC-SHA256, keyed with the cluster
+secret, over HELLO, WELCOME and the fingerprint of the answerer's certificate. This binds both
+nonces, claims and protocol ranges to the connection (channel binding): a man in the middle must
+present its own certificate, and so receives a proof that the real answerer rejects. The two proofs
+use different labels, which prevents reflection. The dialer proves first, so an attacker that merely
+connects obtains nothing from which to guess the secret.
 
-Where certificates of the group's own authority prove who speaks, and on loopback without a
-secret, the secret is empty, and all is done alike; `connection` looks at what a certificate names.
+With certificates from the cluster CA, or on loopback without a secret, the same handshake runs with
+an empty secret. `connection` checks the names in the certificate.
 
-Pure: bytes in, bytes out; nonces are arguments. Byte by byte: docs/reference/peer-protocol.md.
+This module does no I/O and takes nonces as arguments. The wire format is specified in
+docs/reference/peer-protocol.md.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ import orjson
 from lb.errors import AccordError
 
 MAGIC: Final = b"accrdgrp"
-PROTOCOL: Final = (1, 1)  # The oldest and the newest that this version speaks.
+PROTOCOL: Final = (1, 1)  # The oldest and newest protocol versions supported.
 NONCE_BYTES: Final = 32
 BOOT_BYTES: Final = 8
 ID_MAX: Final = (1 << 63) - 1
@@ -47,32 +48,32 @@ VERSION_CHARS_MAX: Final = 64
 LEVEL_MAX: Final = 1 << 16
 DETAIL_CHARS_MAX: Final = 500
 
-# magic, oldest and newest protocol, what guards it, what for, boot, nonce, length of the claim
+# Magic, oldest and newest protocol version, mode, purpose, boot ID, nonce, length of the claim.
 _GREETING: Final = struct.Struct("<8sHHBB8s32sH")
 _LABEL: Final = b"accord members 1: "
 
 
 class Mode(IntEnum):
-    """By what members know each other."""
+    """How members authenticate each other."""
 
-    NONE = 0  # nothing: both ends are on this machine
+    NONE = 0  # No authentication; both ends must be on loopback.
     SECRET = 1
     CERTIFICATES = 2
 
 
 class Purpose(IntEnum):
-    """What a dialer wants a connection for."""
+    """The use that the initiating side declares for a connection."""
 
-    LINK = 1  # to keep it: messages of Raft, and calls
-    CALLS = 2  # for a call or two
+    LINK = 1  # Persistent, for consensus messages and RPCs.
+    CALLS = 2  # Short-lived, for RPCs only.
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What an instance says of itself. Believed once the handshake is through."""
+    """The identity that an instance presents. It is trusted only after the handshake."""
 
-    group: str  # "": none yet
-    member: int  # 0: none yet
+    group: str  # The cluster ID, or empty before joining.
+    member: int  # The member ID, or 0 before joining.
     name: str
     address: str
     version: str
@@ -82,11 +83,11 @@ class Claim:
 
     @property
     def is_member(self) -> bool:
-        """Whether it says it belongs to a group."""
+        """Whether the instance claims to be a member of a cluster."""
         return bool(self.group) and self.member > 0
 
     def to_bytes(self) -> bytes:
-        """Return all but the protocols, which stand before it in a greeting."""
+        """Encode the claim as JSON, without the protocol range, which is in the fixed header."""
         return orjson.dumps(
             {
                 "group": self.group,
@@ -100,8 +101,12 @@ class Claim:
         )
 
 
-class Refusal(AccordError):  # noqa: N818  # It is an answer before it is an error.
-    """This connection is not to be. `code` is one word for programs, `heard`: the peer said so."""
+class Refusal(AccordError):  # noqa: N818  # Primarily a protocol response.
+    """
+    The reason for rejecting or closing a connection.
+
+    `code` is a machine-readable word. `heard` is true if the peer sent the refusal.
+    """
 
     def __init__(self, code: str, message: str, hint: str = "", *, heard: bool = False) -> None:
         super().__init__(message, hint)
@@ -109,7 +114,7 @@ class Refusal(AccordError):  # noqa: N818  # It is an answer before it is an err
         self.heard = heard
 
     def to_bytes(self) -> bytes:
-        """Return what goes into a REFUSED frame."""
+        """Encode the body of a REFUSED frame."""
         return orjson.dumps(
             {
                 "code": self.code,
@@ -120,7 +125,7 @@ class Refusal(AccordError):  # noqa: N818  # It is an answer before it is an err
 
 
 def read_refusal(body: bytes) -> Refusal:
-    """Read what came in a REFUSED frame. Its words are the peer's: shown, never obeyed."""
+    """Decode the body of a REFUSED frame. Its text comes from the peer and is untrusted."""
     plain = _mapping(body)
     code, detail, hint = (plain.get(key) for key in ("code", "detail", "hint"))
     if not isinstance(code, str) or not isinstance(detail, str):
@@ -132,11 +137,12 @@ def read_refusal(body: bytes) -> Refusal:
 @dataclass(frozen=True, slots=True)
 class Ourselves:
     """
-    What our side of a handshake is made of.
+    The local inputs to a handshake.
 
-    `secrets`: the first is the one that a dialer proves, all are accepted; one that is empty where
-    something else proves, or nothing. `boot` is drawn once by each process: who hears its own has
-    dialled itself.
+    Attributes:
+        secrets: The accepted secrets; a dialer uses the first. In modes without a secret, this
+            holds one empty value.
+        boot: A random ID per process, which also detects a connection to the process itself.
     """
 
     claim: Claim
@@ -148,7 +154,7 @@ class Ourselves:
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """HELLO or WELCOME, read."""
+    """A decoded HELLO or WELCOME frame."""
 
     mode: int
     purpose: Purpose
@@ -158,7 +164,7 @@ class Greeting:
 
     @classmethod
     def read(cls, body: bytes) -> Greeting:
-        """Read one. Refusal: it is none."""
+        """Decode a frame body. Raise Refusal if it is malformed."""
         if body[: len(MAGIC)] != MAGIC[: len(body)] or len(body) < _GREETING.size:
             raise Refusal("garbage", "the peer did not send a cluster handshake")
         _, oldest, newest, mode, purpose, boot, nonce, size = _GREETING.unpack_from(body)
@@ -179,21 +185,21 @@ def _write_greeting(ours: Ourselves, purpose: Purpose) -> bytes:
 
 
 class _Side:
-    """What both sides of a handshake do alike."""
+    """The state and logic shared by both sides of a handshake."""
 
     def __init__(self, ours: Ourselves) -> None:
         self.ours = ours
         self.peer: Claim | None = None
-        self.boot = b""  # The peer's: another one at each of its starts.
+        self.boot = b""  # The peer's boot ID, which changes at each restart.
         self.purpose = Purpose.LINK
         self.protocol = 0
-        self.secret: bytes | None = None  # The one that both proved.
-        self._certificate = b""  # The answerer's: its fingerprint, as this side knows it.
+        self.secret: bytes | None = None  # The secret with which both sides authenticated.
+        self._certificate = b""  # The answerer's certificate fingerprint, as seen by this side.
         self._hello = b""
         self._welcome = b""
 
     def _meet(self, body: bytes) -> Greeting:
-        """Judge what a greeting says before anything is proved."""
+        """Decode and validate the peer's greeting, which is not authenticated yet."""
         greeting = Greeting.read(body)
         claim, ours = greeting.claim, self.ours
         self.peer, self.boot = claim, greeting.boot
@@ -224,29 +230,29 @@ class _Side:
         return greeting
 
     def _proof(self, secret: bytes, who: bytes) -> bytes:
-        """Return what `who` proves by this secret, in this very handshake."""
+        """Return the transcript's HMAC for the role `who`: b"dialer" or b"answerer"."""
         sizes = struct.pack("<II", len(self._hello), len(self._welcome))
         seen = hashlib.sha256(sizes + self._hello + self._welcome + self._certificate).digest()
         return hmac.digest(secret, _LABEL + who + seen, "sha256")
 
 
 class Dialer(_Side):
-    """The side that connects. Call in this order: `hello`, `welcomed`, `proved`."""
+    """The side that initiates the connection. Call `hello`, `welcomed` and `proved` in order."""
 
     def hello(self, purpose: Purpose, certificate: bytes) -> bytes:
-        """Return the body of HELLO; `certificate` is the fingerprint of what we were shown."""
+        """Return the body of HELLO. `certificate` is the fingerprint of the peer's certificate."""
         self.purpose, self._certificate = purpose, certificate
         self._hello = _write_greeting(self.ours, purpose)
         return self._hello
 
     def welcomed(self, body: bytes) -> bytes:
-        """Take in WELCOME and return the body of our PROOF."""
+        """Process WELCOME and return the body of this side's PROOF."""
         self._meet(body)
         self._welcome = body
         return self._proof(self.ours.secrets[0], b"dialer")
 
     def proved(self, body: bytes) -> None:
-        """Take in the other side's PROOF."""
+        """Verify the answerer's PROOF, or raise Refusal."""
         secret = self.ours.secrets[0]
         if not hmac.compare_digest(body, self._proof(secret, b"answerer")):
             raise _unproved()
@@ -255,9 +261,9 @@ class Dialer(_Side):
 
 class Answerer(_Side):
     """
-    The side that was connected to. Call in this order: `greeted`, `proved`.
+    The side that accepts the connection. Call `greeted` and then `proved`.
 
-    `certificate` is the fingerprint of what it shows.
+    `certificate` is the fingerprint of the certificate that this side presents.
     """
 
     def __init__(self, ours: Ourselves, certificate: bytes) -> None:
@@ -265,7 +271,7 @@ class Answerer(_Side):
         self._certificate = certificate
 
     def greeted(self, body: bytes) -> bytes:
-        """Take in HELLO and return the body of WELCOME."""
+        """Process HELLO and return the body of WELCOME."""
         greeting = self._meet(body)
         self.purpose = greeting.purpose
         self._hello = body
@@ -273,8 +279,8 @@ class Answerer(_Side):
         return self._welcome
 
     def proved(self, body: bytes) -> bytes:
-        """Take in the dialer's PROOF and return the body of ours."""
-        # All are tried, whichever fits: how long it takes says nothing.
+        """Verify the dialer's PROOF, or raise Refusal. Return the body of this side's PROOF."""
+        # Try every secret, so that the timing does not reveal which one matched.
         fits = [
             secret
             for secret in self.ours.secrets

@@ -1,8 +1,9 @@
 """
-Where members who dial us come in: how many may at a time, how fast, and for how long unknown.
+Accept peer connections, limiting the number, rate and lifetime of unauthenticated ones.
 
-Whoever can reach the port gets this far, so all that an unknown one may cost has a bound here.
-Where that is met the silent make room, so that strangers keep no member out; see `admission`.
+Any host that can reach the port gets this far, so every resource that it can use is limited. At the
+limit, idle connections are evicted so that unknown hosts cannot lock members out; see
+`lb.admission`.
 """
 
 from __future__ import annotations
@@ -21,28 +22,29 @@ from lb.control.peers.security import Security, told_of_tls
 from lb.errors import OperatorError
 from lb.http1.ip import client_ip, network_of
 
-GREETING_SECONDS: Final = 5.0  # For TLS and the handshake together.
-UNKNOWN_MAX: Final = 32  # Connections that have not proved anything yet.
-KNOWN_MAX: Final = 256  # Networks from where a member came,
-KNOWN_SECONDS: Final = 86_400.0  # and for how long they go before strangers.
-ACCEPTS_MAX: Final = 16  # In one turn of the loop.
-RATE: Final = 50.0  # New connections a second from one network,
-BURST_MAX: Final = 100  # after so many at once.
-SOURCES_MAX: Final = 1024  # Networks that are counted.
+GREETING_SECONDS: Final = 5.0  # Covers both the TLS handshake and the peer handshake.
+UNKNOWN_MAX: Final = 32  # Maximum connections that have not completed the handshake.
+KNOWN_MAX: Final = 256  # Maximum source networks remembered as having authenticated.
+KNOWN_SECONDS: Final = 86_400.0  # How long those networks have priority over unknown ones.
+ACCEPTS_MAX: Final = 16  # Per event loop iteration.
+RATE: Final = 50.0  # Token bucket rate: new connections per second per source network.
+BURST_MAX: Final = 100  # Token bucket capacity.
+SOURCES_MAX: Final = 1024  # Maximum source networks tracked for rate limiting.
 NO_DESCRIPTOR_PAUSE: Final = 1.0
-SEGMENT_BYTES: Final = 1220  # Any path must carry that much: some lose larger packets unsaid.
+SEGMENT_BYTES: Final = 1220  # A TCP MSS that fits any path; some silently drop larger packets.
 
 _FULL: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 COPIED: Final = "one of the two data_dirs is a copy: empty it, and restart its instance to rejoin"
-LATELY: Final = 10.0  # Seconds; who is refused dials again within a second or so.
+LATELY: Final = 10.0  # Seconds for which a duplicate is reported; it retries about every second.
 
 
 class PeerListener:
     """
-    Accepts, and sees each connection through its handshake or to its end.
+    Accepts connections and supervises each until its handshake completes or fails.
 
-    `make` makes our end of a connection from an address, by the fingerprint of the certificate that
-    is shown on it; `say` logs a cause once for an address.
+    Args:
+        make: Creates a connection, given the remote host and the local certificate's fingerprint.
+        say: Takes (cause, host, text) and logs the text once per cause and host.
     """
 
     def __init__(
@@ -59,10 +61,15 @@ class PeerListener:
         self._unknown: set[asyncio.Task[None]] = set()
         self._door: Admission[asyncio.Task[None]] = Admission(UNKNOWN_MAX)
         self._known: Acquaintances[str] = Acquaintances(KNOWN_MAX, KNOWN_SECONDS)
-        self._rates: dict[str, tuple[float, float]] = {}  # What is left, and as of when.
+        self._rates: dict[str, tuple[float, float]] = {}  # Network -> (tokens, last update time).
 
     def open(self, sock: socket.socket) -> None:
-        """Accept on a listening socket, which is ours from now on."""
+        """
+        Take ownership of a listening socket and start accepting connections.
+
+        Raises:
+            OperatorError: The socket is not on loopback, and no authentication is configured.
+        """
         if self._security.mode is Mode.NONE and not is_loopback(sock.getsockname()[0]):
             sock.close()
             raise OperatorError(
@@ -70,12 +77,12 @@ class PeerListener:
                 "set `cluster.tls` or `cluster.secret`, or listen on 127.0.0.1",
             )
         sock.setblocking(False)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)  # Binds both ends.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)  # Limits both ends.
         self._sockets.append(sock)
         self._loop.add_reader(sock.fileno(), self._accept, sock)
 
     async def close(self) -> None:
-        """Accept no more, and let go of those who have not said who they are."""
+        """Stop accepting, and abort the connections that are still in the handshake."""
         for sock in self._sockets:
             self._loop.remove_reader(sock.fileno())
             sock.close()
@@ -93,7 +100,7 @@ class PeerListener:
                 return
             except OSError as error:
                 if error.errno not in _FULL:
-                    continue  # That one is gone already.
+                    continue  # That connection has already failed.
                 self._say("accept", "", f"cannot accept cluster connections: {error.strerror}")
                 self._loop.remove_reader(sock.fileno())
                 self._loop.call_later(NO_DESCRIPTOR_PAUSE, self._accept_again, sock)
@@ -114,7 +121,7 @@ class PeerListener:
         def over(_: object) -> None:
             self._unknown.discard(task)
             self._door.leave(task)
-            if task.cancelled():  # Perhaps before it began.
+            if task.cancelled():  # The task may have been cancelled before it started.
                 sock.close()
 
         task.add_done_callback(over)
@@ -130,19 +137,19 @@ class PeerListener:
             self._loop.add_reader(sock.fileno(), self._accept, sock)
 
     def _turned_away(self, host: str) -> str:
-        """Say why nobody listens to a new connection, or nothing."""
+        """Return the reason to reject a new connection, or an empty string to accept it."""
         if self._security.mode is Mode.NONE and not is_loopback(host):
             return "only local connections are allowed without TLS or a secret"
         now, network = self._loop.time(), network_of(host)
         left, since = self._rates.pop(network, (float(BURST_MAX), now))
         left = min(float(BURST_MAX), left + (now - since) * RATE)
-        self._rates[network] = (max(0.0, left - 1.0), now)  # At the end: the oldest goes first.
+        self._rates[network] = (max(0.0, left - 1.0), now)  # Reinserted last, for LRU eviction.
         if len(self._rates) > SOURCES_MAX:
             del self._rates[next(iter(self._rates))]
         return "" if left >= 1.0 else f"the rate exceeds {RATE:g} per second"
 
     async def _greet(self, sock: socket.socket, host: str) -> None:
-        contexts = self._security.contexts  # Once: a thread may put others in their place.
+        contexts = self._security.contexts  # Read once, as a reload thread may replace it.
         connection, connected = self._make(host, contexts.fingerprint), False
         try:
             async with asyncio.timeout(GREETING_SECONDS):
@@ -159,9 +166,9 @@ class PeerListener:
                 host,
                 f"{host} did not complete the cluster handshake within {GREETING_SECONDS:g} s",
             )
-        except OSError as error:  # TLS that fails is one too.
-            # Who goes without a word does not believe our certificate. Where it need not, it only
-            # looked whether we listen.
+        except OSError as error:  # Includes TLS errors.
+            # With CA-signed certificates, a silent disconnect means that the peer rejected ours. In
+            # the other modes, it is only a check of whether the port is open.
             if isinstance(error, ssl.SSLError) or self._security.mode is Mode.CERTIFICATES:
                 self._say("tls", host, f"TLS handshake with {host} failed: {told_of_tls(error)}")
         finally:
@@ -173,25 +180,28 @@ class PeerListener:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether an IP address is this machine's alone."""
+    """Return whether `host` is a loopback IP address."""
     return client_ip(host).is_loopback
 
 
 class Copies:
-    """Whom we turned away because the member that it says it is runs elsewhere. Bounded by that:
-    only members are asked after, so there are no more names than members."""
+    """
+    Records rejected processes that claimed the identity of a member running elsewhere.
+
+    Only members' names are recorded, so the size is limited by the membership.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._at: dict[str, float] = {}
 
     def refuse(self, name: str) -> Refusal:
-        """Take down that a second one was here, and return what it is told."""
+        """Record a duplicate of member `name`, and return the refusal to send to it."""
         self._at[name] = self._now()
         return Refusal("second", f"{name} is already running at its registered address", COPIED)
 
     def refused_lately(self) -> str:
-        """Say for an operator whom we have turned away lately; nothing if nobody."""
+        """Describe recently rejected duplicates for the operator, or return an empty string."""
         since = self._now() - LATELY
         names = ", ".join(sorted(name for name, at in tuple(self._at.items()) if at > since))
         return f"rejected a second process that claims to be {names}: {COPIED}" if names else ""

@@ -1,17 +1,17 @@
 """
-The transport between members: whom to be connected to, and what passes.
+The peer transport: maintains connections to the other members and carries messages and RPCs.
 
-Each member dials the others and sends on the connection that it dialled; what it gets from them
-comes on those that they dialled. So exactly one connection carries the messages of each direction,
-nobody has to agree on which of two to keep when both dial at once, and a connection that stands
-says that *we* reach *them*, which is what a sender has to know. (One connection that the lower id
-dials would be half as many. But a member that has been away does not know the address of a leader
-who joined meanwhile, and would wait for it to dial, as it would wait.) Connections work both ways
-all the same: until ours stands, we answer on theirs.
+Each member connects to every other member and sends on its outbound connection. Each direction thus
+has exactly one connection, simultaneous connects need no tie-break, and an open connection proves
+that the sender can reach the receiver. Having only the lower ID connect would halve the number of
+connections, but a returning member does not know the address of a leader that joined in its
+absence, so each could wait for the other. Connections are still bidirectional: until the outbound
+connection is open, messages are sent on the inbound one.
 
-A call to an address, for who is no member yet, has a connection of its own.
+An RPC to an address, for an instance that is not a member yet, uses a separate connection.
 
-Not here: what messages mean, and who is a member. `admits` says whom we talk to.
+This module does not interpret messages or decide membership. The `admits` callback decides which
+peers are accepted.
 """
 
 from __future__ import annotations
@@ -72,27 +72,27 @@ log = logging.getLogger(__name__)
 
 Method = Callable[[Claim, Plain], Awaitable[Plain]]
 
-OPEN_METHODS: Final = frozenset({"who", "join", "invite"})  # For who is no member of our group.
-DIAL_SECONDS: Final = 2.0  # To connect, shake hands and be ready.
-CALLERS_MAX: Final = 64  # Connections made for a call or two.
-RUNNING_MAX: Final = 256  # Calls that we carry out at a time.
+OPEN_METHODS: Final = frozenset({"who", "join", "invite"})  # Non-members may call these.
+DIAL_SECONDS: Final = 2.0  # Covers connecting and the whole handshake.
+CALLERS_MAX: Final = 64  # Maximum inbound RPC-only connections.
+RUNNING_MAX: Final = 256  # Maximum concurrent inbound RPCs.
 RUNNING_SECONDS: Final = 60.0
-LOGGED_MAX: Final = 1024  # Causes that were logged and are not logged again.
-LOOK: Final = 0.25  # Seconds from look to look at all connections.
+LOGGED_MAX: Final = 1024  # Maximum entries in the table that deduplicates log messages.
+LOOK: Final = 0.25  # Seconds between checks of all connections.
 PING: Final = 0.5
-SILENCE: Final = 1.7  # With a look, that is noticed within two seconds.
+SILENCE: Final = 1.7  # Idle timeout in seconds. With `LOOK`, a dead peer is detected within 2 s.
 STUCK_SECONDS: Final = 5.0
-LINGER: Final = 1.0  # For what was sent last.
+LINGER: Final = 1.0  # Seconds that a closed connection has to flush its buffer.
 RETRY_FIRST: Final = 0.05
 RETRY_MAX: Final = 1.0
-STOOD: Final = 5.0  # After that a connection was a good one: the next may follow soon.
-FILES_EVERY: Final = 2.0  # Seconds from look to look at certificates,
-FILES_LOOKS: Final = 5  # after so many of which somebody is told that they are no good.
+STOOD: Final = 5.0  # A connection that lasts this many seconds resets the reconnect backoff.
+FILES_EVERY: Final = 2.0  # Seconds between checks of the certificate files.
+FILES_LOOKS: Final = 5  # Consecutive failed checks before a warning is logged.
 
 
 @dataclass(slots=True)
 class _Link:
-    """A member to be connected to, and how that goes."""
+    """A member to stay connected to, and the state of the outbound connection."""
 
     member: int
     name: str
@@ -104,13 +104,16 @@ class _Link:
 
 class Peers:
     """
-    All connections of this instance to others of its group.
+    All of this instance's peer connections. Create it inside a running event loop.
 
-    `claim` is asked for each handshake; when group or member in it change, connections that were
-    made under the old one are made again. `hear` is called with a member's id and a message's
-    bytes, for all messages of one read in one turn; an AccordError from it ends the connection.
-    `admits` says why a peer is refused, or "". `gone` hears of a member where nobody listens any
-    more. Make it in a running loop.
+    Args:
+        claim: Returns the local identity for each handshake. If its cluster or member ID changes,
+            existing connections are reopened.
+        hear: Receives the sender's member ID and an encoded message. All messages from one read are
+            delivered in one loop iteration. Raising AccordError closes the connection.
+        methods: The RPC handlers, by name.
+        admits: Returns the reason to reject a peer, or an empty string.
+        gone: Receives the ID of a member whose address refuses connections.
     """
 
     def __init__(
@@ -136,10 +139,10 @@ class Peers:
         self._places = Places()
         self._listener = PeerListener(security, self._answer_from, self._say)
         self._links: dict[int, _Link] = {}
-        self._answered: dict[int, PeerConnection] = {}  # The newest that each member dialled.
-        self._ways: dict[int, PeerConnection] = {}  # What `send` uses.
+        self._answered: dict[int, PeerConnection] = {}  # Latest inbound connection by member ID.
+        self._ways: dict[int, PeerConnection] = {}  # The connection that `send` uses for each ID.
         self._all: set[PeerConnection] = set()
-        self._expected: dict[PeerConnection, tuple[int, str]] = {}  # Whom we dialled.
+        self._expected: dict[PeerConnection, tuple[int, str]] = {}  # ID and name that we dialed.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._running = 0
         self._logged: dict[tuple[str, str], None] = {}
@@ -150,24 +153,24 @@ class Peers:
         if security.mode is Mode.CERTIFICATES:
             self._start(self._watch_files())
 
-    # What a replica and a controller call
+    # Interface for the replica and the controller
 
     @property
     def connected(self) -> Mapping[int, PeerStanding]:
-        """The members that we can send to now."""
+        """The members that messages can currently be sent to, by ID."""
         return {member: self._standing(member, way) for member, way in self._ways.items()}
 
     @property
     def refusals(self) -> Mapping[int, PeerRefused]:
-        """Why members to meet refuse us, in their own words, each proved to be that member's."""
+        """The reasons that current members gave for rejecting us, after they authenticated."""
         return {member: why for member, why in self._refusals.items() if member in self._links}
 
     async def open(self, sock: socket.socket) -> None:
-        """Serve on a listening socket, which is ours from now on."""
+        """Take ownership of a listening socket and start accepting connections."""
         self._listener.open(sock)
 
     async def close(self) -> None:
-        """Let go of everything, and return when it is gone."""
+        """Abort all connections and tasks, and wait for them to finish."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -184,7 +187,7 @@ class Peers:
         self._all.clear()
 
     def meet(self, members: Mapping[int, tuple[str, str]]) -> None:
-        """Be connected to these (id -> name, address) and to nobody else from now on."""
+        """Replace the set of members to stay connected to, given as ID -> (name, address)."""
         for member in list(self._links):
             link = self._links[member]
             if members.get(member) != (link.name, link.address):
@@ -197,17 +200,24 @@ class Peers:
             self._review(connection)
 
     def send(self, to: int, data: bytes) -> bool:
-        """Send a message of Raft's. False: there is no way, or too much waits on it already."""
+        """Send a consensus message. Return False if not connected or the send buffer is full."""
         way = self._ways.get(to)
         return way is not None and way.send(data)
 
     async def call(self, to: int | str, method: str, params: Plain, seconds: float) -> Plain:
         """
-        Have a member, by its id, or whoever is at an address, carry out a method.
+        Call `method` on a peer and return its result.
 
-        PeerUnreachable: there is no way; `sent` says whether it may have been carried out all the
-        same. PeerRefused: it will not, or will not talk to us. PeerTimeout: nobody knows. `seconds`
-        are for the answer: to look a name up may take longer, and says nothing of who has it.
+        Args:
+            to: A member ID, or an address to connect to for this call only.
+            seconds: The timeout. It excludes DNS resolution, because a slow lookup is no evidence
+                about the peer.
+
+        Raises:
+            PeerUnreachable: There is no usable connection. If `sent` is set, the call may still
+                have been executed.
+            PeerRefused: The peer rejected the connection or the call.
+            PeerTimeout: No response arrived, so the outcome is unknown.
         """
         places = await self._resolve(to) if isinstance(to, str) else []
         try:
@@ -224,15 +234,15 @@ class Peers:
                 f"{who} did not respond to the {method} call within {seconds:g} s"
             ) from None
 
-    # What connections call
+    # Callbacks from connections
 
     def made(self, connection: PeerConnection) -> None:
-        """Keep a connection until it is over."""
+        """Track a connection until its socket is closed."""
         self._all.add(connection)
         connection.over.add_done_callback(lambda _: self._gone(connection))
 
     def admit(self, connection: PeerConnection) -> None:
-        """Judge a peer whose proof fitted."""
+        """Check whether an authenticated peer may connect. Raise Refusal if it may not."""
         peer, ours = connection.peer, connection.ours
         expected = self._expected.get(connection)
         if expected is not None and (peer.member, peer.name) != expected:
@@ -263,14 +273,14 @@ class Peers:
             raise Refusal("busy", f"too many connections from non-members (limit {CALLERS_MAX})")
 
     def _is_second(self, connection: PeerConnection) -> bool:
-        """Whether the member that dials us runs where it should be, and is another process."""
+        """Return whether an inbound peer duplicates a member that is alive in another process."""
         link = self._links.get(connection.peer.member)
         way = None if link is None or connection.dialled else link.connection
         alive = way is not None and self._loop.time() - way.last_byte < 2 * PING
         return alive and way is not None and way.boot != connection.boot
 
     def opened(self, connection: PeerConnection) -> None:
-        """Use a connection from now on."""
+        """Start using a connection whose handshake has completed."""
         member = connection.peer.member
         if connection.purpose is not Purpose.LINK:
             return
@@ -280,19 +290,19 @@ class Peers:
             if link is not None:
                 link.connection = connection
                 if (answered := self._answered.get(member)) and answered.boot != connection.boot:
-                    answered.end()  # It restarted, or is a copy, which is told when it returns.
+                    answered.end()  # It restarted, or is a duplicate that is refused on retry.
                 log.info("connected to %s at %s", connection.peer.name, link.address)
         else:
             before = self._answered.get(member)
             self._answered[member] = connection
             if before is not None:
-                before.end()  # It restarted, or found that connection dead before we did.
+                before.end()  # The peer restarted, or noticed the failure first.
             if link is not None and link.connection is None:
-                link.nudge.set()  # It can be reached again: dial without waiting.
+                link.nudge.set()  # The peer is reachable again, so skip the backoff.
         self._choose(member)
 
     def on_raft_message(self, connection: PeerConnection, data: bytes) -> None:
-        """Hand on a message that is from whom the connection is, and for us."""
+        """Deliver a message after checking its sender and recipient against the connection."""
         if connection.purpose is not Purpose.LINK:
             raise BadMessageError("received a Raft message on a connection that is only for calls")
         if ends_of(data) != (connection.peer.member, connection.ours.member):
@@ -315,7 +325,7 @@ class Peers:
             task.add_done_callback(lambda done: self._ran(done, connection, number, method))
 
     def ended(self, connection: PeerConnection, reason: Refusal | None) -> None:
-        """Do without a connection."""
+        """Stop using a connection, and log and record the reason."""
         if reason is not None:
             self._tell(connection, reason)
             if reason.heard and connection.proved and connection.peer.member in self._links:
@@ -333,10 +343,10 @@ class Peers:
             del self._answered[member]
         self._choose(member)
 
-    # Dialling
+    # Outbound connections
 
     async def _keep(self, link: _Link) -> None:
-        """Be connected to one member, always."""
+        """Maintain the connection to one member, reconnecting with exponential backoff."""
         pause = RETRY_FIRST
         while True:
             try:
@@ -348,8 +358,8 @@ class Peers:
             except (PeerUnreachable, OperatorError) as error:
                 self._cannot(link, error.message)
             except PeerRefused:
-                pass  # `ended` has told, or it was none of anybody's business.
-            except Exception:  # Given up for that, it would look as if it were away for good.
+                pass  # `ended` has already logged the reason, if it was worth logging.
+            except Exception:  # If this task died, the member would appear down forever.
                 log.exception("connecting to %s failed; this is a bug", link.name)
             else:
                 await asyncio.shield(connection.finished)
@@ -369,7 +379,15 @@ class Peers:
         purpose: Purpose,
         expected: tuple[int, str] | None = None,
     ) -> PeerConnection:
-        """Connect and shake hands, where an address leads. PeerUnreachable, or PeerRefused."""
+        """
+        Try each resolved address in `places` until a handshake completes.
+
+        `expected` is the member ID and name that the peer must have, if they are known.
+
+        Raises:
+            PeerUnreachable: No address accepted the connection.
+            PeerRefused: Either side rejected the handshake.
+        """
         why = PeerUnreachable(f"{address} did not resolve to an address")
         refused = True
         for number, (host, port) in enumerate(places, 1):
@@ -377,15 +395,16 @@ class Peers:
             if expected is not None:
                 self._expected[connection] = expected
             try:
-                # The last has all that is left; one that is silent leaves time for those after it.
+                # Divide the timeout so that an unresponsive address leaves time for the rest. The
+                # last address gets all the remaining time.
                 share = None if number == len(places) else DIAL_SECONDS / len(places)
                 async with asyncio.timeout(share):
                     await self._connect(connection, host, port)
-            except OSError as error:  # A TimeoutError is one.
+            except OSError as error:  # Includes TimeoutError.
                 unbelieved = isinstance(error, ssl.SSLCertVerificationError)
                 why = PeerUnreachable(f"{address}: {told_of_tls(error)}", there=unbelieved)
                 refused = refused and isinstance(error, ConnectionRefusedError)
-                if isinstance(error, ssl.SSLError):  # Nobody waits this out: it is to be seen.
+                if isinstance(error, ssl.SSLError):  # TLS errors need an operator, so log them.
                     self._say(
                         "tls", address, f"TLS handshake with {address} failed: {told_of_tls(error)}"
                     )
@@ -403,17 +422,17 @@ class Peers:
             )
             why = PeerUnreachable(f"{address} closed the connection{odd}", there=believed)
             refused = False
-        if refused and expected is not None:  # By each address that the name has.
+        if refused and expected is not None:  # Every resolved address refused the connection.
             self._refused(expected[0])
         raise why
 
     def _refused(self, member: int) -> None:
-        """Nobody listens where a member did: unless it reaches us itself, its process has ended."""
+        """Report a member that refuses connections as gone, unless it is connected to us."""
         if member not in self._ways:
             self._on_gone(member)
 
     async def _connect(self, connection: PeerConnection, host: str, port: int) -> None:
-        """Return when a connection is open or over. OSError: it could not be made."""
+        """Connect and wait until the handshake ends. Raise OSError if TCP or TLS fails."""
         connected = False
         try:
             await self._loop.create_connection(
@@ -429,7 +448,13 @@ class Peers:
                 connection.abort()
 
     async def _resolve(self, address: str) -> list[tuple[str, int]]:
-        """Return where it leads. PeerUnreachable: nowhere. OperatorError: where we may not go."""
+        """
+        Resolve an address to (host, port) pairs.
+
+        Raises:
+            PeerUnreachable: The address cannot be resolved.
+            OperatorError: The address is not loopback, and no authentication is configured.
+        """
         found = await self._places.of(address)
         if self._security.mode is Mode.NONE and not all(is_loopback(host) for host, _ in found):
             raise OperatorError(
@@ -460,7 +485,7 @@ class Peers:
         self._all.discard(connection)
         self._expected.pop(connection, None)
 
-    # Methods
+    # Inbound RPCs
 
     async def _run(
         self, connection: PeerConnection, number: int, method: str, params: Plain
@@ -485,10 +510,10 @@ class Peers:
             log.error("handling the peer call %s failed; this is a bug", method, exc_info=bug)
             connection.fail_call(number, CallRefused("bug", f"{method} failed; see the log"))
 
-    # Watching
+    # Connection monitoring
 
     def _look(self) -> None:
-        """See who is silent, stuck or over; time in which we stood still is not counted."""
+        """Send pings and enforce timeouts. A pause of this process does not count as silence."""
         now = self._loop.time()
         before, self._looked_at = self._looked_at, now
         away = max(0.0, now - before - LOOK)
@@ -505,12 +530,13 @@ class Peers:
                     connection.abort()
             elif connection.state is State.OPEN:
                 if before < connection.born + STOOD <= now:
-                    # Who dials us may share its host with a stranger, of whom all is told.
+                    # An inbound peer may share its host with an unknown client, whose messages
+                    # should stay suppressed. Reset the address only for outbound connections.
                     self._forget_logged(connection.peer.name, connection.where * connection.dialled)
                 self._watch(connection, now, claim)
                 way = self._ways.get(connection.peer.member)
                 if pings and (connection.dialled or way is connection):
-                    connection.ping()  # One side's show both that the other is there.
+                    connection.ping()  # One ping and its pong show both ends to be alive.
 
     def _watch(self, connection: PeerConnection, now: float, claim: Claim) -> None:
         ours, name = connection.ours, connection.peer.name
@@ -527,10 +553,10 @@ class Peers:
         elif (ours.group, ours.member) != (claim.group, claim.member) or (
             connection.secret is not None and connection.secret not in self._security.secrets
         ):
-            connection.end()  # Our id or secret has changed since: its dialler connects anew.
+            connection.end()  # Our ID or secret changed, so the dialer must reconnect.
 
     async def _watch_files(self) -> None:
-        """Take up new certificates by themselves; connections that stand are left alone."""
+        """Reload changed certificate files periodically. Open connections are unaffected."""
         bad = 0
         while True:
             await asyncio.sleep(FILES_EVERY)
@@ -538,7 +564,7 @@ class Peers:
                 changed = await asyncio.to_thread(self._security.reload)
             except OperatorError as error:
                 bad += 1
-                if bad == FILES_LOOKS:  # Somebody may be in the middle of replacing them.
+                if bad == FILES_LOOKS:  # Earlier failures may be due to a replacement in progress.
                     log.warning(
                         "cannot reload the cluster certificates; keeping the previous ones: %s",
                         error.brief,
@@ -549,14 +575,14 @@ class Peers:
                 log.info("reloaded the cluster certificates")
 
     def _review(self, connection: PeerConnection) -> None:
-        """Ask again whether we want to know a peer: members change."""
+        """Repeat the admission check for a connection after a membership change."""
         if connection.proved and (why := self._admits(connection.peer)):
             connection.refuse(Refusal("not-admitted", why))
 
-    # What all of it needs
+    # Helpers
 
     def _choose(self, member: int) -> None:
-        """Settle which connection carries what we send to a member."""
+        """Select the connection for sending to a member, preferring the outbound one."""
         link = self._links.get(member)
         way = None if link is None else link.connection
         way = way or self._answered.get(member)
@@ -589,7 +615,7 @@ class Peers:
         link = self._links.get(member)
         return link.name if link is not None else f"member {member:x}"
 
-    # Telling, once for each cause and peer
+    # Logging, once per cause and peer
 
     def _cannot(self, link: _Link, why: str) -> None:
         self._say("unreachable", link.name, f"cannot reach {link.name}: {why}")
@@ -597,7 +623,7 @@ class Peers:
     def _tell(self, connection: PeerConnection, reason: Refusal) -> None:
         if reason.code == "no-member":
             return
-        # Names that nobody has proved are not remembered: anybody can make up many.
+        # Never deduplicate by an unauthenticated name, because a client can invent any number.
         said = connection.peer.name if connection.greeted else ""
         who = said if connection.proved else connection.where
         shown = who if who == said or not said else f"{who}, which claims to be {said}"
@@ -615,6 +641,6 @@ class Peers:
         log.warning("%s", text)
 
     def _forget_logged(self, *who: str) -> None:
-        """All has been well for a while: what comes next is news again."""
+        """Allow messages about `who` to be logged again, once its connection is stable."""
         for key in [key for key in self._logged if key[1] in who]:
             del self._logged[key]

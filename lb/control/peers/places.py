@@ -1,8 +1,9 @@
 """
-Where other instances are: their addresses, looked up beside everything else.
+Background DNS resolution of peer addresses, with a short cache.
 
-With one of two name servers down each lookup takes five seconds or more, and a dial has two. So a
-lookup goes on when whoever asked has given up, and its answer serves those who ask soon after.
+If one of two name servers is down, a lookup takes five seconds or more, but a connection attempt
+has only two. A lookup therefore continues after its caller gives up, and the result serves callers
+that retry soon afterwards.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from typing import Any, Final
 from lb.config.addresses import BadAddressError, backend_address
 from lb.control.peers.connection import PeerUnreachable
 
-LOOKUP_SECONDS_MAX: Final = 12.0  # The system goes on to the next name server after five.
-FRESH_SECONDS: Final = 3.0  # Whoever dials again does so within a second or two.
+LOOKUP_SECONDS_MAX: Final = 12.0  # The system resolver tries the next name server after 5 s.
+FRESH_SECONDS: Final = 3.0  # Cache lifetime. Callers reconnect within a second or two.
 
 Found = list[tuple[Any, ...]]
 
@@ -25,18 +26,18 @@ Found = list[tuple[Any, ...]]
 @dataclass(slots=True)
 class _Lookup:
     task: asyncio.Task[Found]
-    until: float = math.inf  # From then on it is out of date.
+    until: float = math.inf  # Loop time at which the result expires.
 
 
 class Places:
-    """Lookups of one instance: of its members' names, so there are only a few."""
+    """The cache of lookups. It stays small because it holds only the peers' names."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._lookups: dict[tuple[str, int], _Lookup] = {}
 
     async def of(self, address: str) -> list[tuple[str, int]]:
-        """Return hosts and ports, the first to try in front. PeerUnreachable: there are none."""
+        """Return (host, port) pairs in order of preference, or raise PeerUnreachable."""
         try:
             place = backend_address(address)
         except BadAddressError as error:
@@ -48,7 +49,7 @@ class Places:
             why = f"no DNS server responded for {place.host}"
             raise PeerUnreachable(why, nameless=True) from None
         except OSError as error:
-            passes = error.errno == socket.EAI_AGAIN  # Else there is no such name.
+            passes = error.errno == socket.EAI_AGAIN  # Otherwise, the name does not exist.
             why = f"{place.host}: {error.strerror or error}"
             raise PeerUnreachable(why, nameless=passes) from None
         return [(host, place.port) for host in dict.fromkeys(str(info[4][0]) for info in infos)]
@@ -67,7 +68,7 @@ class Places:
         lookup.until = self._loop.time() + FRESH_SECONDS
 
     async def close(self) -> None:
-        """Give up those that are under way."""
+        """Cancel all lookups in progress."""
         tasks = [each.task for each in self._lookups.values()]
         for task in tasks:
             task.cancel()

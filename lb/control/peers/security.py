@@ -1,6 +1,8 @@
-"""What guards the connections between members: TLS, and a secret or the group's own certificates.
+"""
+TLS contexts and credentials for peer connections: a shared secret or CA-signed certificates.
 
-Reads files and makes contexts; who a certificate names is judged here, whom to believe is not.
+This module loads the files and extracts the names from certificates. It does not decide which peers
+are admitted.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from lb.pem import load_pair, new_context
 SECRETS_MAX: Final = 2
 _UNVOUCHED: Final = (18, 19)  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT and .._IN_CHAIN.
 _NO_MEMBER: Final = "the peer does not support TLS 1.3, so it is not a cluster member"
-_WORDS: Final = {  # By OpenSSL's reasons.
+_WORDS: Final = {  # Keyed by OpenSSL reason string.
     "UNVOUCHED": "the peer's certificate is from an untrusted CA: check its `cluster.tls`",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": (
         "the peer sent no certificate: check that it has `cluster.tls` set"
@@ -43,20 +45,20 @@ _WORDS: Final = {  # By OpenSSL's reasons.
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Where a member's certificate lies, its key, and the authority of its group."""
+    """The paths of a member's certificate, its private key and the cluster CA certificate."""
 
     cert: str
     key: str
     ca: str
 
     def read(self) -> tuple[Pair, Bundle]:
-        """Read them. OperatorError: they cannot be used."""
+        """Load the files. Raise OperatorError if they are unusable."""
         return read_pair(self.cert, self.key), read_bundle(self.ca)
 
 
 @dataclass(frozen=True, slots=True)
 class Contexts:
-    """What TLS is spoken with; `fingerprint` is of the certificate that `server` shows."""
+    """The TLS contexts, and the fingerprint of the certificate that `server` presents."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -66,9 +68,9 @@ class Contexts:
 @dataclass(slots=True)
 class Security:
     """
-    Made by `none`, `secret` or `tls`; `reload` and `adopt` change it for handshakes to come.
+    The credentials for peer connections, created by `none`, `secret` or `tls`.
 
-    Which of the three it is stays as it is: that needs a restart.
+    `reload` and `adopt` update them for future handshakes. Changing the mode requires a restart.
     """
 
     mode: Mode
@@ -79,28 +81,28 @@ class Security:
 
     @classmethod
     def none(cls) -> Security:
-        """Only this machine: neither end of a connection may be elsewhere."""
+        """Use no authentication, which restricts connections to loopback."""
         return cls(Mode.NONE, _drawn())
 
     @classmethod
     def secret(cls, secrets: tuple[bytes, ...]) -> Security:
-        """One secret that all members have; two while it changes. The first is the one sent."""
+        """Use a shared secret, or two during rotation. Outbound handshakes use the first."""
         _judge(secrets)
         return cls(Mode.SECRET, _drawn(), secrets)
 
     @classmethod
     def tls(cls, cert: str, key: str, ca: str) -> Security:
-        """Certificates of the group's own authority. OperatorError: they cannot be used."""
+        """Use mutual TLS with the cluster CA. Raise OperatorError if the files are unusable."""
         files = TlsFiles(cert, key, ca)
         read = files.read()
         return cls(Mode.CERTIFICATES, _vouched_for(*read), files=files, _read=read)
 
     def reload(self) -> bool:
         """
-        Read the files again and say whether they brought anything new.
+        Reload the certificate files and return whether they changed. Blocks, so use a thread.
 
-        OperatorError: they cannot be used, and what was read before stays in use. It reads from
-        the disk, so it belongs on a thread.
+        Raises:
+            OperatorError: The files are unusable. The previous certificates stay in use.
         """
         if self.files is None or (read := self.files.read()) == self._read:
             return False
@@ -108,7 +110,7 @@ class Security:
         return True
 
     def adopt(self, other: Security) -> None:
-        """Go on with another's secrets or files, which a new configuration named."""
+        """Switch to the credentials of a new config. Raise OperatorError if the mode differs."""
         if other.mode is not self.mode:
             raise OperatorError(
                 "changing the cluster's authentication method (secret, TLS, none) requires a "
@@ -120,12 +122,12 @@ class Security:
 
 
 def fingerprint_of(certificate: bytes) -> bytes:
-    """Return what a proof covers of a certificate, which is in DER."""
+    """Return the SHA-256 fingerprint of a DER-encoded certificate, for channel binding."""
     return sha256(certificate).digest()
 
 
 def names_of(certificate: dict[str, Any]) -> tuple[str, ...]:
-    """Return whom a verified certificate names: its subject's common name and its DNS names."""
+    """Return the common name and DNS subject alternative names of a verified certificate."""
     common = [
         value
         for part in certificate.get("subject", ())
@@ -150,9 +152,10 @@ def _judge(secrets: tuple[bytes, ...]) -> None:
 
 def _drawn() -> Contexts:
     """
-    Draw a certificate that nobody vouches for: what is proved by the secret covers it.
+    Create TLS contexts with an ephemeral self-signed certificate.
 
-    It is kept nowhere and says nothing, and nobody looks at its dates.
+    The handshake proof authenticates the certificate. It is never stored and identifies no member,
+    and its validity period is not checked.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     whose = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "accord member")])
@@ -173,11 +176,11 @@ def _drawn() -> Contexts:
 
 
 def _vouched_for(pair: Pair, authority: Bundle) -> Contexts:
-    """Show a certificate of the group's authority, and believe that authority alone."""
+    """Create mutual TLS contexts that present `pair` and trust only the cluster CA."""
     server, client = _context(ssl.PROTOCOL_TLS_SERVER), _context(ssl.PROTOCOL_TLS_CLIENT)
     try:
         for context in (server, client):
-            # A context of this kind knows none of the system's.
+            # These contexts do not load the system's CA certificates.
             context.load_verify_locations(cadata=authority.pem.decode())
             load_pair(context, pair.pem)
             context.verify_mode = ssl.CERT_REQUIRED
@@ -190,16 +193,16 @@ def _vouched_for(pair: Pair, authority: Bundle) -> Contexts:
 def _context(side: int) -> ssl.SSLContext:
     context = new_context(side)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # Names of members are no host names: see `names_of`.
+    context.check_hostname = False  # Member names are not host names: see `names_of`.
     context.verify_mode = ssl.CERT_NONE
     if side == ssl.PROTOCOL_TLS_SERVER:
-        context.num_tickets = 0  # Every connection shows its certificate.
+        context.num_tickets = 0  # Disable resumption, so that certificates are always presented.
         context.options |= ssl.OP_NO_TICKET
     return context
 
 
 def told_of_tls(error: OSError) -> str:
-    """Say why there is no TLS with somebody, in an operator's words where there are any."""
+    """Describe a connection or TLS error, in plain language for the known cases."""
     reason = getattr(error, "reason", None) or ""
     if getattr(error, "verify_code", 0) in _UNVOUCHED:
         reason = "UNVOUCHED"
@@ -208,7 +211,7 @@ def told_of_tls(error: OSError) -> str:
 
 
 def security_of(config: GroupConfig) -> Security:
-    """Return how members prove to each other who they are. OperatorError: it can't be used."""
+    """Return the credentials that `config` specifies. Raise OperatorError if they are unusable."""
     if config.tls is not None:
         return Security.tls(config.tls.cert, config.tls.key, config.tls.ca)
     if config.secret:

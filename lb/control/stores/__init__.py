@@ -1,1 +1,1 @@
-"""Existing stores that can keep a group's commands: one small engine for each."""
+"""Adapters for the external stores that can hold a cluster's log: etcd, Redis and ZooKeeper."""

@@ -1,9 +1,10 @@
-"""A journal in etcd, by the JSON gateway that each of its servers has.
+"""
+A `Journal` in etcd, accessed through the gRPC JSON gateway.
 
-An entry is a key that is put once; its place is the revision that etcd gives it, and `head` is
-put with each, to be asked for the newest. What is new comes by a watch. But a watch may fall
-silent, be cancelled, or wait for a revision of another history. So it is only ever gone on with
-by reading, and the reader asks for the newest beside it.
+Each entry is a key that is written once, and its position is its mod revision. The `head` key is
+written in the same transaction, so it gives the last position. New entries arrive through a watch.
+A watch can stall, be cancelled, or wait for a revision from a different history. It is therefore
+always restarted from a range read, and the reader also polls the last position.
 """
 
 from __future__ import annotations
@@ -32,20 +33,21 @@ from lb.control.stores.journal import (
     StoreFull,
 )
 
-ENTRY_BYTES_MAX: Final = 1_400_000  # A request may have 1.5 MiB.
-CHUNK_BYTES: Final = 512 << 10  # Of a snapshot, in one key.
-OPERATIONS_MAX: Final = 128  # In one transaction.
-ANSWER_BYTES_MAX: Final = 1 << 30  # A page of the largest entries, in base 64.
+ENTRY_BYTES_MAX: Final = 1_400_000  # etcd's default request limit is 1.5 MiB.
+CHUNK_BYTES: Final = 512 << 10  # Snapshot bytes per key.
+OPERATIONS_MAX: Final = 128  # Maximum operations per transaction.
+ANSWER_BYTES_MAX: Final = 1 << 30  # Fits a page of maximum-size entries in base64.
 
-UNKNOWN, DEADLINE, DENIED, EXHAUSTED, UNAUTHENTICATED = 2, 4, 7, 8, 16  # gRPC's status codes.
+UNKNOWN, DEADLINE, DENIED, EXHAUSTED, UNAUTHENTICATED = 2, 4, 7, 8, 16  # gRPC status codes.
 CANCELLED, INVALID, INTERNAL, UNAVAILABLE = 1, 3, 13, 14
-PASSING = (CANCELLED, UNKNOWN, DEADLINE, INTERNAL, UNAVAILABLE)  # The first from one that stops.
+# Transient errors. A server that is shutting down returns CANCELLED.
+PASSING = (CANCELLED, UNKNOWN, DEADLINE, INTERNAL, UNAVAILABLE)
 
 Plain = dict[str, Any]
 
 
 class EtcdJournal:
-    """One group's keys, below the place's path; `tls`: None for plain HTTP."""
+    """A cluster's keys under the store URL's path. If `tls` is None, plain HTTP is used."""
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
@@ -53,7 +55,7 @@ class EtcdJournal:
         self, place: StorePlace, password: str = "", tls: ssl.SSLContext | None = None
     ) -> None:
         self._servers = [f"http{'s' if tls else ''}://{server}" for server in place.servers]
-        self._at = secrets.randbelow(len(place.servers))  # Not all instances ask the same one.
+        self._at = secrets.randbelow(len(place.servers))  # Spread instances across the servers.
         self._prefix = f"{place.path}/"
         self._user = place.user
         self._password = password
@@ -64,7 +66,7 @@ class EtcdJournal:
     async def open(self) -> None:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=self._tls or True),
-            headers={"Grpc-Metadata-Hasleader": "true"},  # A server without one says so.
+            headers={"Grpc-Metadata-Hasleader": "true"},  # Fail if the server has no leader.
         )
         await self.newest()
 
@@ -81,7 +83,8 @@ class EtcdJournal:
             {"request_put": {"key": key, "value": _text(data)}},
             {"request_put": {"key": self._key("head")}},
         ]
-        await self._call("kv/txn", {"compare": [new], "success": puts})  # Or it is there already.
+        # A no-op if the key exists.
+        await self._call("kv/txn", {"compare": [new], "success": puts})
 
     async def newest(self) -> int:
         kvs = await self._range(key=self._key("head"))
@@ -95,14 +98,15 @@ class EtcdJournal:
                 start = page[-1].position
             if len(page) == PAGE_ENTRIES:
                 continue
-            # Not from our last entry on: others write too, and that may be compacted by now.
+            # Watch from the read's revision, not from the last entry: other etcd clients write too,
+            # so the entry's revision may have been compacted.
             async with aclosing(self._watch(revision + 1)) as pages:
                 async for page in pages:
                     yield page
                     start = page[-1].position
 
     async def _page(self, start: int) -> tuple[Sequence[JournalEntry], int]:
-        """Return the first entries from `start` on, and at which revision that was so."""
+        """Return a page of entries from position `start`, and the etcd revision of the read."""
         wanted = {
             **self._all_entries(),
             "min_mod_revision": str(start),
@@ -117,7 +121,7 @@ class EtcdJournal:
         return page, int(answer["header"]["revision"])
 
     async def _watch(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
-        """Yield entries as they come; end when it is time to read again."""
+        """Yield entries from revision `start` on. Return when a new range read is needed."""
         wanted = {**self._all_entries(), "start_revision": str(start), "filters": ["NODELETE"]}
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CALL_SECONDS_MAX)
         body = {"create_request": wanted}
@@ -167,7 +171,7 @@ class EtcdJournal:
                 parts += [b64decode(kv["value"]) for kv in chunk]
             if len(parts) == said["chunks"]:
                 return Saved(said["position"], b"".join(parts), int(kvs[0]["mod_revision"]))
-            if said["name"] == seen:  # Else it was replaced meanwhile.
+            if said["name"] == seen:  # A different name means that the snapshot was replaced.
                 raise StoreError(
                     "parts of the snapshot in etcd are missing", "restore etcd from a backup"
                 )
@@ -187,10 +191,12 @@ class EtcdJournal:
         look = {"request_range": {"key": key}}
         done = await self._call("kv/txn", {"compare": [same], "success": [put], "failure": [look]})
         is_ours = bool(done.get("succeeded"))
-        if not is_ours:  # Unless a server that did not answer has done it.
+        if not is_ours:  # An earlier attempt may have succeeded without a response.
             there = done["responses"][0]["response_range"].get("kvs", ())
             is_ours = any(each["value"] == _text(said) for each in there)
-        first = "" if is_ours else name  # All that are older, or our own.
+        first = (
+            "" if is_ours else name
+        )  # Delete older chunks on success, or the new ones on failure.
         await self._call(
             "kv/deleterange",
             {
@@ -206,7 +212,7 @@ class EtcdJournal:
         return _text(f"{self._prefix}{name}".encode())
 
     def _all_entries(self) -> Plain:
-        """Return what asks for all keys below `log/`: "0" is what follows a slash."""
+        """Return the key range of everything under `log/`. "0" follows "/" in ASCII."""
         return {"key": self._key("log/"), "range_end": self._key("log0")}
 
     def _chunk(self, name: str, number: int) -> str:
@@ -216,7 +222,7 @@ class EtcdJournal:
         return list((await self._call("kv/range", wanted)).get("kvs", ()))
 
     async def _call(self, path: str, body: Plain) -> Plain:
-        """Ask one server after the other. StoreAway: none has answered."""
+        """Send a request, failing over between servers. Raise StoreAway if all are unavailable."""
         perhaps, why = False, ""
         for _ in self._servers:
             try:
@@ -225,7 +231,7 @@ class EtcdJournal:
                 perhaps, why = perhaps or error.perhaps, error.message
                 self._go_on()
             except StoreError as error:
-                if perhaps:  # This one has not done it, and the one before may have.
+                if perhaps:  # This server rejected it, but an earlier one may have applied it.
                     raise StoreAway(error.message, error.hint) from None
                 raise
         raise StoreAway(
@@ -256,7 +262,7 @@ class EtcdJournal:
         self._token = answer["token"]
 
     def _error(self, code: int, said: str) -> StoreError:
-        """Return what an answer of etcd's means to us."""
+        """Convert a gRPC status code and message to a StoreError."""
         at = self._servers[self._at]
         if code == EXHAUSTED and "space" in said:
             return StoreFull(
@@ -294,11 +300,11 @@ class EtcdJournal:
         assert self._session is not None, "`open` comes first"
         headers = {"Authorization": self._token} if self._token else {}
         url = f"{self._servers[self._at]}/v3/{path}"
-        data = BytesIO(orjson.dumps(body))  # As bytes, aiohttp warns of large ones.
+        data = BytesIO(orjson.dumps(body))  # aiohttp warns about large bodies passed as bytes.
         return self._session.post(url, data=data, timeout=timeout, headers=headers)
 
     def _go_on(self) -> None:
-        """Ask the next server from now on."""
+        """Switch to the next server."""
         self._at = (self._at + 1) % len(self._servers)
 
 

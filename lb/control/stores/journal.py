@@ -1,8 +1,8 @@
-"""What a store is to us: it keeps entries in one order, and now and then a snapshot of their sum.
+"""
+The interface to an external store: a totally ordered log of entries, plus a snapshot.
 
-Whoever reads the entries from the same snapshot on comes to the same registry; a store decides
-nothing, and knows nothing of what is in them. Positions are the store's own numbers: they only
-grow, and not by one.
+Every member that replays the entries from a snapshot reaches the same registry. The store treats
+entries as opaque bytes. It assigns their positions, which increase but need not be consecutive.
 """
 
 from __future__ import annotations
@@ -13,36 +13,36 @@ from typing import Protocol
 
 from lb.errors import ExitCode, OperatorError
 
-CALL_SECONDS_MAX = 2.0  # For one answer of a store; another of its servers is asked then.
-PAGE_ENTRIES = 500  # Read, and applied, at once.
+CALL_SECONDS_MAX = 2.0  # Timeout of one request, before another server is tried.
+PAGE_ENTRIES = 500  # Maximum entries read and applied in one page.
 SNAPSHOT_BYTES_MAX = 256 << 20
 
 
 class StoreError(OperatorError):
-    """A store can't be used as it is: somebody has to see to it."""
+    """The store cannot be used, and may need an operator's attention."""
 
     exit_status = ExitCode.REFUSED
 
 
-class StoreAway(StoreError):  # noqa: N818  # As `NoQuorum`.
-    """No answer, or none that says what was done; `perhaps`: a write may have happened."""
+class StoreAway(StoreError):  # noqa: N818  # Named like `NoQuorum`.
+    """The store gave no conclusive response. If `perhaps` is set, a write may have succeeded."""
 
     def __init__(self, message: str, hint: str = "", *, perhaps: bool = True) -> None:
         super().__init__(message, hint)
         self.perhaps = perhaps
 
 
-class StoreFull(StoreError):  # noqa: N818  # As above.
-    """The store takes no more. Nothing was written."""
+class StoreFull(StoreError):  # noqa: N818
+    """The store is out of space. Nothing was written."""
 
 
-class EntriesGone(Exception):  # noqa: N818  # It says where to go on, more than what went wrong.
-    """What was asked for has been trimmed, or was never there: see the snapshot."""
+class EntriesGone(Exception):  # noqa: N818  # Control flow rather than an error.
+    """The requested entries were compacted or never existed. Continue from the snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalEntry:
-    """What was appended, and where it is."""
+    """An entry's data and its position in the store."""
 
     position: int
     data: bytes
@@ -50,7 +50,7 @@ class JournalEntry:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A snapshot of what the entries up to `position` come to; `version` is for who replaces it."""
+    """A stored snapshot of the entries up to `position`. Pass `version` to `Journal.save`."""
 
     position: int
     data: bytes
@@ -58,44 +58,49 @@ class Saved:
 
 
 class Journal(Protocol):
-    """One group's entries in a store. Whatever fails raises a StoreError, within seconds."""
+    """One cluster's log in an external store. Any failure raises StoreError within seconds."""
 
     entry_bytes_max: int
 
     async def open(self) -> None:
-        """Find the store, and see that it keeps what it promises."""
+        """Connect to the store and check that it offers the required guarantees."""
         ...
 
     async def close(self) -> None: ...
 
     async def append(self, name: str, data: bytes) -> None:
         """
-        Return once this is durable and has its place.
+        Append an entry, and return once it is durable and has a position.
 
-        No two appends share a `name` but a repeated one, which may have two places then.
+        `name` is unique except on a retry, which may store the entry at two positions.
         """
         ...
 
     def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
         """
-        Yield the entry at `start`, then all after it, for ever; from 0 on, all there are.
+        Yield pages of entries indefinitely, beginning with the one at `start` (0 for all).
 
-        EntriesGone: there is none at `start`, or not all after it.
+        Raises:
+            EntriesGone: The entry at `start`, or a later one, is missing.
         """
         ...
 
     async def newest(self) -> int:
-        """Return the position of the last entry at the time of the call, or after; 0: none."""
+        """Return the last position as of this call or later, or 0 if there are no entries."""
         ...
 
     async def snapshot(self) -> Saved | None:
-        """Return the newest; None if there has never been one."""
+        """Return the latest snapshot, or None if none was ever saved."""
         ...
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
-        """Replace the snapshot of this `version` (0: there is none); False if it is another."""
+        """
+        Save a snapshot if the stored one's version is `replaces` (compare-and-swap).
+
+        A `replaces` of 0 expects no snapshot. Returns False if the version differs.
+        """
         ...
 
     async def trim(self, position: int) -> None:
-        """Forget all entries before this one, the oldest first."""
+        """Delete all entries before `position`, oldest first."""
         ...

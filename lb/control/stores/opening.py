@@ -1,4 +1,4 @@
-"""The engine that a config names."""
+"""Create the store adapter that the config selects."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from lb.pem import client_context
 
 
 def journal_of(config: Group) -> Journal:
-    """Return the journal that `cluster.store` names, not yet open. Blocks. StoreError."""
+    """Return an unopened journal for `cluster.store`, or raise StoreError. This call blocks."""
     assert config.store is not None, "there is a store"
     place = store_place(config.store)
     password, tls = revealed(config.store_password), config.store_tls
     context = None if tls is None else _context(tls)
     if place.kind == "etcd":
         return EtcdJournal(place, password, context)
-    # Each needs a library that is installed only where it is used.
+    # The other adapters need optional client libraries, so they are imported only when used.
     try:
         if place.kind == "redis":
             from lb.control.stores.redis import RedisJournal  # noqa: PLC0415
@@ -39,7 +39,11 @@ def journal_of(config: Group) -> Journal:
 
 
 def _context(tls: StoreTls) -> ssl.SSLContext:
-    """Judge the files, which other libraries read by themselves, and might wait for."""
+    """
+    Validate the TLS files and build a context.
+
+    The Redis and ZooKeeper clients load the files themselves, and could block on invalid ones.
+    """
     try:
         authorities = read_bundle(tls.ca).pem if tls.ca else None
         pair = read_pair(tls.cert, tls.key).pem if tls.cert else b""

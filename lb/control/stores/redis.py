@@ -1,8 +1,9 @@
-"""A journal in Redis: a stream, on one server that keeps what it has answered.
+"""
+A `Journal` in a Redis stream, on a single server with durable writes.
 
-With replicas that may take over, or a disk that is written to now and then, Redis loses answered
-writes, and with them fencing tokens would be given twice. So its settings are asked for at each
-new connection, and anything else is refused, with the reason.
+Redis can lose acknowledged writes if a replica takes over or if it syncs to disk only periodically.
+Fencing tokens could then be issued twice. The server's settings are therefore checked on connecting
+and reconnecting, and an unsafe server is rejected with an explanation.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from redis.backoff import NoBackoff
 from redis.exceptions import (
     AuthenticationError,
     BusyLoadingError,
-    ConnectionError,  # noqa: A004  # Redis's own.
+    ConnectionError,  # noqa: A004  # The redis-py exception.
     NoPermissionError,
     OutOfMemoryError,
     RedisError,
     ResponseError,
-    TimeoutError,  # noqa: A004  # As above.
+    TimeoutError,  # noqa: A004  # The redis-py exception.
 )
 
 from lb.config.store import StorePlace, StoreTls
@@ -38,8 +39,8 @@ from lb.control.stores.journal import (
 )
 
 ENTRY_BYTES_MAX: Final = 4 << 20
-WAIT_MS: Final = 1_000  # For the next entry; then it is asked for again.
-VERSION_LEAST: Final = 7  # The first whose entries can be numbered without its clock.
+WAIT_MS: Final = 1_000  # How long one XREAD blocks for the next entry.
+VERSION_LEAST: Final = 7  # The first version that can number stream entries without its clock.
 
 SAVE: Final = """
 if (redis.call('HGET', KEYS[1], 'version') or '0') ~= ARGV[1] then return 0 end
@@ -49,7 +50,7 @@ return 1
 
 
 class RedisJournal:
-    """One group's stream and snapshot, whose names begin with the place's path."""
+    """A cluster's stream and snapshot, in keys prefixed with the store URL's path."""
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
@@ -60,7 +61,7 @@ class RedisJournal:
         if tls is not None:
             files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
             secure = {"ssl": True, **{key: name or None for key, name in files.items()}}
-        # redis-py's types are those of all its clients at once.
+        # Typed as Any because redis-py's annotations cover all of its client types together.
         self._redis: Any = Redis(
             host=host.strip("[]"),
             port=int(port),
@@ -68,13 +69,13 @@ class RedisJournal:
             password=password or None,
             socket_connect_timeout=CALL_SECONDS_MAX,
             protocol=2,
-            # By default a write that was not answered is sent again, up to ten times.
+            # By default, redis-py resends an unacknowledged write up to ten times.
             retry=Retry(NoBackoff(), 0),
             **secure,
         )
         self._log = f"{place.path}/log"
         self._snapshot = f"{place.path}/snapshot"
-        self._is_sound = False  # Its settings were seen since the connection was last lost.
+        self._is_sound = False  # The settings were checked since the last connection failure.
 
     async def open(self) -> None:
         await self.newest()
@@ -108,7 +109,7 @@ class RedisJournal:
         return [JournalEntry(_number(id_), fields[b"d"]) for id_, fields in found]
 
     async def _wait(self, after: int) -> list[JournalEntry]:
-        """Return what comes within a while."""
+        """Return the entries after position `after`, waiting up to `WAIT_MS` for one."""
         wanted = self._redis.xread({self._log: f"0-{after}"}, PAGE_ENTRIES, WAIT_MS)
         found = await self._call(wanted, WAIT_MS / 1000)
         return [
@@ -141,7 +142,7 @@ class RedisJournal:
             raise self._error(error) from None
         finally:
             if asyncio.iscoroutine(asked):
-                asked.close()  # If it was never begun.
+                asked.close()  # Avoids a warning if it was never awaited.
 
     def _error(self, error: Exception) -> StoreError:
         said = f"{self._server}: {str(error) or type(error).__name__}"
@@ -153,7 +154,7 @@ class RedisJournal:
             case BusyLoadingError():
                 return StoreAway(said, perhaps=False)
             case ConnectionError() | TimeoutError() | OSError():
-                self._is_sound = False  # It may come back as another.
+                self._is_sound = False  # The server may return with different settings.
                 return StoreAway(said, "check that Redis is running and reachable")
             case ResponseError() if "MISCONF" in str(error):
                 return StoreFull(
@@ -163,7 +164,7 @@ class RedisJournal:
                 return StoreError(said, "see docs/how-to/external-stores.md")
 
     async def _require_sound(self) -> None:
-        """Refuse a server that may lose what it has answered."""
+        """Raise StoreError if the server could lose acknowledged writes."""
         info = await self._redis.info()
         always = await self._redis.config_get("appendfsync")
         wrong = [

@@ -1,11 +1,13 @@
-"""A journal in ZooKeeper: an entry is a sequential node, whose number is its place.
+"""
+A `Journal` in ZooKeeper: each entry is a sequential znode whose number gives its position.
 
-Numbers have 32 bits there, so entries go on under another parent now and then; `epoch` says which,
-and is compared in each append. The numbers of one parent have no gaps, and ZooKeeper counts what
-was ever made under it. So what is next, and what is newest, is known without a list.
+Sequence numbers have 32 bits, so entries occasionally continue under a new parent znode. The
+version of the `epoch` znode selects the parent, and every append checks it. Numbers under one
+parent have no gaps, and ZooKeeper counts all children ever created, so the next and last entries
+are known without listing them.
 
-kazoo works in threads of its own; none of them is ever waited for in the loop. Nor is it asked
-for anything while it has no connection: it would keep each request, and block at the 279th.
+kazoo runs its own threads, and the event loop never blocks on them. No request is submitted while
+kazoo is disconnected, because it would queue each one and block at the 279th.
 """
 
 from __future__ import annotations
@@ -36,15 +38,15 @@ from lb.control.stores.journal import (
     StoreError,
 )
 
-ENTRY_BYTES_MAX: Final = 1_000_000  # More than 1 MiB in a request ends the connection.
+ENTRY_BYTES_MAX: Final = 1_000_000  # ZooKeeper closes the connection on requests over 1 MiB.
 CHUNK_BYTES: Final = 512 << 10
 SESSION_SECONDS: Final = 10.0
 READ_AT_ONCE: Final = 64
 TRIMMED_AT_ONCE: Final = 500
-WAIT_SECONDS: Final = 1.0  # For word of the next entry; then it is looked for again.
-LOOK_SECONDS: Final = 0.05  # Between two looks at whether there is a connection again.
+WAIT_SECONDS: Final = 1.0  # How long to wait for a watch event before checking again.
+LOOK_SECONDS: Final = 0.05  # Polling interval while waiting for a reconnect.
 NUMBERS: Final = 1 << 32
-EPOCH_ENTRIES: Final = 1 << 30  # Then a snapshot begins another.
+EPOCH_ENTRIES: Final = 1 << 30  # A snapshot beyond this many entries starts a new epoch.
 
 AWAY = (
     zk.ConnectionClosedError,
@@ -57,7 +59,7 @@ AWAY = (
 
 
 class ZooKeeperJournal:
-    """One group's nodes, below the place's path."""
+    """A cluster's znodes under the store URL's path."""
 
     entry_bytes_max = ENTRY_BYTES_MAX
 
@@ -76,7 +78,7 @@ class ZooKeeperJournal:
         self._servers = ", ".join(place.servers)
         self._root = f"/{place.path}"
         self._epoch = 0
-        self._there = asyncio.Event()  # What `_wait_for` waits for may be.
+        self._there = asyncio.Event()  # Set when the watch from `_wait_for` fires.
 
     async def open(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -91,14 +93,14 @@ class ZooKeeperJournal:
         self._epoch = await self._newest_epoch()
 
     async def close(self) -> None:
-        """Say goodbye; who does not answer is left to a thread that keeps nobody from ending."""
+        """Close the session in a daemon thread, so an unresponsive server cannot block exit."""
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
         def end() -> None:
-            with suppress(zk.WriterNotClosedException):  # It still looks for a server.
+            with suppress(zk.WriterNotClosedException):  # kazoo is still trying to connect.
                 self._client.stop()
                 self._client.close()
-            with suppress(RuntimeError):  # We have ended meanwhile.
+            with suppress(RuntimeError):  # The event loop has closed.
                 loop.call_soon_threadsafe(ended.set)
 
         threading.Thread(target=end, name="zookeeper-goodbye", daemon=True).start()
@@ -131,7 +133,8 @@ class ZooKeeperJournal:
         return epoch * NUMBERS + count if count else 0
 
     async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
-        epoch, number = divmod(start, NUMBERS)  # The next one's: the first is at place 1.
+        # Positions start at 1, so `number` is the next entry's.
+        epoch, number = divmod(start, NUMBERS)
         if start:
             yield await self._read(epoch, number - 1, 1)
         while True:
@@ -158,16 +161,16 @@ class ZooKeeperJournal:
         return [JournalEntry(place, data) for place, (data, _) in zip(places, found, strict=True)]
 
     async def _wait_for(self, node: str) -> None:
-        """Return when a node is there, or after a while."""
+        """Wait until the znode exists, for at most `WAIT_SECONDS`."""
         self._there.clear()
-        # Always the same function: kazoo would keep another for each time that we ask.
+        # Always pass the same callback, or kazoo would accumulate one per call.
         if await self._call("exists", node, self._tell) is None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_SECONDS):
                     await self._there.wait()
 
     def _tell(self, _: object) -> None:
-        with suppress(RuntimeError):  # We have ended meanwhile.
+        with suppress(RuntimeError):  # The event loop has closed.
             self._loop.call_soon_threadsafe(self._there.set)
 
     async def trim(self, position: int) -> None:
@@ -192,7 +195,7 @@ class ZooKeeperJournal:
         return int(stat.version) if stat else 0
 
     async def _count(self, epoch: int) -> int:
-        """Return how many entries were ever made in an epoch."""
+        """Return the number of entries ever created in an epoch, including deleted ones."""
         stat = await self._call("exists", self._log(epoch))
         return (stat.cversion + stat.numChildren) // 2 if stat else 0
 
@@ -209,7 +212,7 @@ class ZooKeeperJournal:
             except zk.NoNodeError:
                 if await self._call("exists", f"{self._root}/snapshot") is None:
                     return None
-                continue  # It was replaced meanwhile.
+                continue  # The snapshot was replaced during the read.
             return Saved(said["position"], b"".join(chunks), stat.version + 1)
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
@@ -253,7 +256,7 @@ class ZooKeeperJournal:
         return await self._wait(getattr(client, f"{what}_async")(*words, **more))
 
     async def _connected(self) -> KazooClient:
-        """Return the client once it may be asked. StoreAway: it has not found a server in time."""
+        """Return the client once it is connected. Raise StoreAway after `CALL_SECONDS_MAX`."""
         until = self._loop.time() + CALL_SECONDS_MAX
         while not self._client.connected:
             if self._loop.time() > until:
@@ -262,7 +265,7 @@ class ZooKeeperJournal:
         return self._client
 
     async def _wait(self, result: IAsyncResult) -> Any:
-        """Wait for kazoo in the loop. What is said of a node is raised as it is."""
+        """Await a kazoo result. Errors about a znode pass through; others become StoreError."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
 
@@ -271,7 +274,7 @@ class ZooKeeperJournal:
                 done.set_result(None)
 
         def tell(_: object) -> None:
-            with suppress(RuntimeError):  # We have ended meanwhile.
+            with suppress(RuntimeError):  # The event loop has closed.
                 loop.call_soon_threadsafe(finish)
 
         result.rawlink(tell)
@@ -305,7 +308,7 @@ class ZooKeeperJournal:
 
 
 def _cause(results: Sequence[Any]) -> Exception:
-    """Return why a transaction came to nothing; of all its other parts that says only that."""
+    """Return the error that aborted a transaction, ignoring the resulting rollback errors."""
     failures = [each for each in results if isinstance(each, Exception)]
     followed = (zk.RolledBackError, zk.RuntimeInconsistency)
     return next((each for each in failures if not isinstance(each, followed)), failures[0])
@@ -313,9 +316,10 @@ def _cause(results: Sequence[Any]) -> Exception:
 
 def _patience() -> KazooRetry:
     """
-    Return what has kazoo look for a server for as long as it takes, whatever goes wrong.
+    Return a retry policy that makes kazoo reconnect indefinitely after any exception.
 
-    By itself its thread ends for good where, say, no descriptor is left to look a name up with.
+    By default, kazoo's connection thread exits permanently on some errors, such as running out of
+    file descriptors during a DNS lookup.
     """
     retry = KazooRetry(max_tries=-1, max_delay=1)
     retry.retry_exceptions = (Exception,)
@@ -323,7 +327,7 @@ def _patience() -> KazooRetry:
 
 
 def _quiet() -> logging.Logger:
-    """Return a logger that keeps kazoo's many words to itself: we say what matters."""
+    """Return a logger that silences kazoo. Accord logs the relevant errors itself."""
     quiet = logging.getLogger("kazoo.quiet")
     quiet.setLevel(logging.CRITICAL)
     return quiet
