@@ -1,1 +1,1 @@
-"""The control plane: what the controller does."""
+"""The control plane: the code that runs in the controller process."""

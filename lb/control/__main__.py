@@ -1,8 +1,8 @@
 """
-The controller's process from its first line: `python -m lb.control`.
+Entry point of the controller process: `python -m lb.control`.
 
-It begins as what reads configurations, forks its parser off, and has it read the file while it
-imports all that a controller is.
+The process first imports only the config parsing code and forks the parser process. The parser then
+reads the config file while this process imports the rest of the controller.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from lb.control import parser_process
 from lb.ipc import child
 from lb.telemetry import daemon_log
 
-SWITCH_SECONDS = 0.0005  # 0.005 is Python's own.
+SWITCH_SECONDS = 0.0005  # Python's default is 0.005.
 
 
 def main() -> int:
@@ -22,13 +22,13 @@ def main() -> int:
     words = child.parse_words(fd=int, config=str)
     parser = parser_process.forked()
     parser_process.ask(parser.stdin, words.config, at_start=True)
-    gc.disable()  # Imports leave no garbage; looking for it would take a sixth of the time.
+    gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.
     # Imported after the fork, so that the parser starts sooner and stays small.
     from lb.control.lives import work  # noqa: PLC0415
 
-    # The loop waits so long for a thread that works, at each of its turns.
+    # While another thread holds the GIL, each event loop iteration waits this long for it.
     sys.setswitchinterval(SWITCH_SECONDS)
-    gc.freeze()  # A collection would write to what the parser shares.
+    gc.freeze()  # A collection would write to memory pages shared with the forked parser.
     gc.enable()
     daemon_log.start("controller")
     return child.main(lambda: work(words.config, words.fd, parser))

@@ -1,11 +1,13 @@
 """
-Sees to the certificates that a config has ordered by ACME: when, and by whom of a group.
+Schedules ACME certificate orders and renewals, and coordinates them across the cluster.
 
-Whoever lacks one, or has little of its life left, asks the others first, as one order is enough
-for all. If none has a newer one it takes the group's lock for that name, asks once more, and
-orders. What an authority refuses is the whole group's too: it counts that, and stops listening.
+One order serves all members, so an instance whose certificate is missing or due for renewal first
+queries the other members. If none has a newer certificate, the instance takes the cluster lock for
+that hostname, queries them again, and places the order. Members also share the CA's refusals,
+because the CA counts failures towards its rate limits.
 
-`acme_order` speaks to the authority, workers answer it, `certificates` takes up what is written.
+`acme_order` talks to the CA, the workers serve the challenges, and `certificates` loads the files
+that this module writes.
 """
 
 from __future__ import annotations
@@ -40,28 +42,30 @@ from lb.registry.locks import lock_of_order
 log = logging.getLogger(__name__)
 
 PART: Final = "control/acme"
-SOURCE: Final = "acme"  # Of what is written to the registry from here.
+SOURCE: Final = "acme"  # The `source` of registry writes made by this module.
 LOOK_S: Final = 1.0
-AGAIN_S: Final = 5.0  # From one try to the next, of what costs nobody but us.
-PAUSED_S: Final = 20.0  # The same while the authority is left alone: others may have it meanwhile.
+AGAIN_S: Final = 5.0  # Interval between attempts that do not involve the CA.
+PAUSED_S: Final = 20.0  # The same during a backoff, when another member may obtain the certificate.
 ASK_S_MAX: Final = 3.0
 ORDER_S_MAX: Final = 180.0
-LOCK_S: Final = ORDER_S_MAX + 30  # Then somebody else may try.
-LEFT_SHARE: Final = 1 / 3  # Of its life: so much is left when a certificate is renewed.
-ALONE_SHARE: Final = 1 / 6  # Without a quorum it is not hurried before that,
-ALONE_S: Final = 300.0  # or, where there is no certificate at all, before so long. It is also
-# how long a name waits for members whose config does not have it yet: they may be asked for it.
-# After failures in a row. Let's Encrypt takes five an hour for a name, and 300 orders within
-# three hours for all: where hundreds lead elsewhere for good, they must leave room for the others.
+LOCK_S: Final = ORDER_S_MAX + 30  # TTL of the lock. After it, another member may try.
+LEFT_SHARE: Final = 1 / 3  # Renew when this fraction of the lifetime remains.
+ALONE_SHARE: Final = 1 / 6  # Without the cluster lock, renew only when this fraction remains.
+# How long to wait for the cluster lock if there is no certificate at all. Also how long to wait for
+# members whose config lacks the hostname, since the CA may send them the challenge.
+ALONE_S: Final = 300.0
+# Backoff after consecutive failures. Let's Encrypt allows five failures an hour per hostname, and
+# 300 orders in three hours in total. Hundreds of hostnames that permanently point elsewhere must
+# not use up the quota of the others.
 PAUSES_S: Final = (60.0, 300.0, 1200.0, 3600.0, 3 * 3600.0, 9 * 3600.0, 86_400.0)
 TRANSIENT_PAUSES_S: Final = (5.0, 15.0, 30.0, 60.0)  # CAs do not count their own outages.
 EXPIRING_PAUSE_S_MIN: Final = 60.0  # Before an expiry, a pause is at most half of the time left.
 # After an expiry, a pause is at most a quarter of the time since then. Names that have moved
 # elsewhere expire too, so it has to grow again and stay within five failures an hour.
 EXPIRED_PAUSE_S_MIN: Final = 900.0
-HURRIED_TIMES: Final = 4  # After a reload no more failures count: an hour's pause.
+HURRIED_TIMES: Final = 4  # A reload caps the failure count at this value: a backoff of one hour.
 
-ROOM_BYTES: Final = 16_384  # A chain has a third of it.
+ROOM_BYTES: Final = 16_384  # Disk space reserved per file. A chain needs about a third of it.
 NOT_KEPT: Final = (OSError, UnsettledError)
 
 Plain = dict[str, Any]
@@ -69,13 +73,15 @@ Plain = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """How often a name was not to be had in a row, from which authority, when last, and why."""
+    """
+    Consecutive failures to obtain one certificate from one CA. `at` is the last, in Unix time.
+    """
 
     authority: str
     times: int
     at: float
     why: str
-    refused: bool  # By the authority, and not for want of a disk or a way to it, which is ours.
+    refused: bool  # True if the CA refused the order; False for a local disk or network error.
     transient: int = 0  # Transient errors in a row since then. `times` does not count them.
 
     def pause(self, pair: Pair | None = None) -> float:
@@ -91,16 +97,16 @@ class Failure:
         return min(pause, max(-left / 4, EXPIRED_PAUSE_S_MIN))
 
     def holds(self, now: float, pair: Pair | None) -> bool:
-        """Whether it is too early to try again; clocks may have been set, or differ."""
+        """Return whether the backoff still applies, allowing for clock steps and skew."""
         return abs(now - self.at) < self.pause(pair)
 
     def to_plain(self) -> tuple[str, int, float, str, bool]:
-        """Return one that is not transient in the form that older versions read too."""
+        """Serialise a non-transient failure in the format that older versions can also read."""
         return self.authority, self.times, self.at, self.why, self.refused
 
 
 def is_due(pair: Pair | None, now: float, share: float = LEFT_SHARE) -> bool:
-    """Whether a certificate is to be had, or has no more than a share of its life left."""
+    """Return whether the certificate is missing or has less than `share` of its lifetime left."""
     return pair is None or pair.ends - now < (pair.ends - pair.starts) * share
 
 
@@ -108,10 +114,11 @@ def most_urgent(
     pairs: Mapping[str, Pair | None], failures: Mapping[str, Failure], now: float
 ) -> str | None:
     """
-    Name the certificate to see to now: one that is missing, or ends first; None: none is due.
+    Return the hostname whose certificate to obtain next, or None if none is due.
 
-    Who has failed comes after all who have not, and the later the more often: an order may take
-    minutes, and there may be hundreds of names that lead elsewhere by now.
+    Missing certificates come first, then those that expire soonest. Hostnames that have failed come
+    after all others, in order of failure count: an order can take minutes, and hundreds of
+    hostnames may point elsewhere by now. `now` is Unix time.
     """
 
     def turn(name: str) -> tuple[bool, int, float]:
@@ -125,20 +132,24 @@ def most_urgent(
 
 
 def is_ordering(lock: Lock | None, now: float) -> bool:
-    """Whether a lock's holder is a member that orders, and not somebody whom one before let in."""
+    """Return whether a member holds the lock for a current order, rather than an API client."""
     return lock is not None and lock.holder.by.source == SOURCE and abs(now - lock.at) < LOCK_S
 
 
 class RefusedByAuthorityError(OperatorError):
-    """What the authority itself has against an order."""
+    """The CA itself rejected the order."""
 
 
 class TransientError(OperatorError):
-    """The CA was unreachable or failed by itself, so the same order may soon succeed."""
+    """The CA was unreachable or had an internal error, so the same order may soon succeed."""
 
 
 class Acme:
-    """Of one instance. `ready` says whether its workers answer an authority that asks."""
+    """
+    Obtains and renews the ACME certificates of one instance.
+
+    `ready` returns whether the workers can serve the CA's challenges. `wall` returns Unix time.
+    """
 
     def __init__(
         self,
@@ -157,26 +168,28 @@ class Acme:
         self._named_by: Config | None = None
         self._named: dict[str, tuple[str, str]] = {}
         self._failures: dict[str, Failure] = {}
-        self._rests: dict[str, float] = {}  # Until when, by our clock.
-        self._waits: dict[str, float] = {}  # Since when a name waits for others to take part.
+        self._rests: dict[str, float] = {}  # When to check each hostname again (loop clock).
+        self._waits: dict[str, float] = {}  # When each hostname began to wait for other members.
 
     def to_part(self) -> bytes:
-        """What the next controller should know, or it would try at once what has just failed."""
+        """Serialise the failures, so that a restarted controller continues the backoff."""
         failures = self._failures.items()
         return orjson.dumps({name: one.to_plain() for name, one in failures if not one.transient})
 
     def restore(self, part: bytes) -> None:
-        """Undo `to_part`."""
+        """Restore the failures saved by `to_part`."""
         for name, each in orjson.loads(part).items():
             self._note(name, Failure(*each))
 
     def hurry(self) -> None:
-        """Ask sooner for what has failed often: a reload may have mended it."""
+        """Shorten long backoffs, because a reload may have fixed the cause."""
         for name, each in self._failures.items():
             self._failures[name] = replace(each, times=min(each.times, HURRIED_TIMES))
 
     async def told(self, _: object, params: Plain) -> Plain:
-        """Tell another member what we have of a name: only members can read its key."""
+        """
+        Handle a peer's query: return a hostname's certificate and key (encrypted) and refusal.
+        """
         name, account = params.get("name"), self._certificates.account
         if not isinstance(name, str) or account is None or name not in self._files():
             return {}
@@ -188,7 +201,7 @@ class Acme:
         }
 
     async def run(self) -> None:
-        """See to one certificate after the other, until cancelled."""
+        """Process due certificates one at a time, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             now = self._clock()
@@ -205,7 +218,7 @@ class Acme:
                     self._fail(name, authority, error)
 
     async def _see_to(self, name: str, account: Account) -> None:
-        """Have a certificate from the others, or from the authority if it is our turn to ask."""
+        """Copy the certificate from another member, or order it while holding the cluster lock."""
         if await self._others_settle(name, account) or not self._ready():
             return
         if self._config().cluster is None:
@@ -228,7 +241,7 @@ class Acme:
             return
         held = reply.locks.get(lock)
         if reply.refusal is not None or held is None:
-            if not is_ordering(held, self._wall()):  # Else it has it when we ask again.
+            if not is_ordering(held, self._wall()):  # If it is, copy its result next time.
                 why = reply.refusal.detail if reply.refusal else "the lock could not be acquired"
                 await self._order_alone(name, account, why)
             return
@@ -237,32 +250,32 @@ class Acme:
                 await self._order(name, account)
         finally:
             release = ReleaseLock(lock=lock, token=held.token, by=by, at=self._wall())
-            with suppress(*PROPOSAL_ERRORS):  # It ends by itself.
+            with suppress(*PROPOSAL_ERRORS):  # The lock expires anyway.
                 await asyncio.shield(self._group.propose(release))
 
     async def _order_alone(self, name: str, account: Account, why: str) -> None:
-        """Order though the group does not say that it is our turn, where time is running out."""
+        """Order without the cluster lock if there is no time left to wait for it."""
         if self._may_go_alone(name):
             log.warning("%s: requesting the certificate without the cluster lock: %s", name, why)
             await self._order(name, account)
 
     def _may_go_alone(self, name: str) -> bool:
-        """Whether there is no time to wait until the group can say who orders."""
+        """Return whether the order is too urgent to wait for the cluster lock."""
         if (pair := self._pair(name)) is None:
             return self._has_waited(name)
         return is_due(pair, self._wall(), ALONE_SHARE)
 
     def _has_waited(self, name: str) -> bool:
-        """Whether the others have had their time to take part."""
+        """Return whether `ALONE_S` has passed since the first call for this hostname."""
         return self._clock() - self._waits.setdefault(name, self._clock()) > ALONE_S
 
     def _is_paused(self, name: str) -> bool:
-        """Whether an order has just failed, so that the authority is left alone."""
+        """Return whether the hostname is in backoff after a failed order."""
         failure = self._failure(name)
         return failure is not None and failure.holds(self._wall(), self._pair(name))
 
     def _rest(self, name: str) -> float:
-        """Return the seconds until a name is looked at again: not later than its pause ends."""
+        """Return the seconds until the next check of a hostname, at most the remaining backoff."""
         failure = self._failure(name)
         if failure is None or not self._is_paused(name):
             return AGAIN_S
@@ -270,7 +283,12 @@ class Acme:
         return min(left, AGAIN_S if failure.transient else PAUSED_S)
 
     async def _others_settle(self, name: str, account: Account) -> bool:
-        """Take another member's newer certificate, or see why none is to be ordered now."""
+        """
+        Query the other members, and return True if no order should be placed now.
+
+        That is the case if a newer certificate was copied from a member, if a backoff applies, or
+        if a member cannot serve the challenge yet.
+        """
         ours = self._shown(name)
         said = await self._group.ask_all("certificate", {"name": name}, ASK_S_MAX)
         for member, answer in said.items():
@@ -291,7 +309,7 @@ class Acme:
                     self._note(name, failure)
         if self._is_paused(name):
             return True
-        # The authority may ask any of them, and some are still to be reloaded.
+        # The CA may send the challenge to any member, and some have not been reloaded yet.
         unable = sorted(member for member, answer in said.items() if not answer)
         if unable and name not in self._waits:
             log.info(
@@ -304,7 +322,7 @@ class Acme:
     async def _order(self, name: str, account: Account) -> None:
         acme, files = self._config().acme, self._files().get(name)
         if files is None:
-            return  # A reload came in between: nobody wants it any more.
+            return  # A reload has removed the hostname in the meantime.
         log.info("%s: requesting a certificate from %s", name, acme.directory)
         question = {
             "name": name,
@@ -326,7 +344,7 @@ class Acme:
             self._fail(name, acme.directory, error)
 
     def _fail(self, name: str, authority: str, error: Exception) -> None:
-        """Say that there is no certificate, and let the authority rest for a while."""
+        """Record and log a failed order, which starts or extends the backoff."""
         if not self._is_wanted(name, authority):
             return
         known = self._failure(name)
@@ -347,11 +365,11 @@ class Acme:
         )
 
     def _is_wanted(self, name: str, authority: str) -> bool:
-        """Whether no reload has changed that a certificate is ordered, and there."""
+        """Return whether the active config still requests this hostname from this CA."""
         return name in self._files() and self._config().acme.directory == authority
 
     async def _take_up(self, name: str, pem: bytes) -> bool:
-        """Keep a certificate and its key, and serve it; False if another is needed all the same."""
+        """Store and serve a certificate and its key. Return False if an order is still needed."""
         files, authority = self._files().get(name), self._config().acme.directory
         if files is None or not pem.startswith(_signed_by(authority)):
             return False
@@ -363,7 +381,7 @@ class Acme:
         return True
 
     def _note(self, name: str, failure: Failure | None) -> None:
-        """Remember how a name's last order went, and have it told with its certificate."""
+        """Record the outcome of the last order (None for success) and expose it in the status."""
         files = self._files()
         self._waits.pop(name, None)
         kept = {**self._failures, name: failure}
@@ -371,36 +389,36 @@ class Acme:
         self._certificates.failed = {files[key]: each.why for key, each in self._failures.items()}
 
     def _files(self) -> dict[str, tuple[str, str]]:
-        """Return where the certificate of each name is kept, and its key."""
+        """Return the certificate path and the key path for each ACME hostname."""
         if self._named_by is not (config := self._config()):
             self._named_by, self._named = config, ordered_names(config)
         return self._named
 
     def _pair(self, name: str) -> Pair | None:
-        """Return what need not be ordered: None too where an operator has removed the files."""
+        """Return the served certificate, or None if its files have been removed or are unusable."""
         files = self._files().get(name)
         return None if files and self._certificates.is_lost(files) else self._shown(name)
 
     def _shown(self, name: str) -> Pair | None:
-        """Return what is shown for a name, if it came from the authority that is asked now."""
+        """Return the certificate served for a hostname, if the configured CA issued it."""
         files, authority = self._files().get(name), self._config().acme.directory
         pair = self._certificates.pair(files) if files else None
         return pair if pair and pair.pem.startswith(_signed_by(authority)) else None
 
     def _failure(self, name: str) -> Failure | None:
-        """Return how that authority has refused a name, if it has."""
+        """Return the hostname's last failure at the configured CA, if any."""
         failure = self._failures.get(name)
         asked = self._config().acme.directory
         return failure if failure is not None and failure.authority == asked else None
 
 
 def _signed_by(authority: str) -> bytes:
-    """Return the line by which a file says where its certificate comes from."""
+    """Return the comment line that records the issuing CA at the top of a certificate file."""
     return f"# {authority}\n".encode()
 
 
 async def _ask_authority(question: Plain) -> str:
-    """Have a process of its own ask; return the certificate, its chain, and its key."""
+    """Run the order in a subprocess, and return the certificate, chain and key as PEM."""
     words = sys.executable, "-m", "lb.control.acme_order"
     try:
         process = await asyncio.create_subprocess_exec(*words, stdin=PIPE, stdout=PIPE, stderr=PIPE)
@@ -429,14 +447,14 @@ async def _ask_authority(question: Plain) -> str:
 
 
 def _make_room(*files: str) -> None:
-    """Nothing is ordered that could not be kept: authorities count what they give, too."""
+    """Reserve disk space before ordering, because CAs also rate-limit issued certificates."""
     for path in map(Path, files):
         path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
         Disk().write(spare_path(path), bytes(ROOM_BYTES))
 
 
 def _write(cert: str, key: str, pem: bytes) -> None:
-    """Put both in their places. Whoever looks in between finds that they do not match yet."""
+    """Replace the key, then the certificate. A reader in between sees a mismatched pair."""
     chain, mark, secret = pem.partition(b"-----BEGIN PRIVATE KEY-----")
     Path(cert).parent.mkdir(DIRECTORY_MODE, exist_ok=True)
     Disk().replace(Path(key), mark + secret)

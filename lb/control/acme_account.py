@@ -1,9 +1,9 @@
 """
-The account by which certificates are ordered, and what else all members make of one secret.
+Derives the ACME account key, and a key for sharing certificates, from one secret.
 
-An authority asks whoever answers for a host, and wants the thumbprint of the account's key. So
-that each member can answer for all, each makes the same key, and none has to tell another. As
-thumbprints are for anybody to see, it costs time and memory to try whether a secret leads to one.
+The CA may send an HTTP-01 challenge to any member, and the response must contain the thumbprint of
+the account key. Every member therefore derives the same key, and no key has to be exchanged.
+Thumbprints are public, so the derivation uses scrypt to make guessing the secret expensive.
 """
 
 from __future__ import annotations
@@ -34,20 +34,21 @@ from lb.ipc.plans import ordered_names
 log = logging.getLogger(__name__)
 
 SALT: Final = b"accord acme 1"
-COST: Final = 2**15  # With blocks of 8, 32 MiB,
-TIMES: Final = 3  # and a quarter of a second.
+COST: Final = 2**15  # scrypt N. With r=8 it needs 32 MiB.
+TIMES: Final = 3  # scrypt p. A derivation takes about 0.25 s.
 MEMORY_MAX: Final = 64 << 20
-CURVE_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # P-256's
+# Order of the P-256 curve.
+CURVE_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 NONCE_BYTES: Final = 12
-SEEDS_MAX: Final = 4  # Remembered: of the config in force, and of one that may come to nothing.
+SEEDS_MAX: Final = 4  # Cache size: covers the active config and a candidate that may be rejected.
 
 
 class Account:
-    """What a seed makes. Blocks while it is made."""
+    """The keys derived from one seed. The constructor blocks while scrypt runs."""
 
     def __init__(self, seed: bytes) -> None:
         root = hashlib.scrypt(seed, salt=SALT, n=COST, r=8, p=TIMES, maxmem=MEMORY_MAX)
-        # 64 bits more than the key has, so that none is likelier than another (FIPS 186-5 A.2.1).
+        # 64 extra bits make the modulo bias negligible (FIPS 186-5 A.2.1).
         number = int.from_bytes(_expand(root, b"account key", 40)) % (CURVE_ORDER - 1) + 1
         key = ec.derive_private_key(number, ec.SECP256R1())
         point = key.public_key().public_numbers()
@@ -58,12 +59,12 @@ class Account:
         self._cipher = AESGCM(_expand(root, b"certificates", 32))
 
     def encrypt(self, content: bytes, name: str) -> str:
-        """Return what only members can read; `name` is whose it is."""
+        """Encrypt `content` for other members, with the hostname `name` as associated data."""
         nonce = os.urandom(NONCE_BYTES)
         return _base64(nonce + self._cipher.encrypt(nonce, content, name.encode()))
 
     def decrypt(self, text: str, name: str) -> bytes | None:
-        """Undo `encrypt`; None: it was made by another secret, or for another name."""
+        """Decrypt the result of `encrypt`. Return None if the secret or the hostname differs."""
         try:
             octets = base64.urlsafe_b64decode(text + "==")
             return self._cipher.decrypt(octets[:NONCE_BYTES], octets[NONCE_BYTES:], name.encode())
@@ -73,9 +74,9 @@ class Account:
 
 def account_of(config: Config) -> Account | None:
     """
-    Return the account that a config orders by; None where it orders nothing, or cannot.
+    Return the config's ACME account, or None if it uses no ACME or no secret is available.
 
-    Blocks the first time, and is remembered then.
+    The first call for a secret blocks. The result is then cached.
     """
     ordered = ordered_names(config)
     if not ordered:
@@ -97,7 +98,7 @@ _made_of = lru_cache(maxsize=SEEDS_MAX)(Account)
 
 @lru_cache(maxsize=SEEDS_MAX)
 def _own_seed(folder: str) -> bytes:
-    """Return the secret of an instance alone, which is drawn once."""
+    """Return the secret of a standalone instance, generating and storing it on first use."""
     path, disk = Path(folder, "account.secret"), Disk()
     path.parent.mkdir(DIRECTORY_MODE, exist_ok=True)
     seed = disk.read(path)

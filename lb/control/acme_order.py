@@ -1,9 +1,10 @@
 """
-Orders one certificate from an authority, by ACME (RFC 8555): a process of its own.
+A subprocess that orders one certificate from an ACME CA (RFC 8555).
 
-The library waits where it asks, and is there only for this; what it wants of memory ends with it.
-A question comes as JSON on stdin, the answer, or what the authority has against it, on stdout.
-Nobody answers its questions here: all workers of the group can (`lb.control.acme_account`).
+The `acme` library blocks on I/O and is needed only here, so it runs in a short-lived process whose
+memory is freed on exit. The request arrives as JSON on stdin, and the certificate or the error is
+written as JSON to stdout. This process does not serve the challenges: every worker in the cluster
+can (see `lb.control.acme_account`).
 """
 
 from __future__ import annotations
@@ -39,21 +40,21 @@ from lb import __version__
 from lb.errors import reason_of
 
 ORDER_SECONDS_MAX: Final = 150
-ANSWER_BYTES_MAX: Final = 1 << 20  # Of one answer: the longest is a chain of certificates.
-REQUEST_SECONDS_MAX: Final = 15  # Of silence; then the request is sent again.
+ANSWER_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
+REQUEST_SECONDS_MAX: Final = 15  # Inactivity timeout, after which the request is retried.
 POLL_SECONDS_MAX: Final = 3  # Between two polls of an order, whatever Retry-After says.
-RETRY_PAUSES_S: Final = (0.5, 1.0, 2.0)  # Before each repetition of one request.
+RETRY_PAUSES_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
 # Once a certificate may have been issued, a new order would count against the CA's rate limits.
 FINAL_PAUSES_S: Final = (*RETRY_PAUSES_S, *[4.0] * 7)
-BAD_NONCES_MAX: Final = 20  # Of one request. It is repeated at once (RFC 8555, section 6.5).
+BAD_NONCES_MAX: Final = 20  # Per request. Each is retried immediately (RFC 8555, section 6.5).
 TRANSIENT_CODES: Final = ("badNonce", "serverInternal")
 
 
 class Bounded(HTTPAdapter):
-    """Reads no more of an answer than it may have, however it is packed."""
+    """An HTTP adapter that limits the size of a response body after decompression."""
 
     def send(self, request: PreparedRequest, *args: Any, **more: Any) -> Response:
-        """Send a request, and return its answer whole."""
+        """Send a request, and return the response with its body fully read."""
         answer = super().send(request, *args, **more)
         body = b""
         for piece in answer.iter_content(1 << 16):
@@ -66,11 +67,11 @@ class Bounded(HTTPAdapter):
 
 
 class UnavailableError(errors.Error):
-    """A response that reports a fault of the CA or of a proxy before it, and not of the order."""
+    """The response reports a fault of the CA or a proxy in front of it, not of the order."""
 
 
 class Retrying(client.ClientNetwork):
-    """Repeats a request after a transient error. `repeated` says whether the last one was."""
+    """Retries requests after transient errors. `repeated` is True if the last one was retried."""
 
     pauses: tuple[float, ...] = RETRY_PAUSES_S
     repeated = False
@@ -139,7 +140,7 @@ class Polling(client.ClientV2):
 
 
 def is_transient(error: Exception) -> bool:
-    """Whether an error is a fault of the CA or the network that may be over in a moment."""
+    """Return whether an error is a CA or network fault that may clear up soon."""
     match error:
         case errors.IssuanceError():
             return is_transient(error.error)
@@ -166,7 +167,7 @@ _TRANSIENT: Final = (
 
 
 def order(question: dict[str, Any]) -> dict[str, str]:
-    """Return a certificate, its chain, and its key."""
+    """Place the order, and return the certificate, its chain and its key under `pem`."""
     signer = JWKEC(key=load_pem_private_key(question["account"].encode(), None))
     net = Retrying(
         signer,
@@ -175,7 +176,7 @@ def order(question: dict[str, Any]) -> dict[str, str]:
         user_agent=f"accord-lb/{__version__}",
         timeout=REQUEST_SECONDS_MAX,
     )
-    # What it names may be anywhere, our own network included: only who proves its name is asked.
+    # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
     del net.session.adapters["http://"]
     net.session.mount("https://", Bounded())
     authority = Polling(Polling.get_directory(question["directory"], net), net)
@@ -205,7 +206,7 @@ def order(question: dict[str, Any]) -> dict[str, str]:
 
 @contextmanager
 def _ignoring_out_of_turn(net: Retrying) -> Iterator[None]:
-    """Ignore a CA's complaint that a step is out of turn; the poll that follows shows the state."""
+    """Ignore the CA's error that a step is out of order. The next poll shows the real state."""
     try:
         yield
     except messages.Error as error:
@@ -215,7 +216,7 @@ def _ignoring_out_of_turn(net: Retrying) -> Iterator[None]:
 
 
 def _judged(chain: str, key: bytes, name: str) -> str:
-    """Return what came if it is what we ordered: it takes the place of one that may be good."""
+    """Return the chain if it matches the hostname and key, since it may replace a valid one."""
     try:
         found = x509.load_pem_x509_certificates(chain.encode())
         names = found[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -229,7 +230,7 @@ def _judged(chain: str, key: bytes, name: str) -> str:
 
 
 def _enter(authority: client.ClientV2, signer: JWKEC, question: dict[str, Any]) -> None:
-    """Be who we are there, whether or not it knows us: any member may have been here before."""
+    """Register the account, or use the existing one: any member may have registered it."""
     binding = None
     if question["eab_id"]:
         binding = messages.ExternalAccountBinding.from_data(
@@ -246,7 +247,7 @@ def _enter(authority: client.ClientV2, signer: JWKEC, question: dict[str, Any]) 
 
 
 def in_words(error: Exception) -> str:
-    """Say what went wrong, in the authority's words where it has some."""
+    """Describe an error, using the CA's own message if there is one."""
     if isinstance(error, errors.IssuanceError):
         error = error.error
     match error:
@@ -270,7 +271,7 @@ def _problems(error: errors.ValidationError) -> list[messages.Error]:
 
 
 def _root(error: BaseException) -> BaseException:
-    """Return the first cause: the wrappers describe it by the names of classes."""
+    """Return the root cause, because the wrapping exceptions describe it by class names."""
     while error.__context__ is not None:
         error = error.__context__
     return error
@@ -290,10 +291,11 @@ def _too_late(*_: object) -> None:
 
 
 def main() -> int:
-    """Answer the one question."""
+    """Read one request from stdin, run the order, and print the outcome."""
     signal.signal(signal.SIGALRM, _too_late)
-    signal.alarm(ORDER_SECONDS_MAX + 10)  # Some let us wait for hours, and nobody may end us.
-    print(json.dumps(outcome(json.load(sys.stdin))))  # noqa: T201  # For who asked.
+    # Some CAs stall for hours, and the parent may no longer be there to kill this process.
+    signal.alarm(ORDER_SECONDS_MAX + 10)
+    print(json.dumps(outcome(json.load(sys.stdin))))  # noqa: T201  # The controller reads stdout.
     return 0
 
 

@@ -1,10 +1,10 @@
 """
-The audit log: one line on every member for each write that the group agreed on, and by whom.
+The audit log: every member logs one line for each committed write, including its author.
 
-It is written where the write is applied, so that no member can be left out of it, and a member
-that was away writes what it missed when it catches up. After a restart the last lines may come
-once more (how far the log was committed is written down with the next entry): revision and time
-are in each, and say so.
+Lines are written when an entry is applied, so no member misses one, and a member that was
+unreachable logs the missed writes as it catches up. The last lines may be repeated after a restart,
+because the commit index is persisted only with the next entry. The revision and time in each line
+identify such duplicates.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ from lb.registry.purges import in_words as purge_in_words
 from lb.renames import public_name
 from lb.telemetry.daemon_log import Lines
 
-LINE_MAX: Final = 2_000  # Characters of one line.
-NOTE_MAX: Final = 200  # Of these the note.
-SEVERAL: Final = 10  # New upstreams that one file brings; more share a line.
+LINE_MAX: Final = 2_000  # Maximum characters per line.
+NOTE_MAX: Final = 200  # Maximum characters of the author's note within a line.
+SEVERAL: Final = 10  # If a config file adds more upstreams than this, they share one line.
 
 log = logging.getLogger("lb.audit")
-log.setLevel(logging.INFO)  # Whatever `log.level` is: who wants no audit log filters it out.
+log.setLevel(logging.INFO)  # Independent of `log.level`. Operators can filter the lines out.
 
 MEMBERS: Final = {
     "add": "member {} added as a learner",
@@ -64,13 +64,13 @@ MEMBERS: Final = {
 
 
 def write_down(news: Sequence[Applied]) -> None:
-    """Write a line for each entry that changed the revision; once, and not at each start."""
+    """Log each entry that changed the revision, except for entries replayed at startup."""
     fresh = [each for each in news if not each.replayed]
-    brought: dict[By, list[Applied]] = {}  # By whose file: members may start together.
+    brought: dict[By, list[Applied]] = {}  # Grouped by author: members may start concurrently.
     for each in fresh:
         if each.command is not None and is_first_of_file(each):
             brought.setdefault(each.command.by, []).append(each)
-    several = [each for each in brought.values() if len(each) > SEVERAL]  # Perhaps thousands.
+    several = [each for each in brought.values() if len(each) > SEVERAL]  # Possibly thousands.
     told = {id(each) for together in several for each in together}
     lines = [(line_of(each), fields_of(each)) for each in fresh if id(each) not in told]
     lines += [(_line_of_several(each), fields_of(each[-1]) | {"upstream": ""}) for each in several]
@@ -79,7 +79,7 @@ def write_down(news: Sequence[Applied]) -> None:
 
 
 def is_first_of_file(applied: Applied) -> bool:
-    """Whether a file has brought an upstream that nobody knew."""
+    """Return whether the entry created a new upstream from a config file."""
     reply = applied.reply
     return (
         isinstance(applied.command, ApplyFile)
@@ -99,7 +99,7 @@ def _line_of_several(news: Sequence[Applied]) -> str:
 
 
 def fields_of(applied: Applied) -> dict[str, object]:
-    """Return what a log in JSON has beside the words: `backend` where it was one alone."""
+    """Return the extra fields for JSON logs. `backend` is set only if exactly one changed."""
     command, reply = applied.command, applied.reply
     by = command.by if command is not None else applied.by
     changes = reply.changes if reply is not None else ()
@@ -114,12 +114,12 @@ def fields_of(applied: Applied) -> dict[str, object]:
 
 
 def line_of(applied: Applied) -> str:
-    """Say what was written, at which revision, by whom, and why."""
+    """Format the audit line: the change, its revision, its author and the author's note."""
     return _line(words_of(applied), f"revision {applied.revision}", applied)
 
 
 def words_of(applied: Applied) -> str:
-    """Say what was written."""
+    """Describe the change that an entry made."""
     command, reply = applied.command, applied.reply
     if command is not None and reply is not None:
         of_rollout = _of_rollout(command, reply, applied.registry)
@@ -128,7 +128,7 @@ def words_of(applied: Applied) -> str:
 
 
 def _line(what: str, revision: str, applied: Applied) -> str:
-    """Add when it was, and who did it."""
+    """Append the revision, time and author, truncating `what` to fit `LINE_MAX`."""
     by, at = applied.written
     when = _time(at) if at else ""
     tail = f"; {revision}{when and f' at {when}'}, by {_whom(by or By(source='group'))}"
@@ -147,7 +147,7 @@ def _second(at: int) -> str:
 
 
 def asker(by: By) -> str:
-    """Say who asked for what is no write, and which way: `ops, by api`, or the way alone."""
+    """Describe who requested an action that is not a write: `ops, by api`, or just the source."""
     return f"{by.token}, by {by.source}" if by.token else by.source
 
 
@@ -159,7 +159,7 @@ def _whom(by: By) -> str:
 
 
 def _of_rollout(command: Command, reply: Reply, registry: Registry) -> str:
-    """Say how far a rollout is; nothing for a command about something else."""
+    """Describe a rollout's progress. Return "" if the command does not concern a rollout."""
     rollout = about_rollout(command, registry)
     if rollout is None:
         return ""
@@ -203,7 +203,7 @@ def _in_words(command: Command, reply: Reply, registry: Registry) -> str:
 
 
 def _others_in_words(command: Command, reply: Reply) -> Iterator[str]:
-    """Say what became of a split, a client, kept answers, or locks."""
+    """Describe the effect of a command in `OTHERS`: splits, blocks, purges, locks and so on."""
     if isinstance(command, SetSplit):
         shares = ", ".join(f"{share * 100:g}% to {name}" for name, share in command.shares)
         yield f"traffic split of route {command.route} set to {shares or 'the config file values'}"
@@ -234,7 +234,7 @@ def _changes_in_words(command: Command, reply: Reply, registry: Registry) -> Ite
 
 
 def change_in_words(change: BackendChange, name: str, registry: Registry) -> str:
-    """Say what became of one backend."""
+    """Describe the change to one backend of the upstream `name`."""
     upstream = registry.upstreams.get(name)
     entry = upstream.backends.get(change.key) if upstream is not None else None
     if entry is None or change.what != "changed":

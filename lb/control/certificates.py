@@ -1,10 +1,10 @@
 """
-Keeps what the files of certificates hold, and takes up new ones by itself.
+Holds certificates, keys and CA bundles in memory, and reloads them when their files change.
 
-Files are looked at each second. A new pair is taken once it is whole and matches; until then
-the old one is served, and after ten seconds somebody is told: in the log, in status and in a
-metric. Keys are in this process's memory and in the edition, which lies in memory too; they
-are never logged.
+The files are polled every second. A new certificate and key are loaded once both are complete and
+match; until then the old pair is served. If the files stay invalid for ten seconds, the error is
+reported in the log, the status and a metric. Private keys are held in this process's memory and in
+the config snapshot, which is also in memory. They are never logged.
 """
 
 from __future__ import annotations
@@ -41,31 +41,35 @@ from lb.pem import ALPN, HTTP2, client_context, load_pair, new_context
 log = logging.getLogger(__name__)
 
 PART: Final = "control/certificates"
-OURS: Final = {"admin", "cluster"}  # Who uses certificates that no worker is to have.
-INTERVAL: Final = 1.0  # Seconds from look to look.
-PATIENCE: Final = 10.0  # For files that somebody is replacing.
-SOON: Final = 14 * 86_400.0  # Before its end a certificate is spoken of,
-SOON_SHARE: Final = 1 / 6  # or with so much of its life left,
-DAILY: Final = 86_400.0  # so often.
-AGAIN_SECONDS: Final = 60.0  # Until files are read again that could not be.
+OURS: Final = {"admin", "cluster"}  # Certificates used only by these are not given to workers.
+INTERVAL: Final = 1.0  # Polling interval, in seconds.
+PATIENCE: Final = 10.0  # Seconds that files may be invalid while they are being replaced.
+SOON: Final = 14 * 86_400.0  # Warn this many seconds before a certificate expires,
+SOON_SHARE: Final = 1 / 6  # but only once less than this fraction of its lifetime remains.
+DAILY: Final = 86_400.0  # Interval between those warnings.
+AGAIN_SECONDS: Final = 60.0  # Delay before unusable files are read again.
 
-Key = tuple[str, ...]  # A certificate's file and its key's, or a bundle's alone.
+Key = tuple[str, ...]  # (certificate path, key path), or (CA bundle path,).
 
 
 @dataclass(slots=True)
 class _Held:
-    """What one certificate, or one bundle, last was, and how its files stand since then."""
+    """The last good version of a certificate or CA bundle, and the state of its files."""
 
-    value: Pair | Bundle | None  # None: it could not be read since we started.
+    value: Pair | Bundle | None  # None if it has not been readable since startup.
     stamp: Stamp = ()
     bad_since: float | None = None  # On the monotonic clock.
-    error: str | None = None  # Why what is on disk is not taken.
-    again_at: float = inf  # Wall time: what is on disk begins to be valid.
+    error: str | None = None  # Why the version on disk was rejected.
+    again_at: float = inf  # When to read the files again even if unchanged, in Unix time.
     warned: float = 0.0
 
 
 class OutOfDateError(BadCertificateError):
-    """What is on disk has expired or begins later, `until` then, and what we have is good."""
+    """
+    The certificate on disk is expired or not yet valid, while the loaded one is valid.
+
+    `until` is the Unix time at which it becomes valid, or infinity if it has expired.
+    """
 
     def __init__(self, message: str, hint: str, until: float = inf) -> None:
         super().__init__(message, hint)
@@ -74,9 +78,10 @@ class OutOfDateError(BadCertificateError):
 
 class CertificateStore:
     """
-    `current` is what editions are made with: another object whenever something in it changed.
+    The certificates and CA bundles that the active config references.
 
-    `on_change` is called then, without arguments. `wall` gives the seconds since 1970.
+    `current` is the input for config snapshots, and is replaced by a new object on every change.
+    `on_change` is called when polling causes such a change. `wall` returns Unix time.
     """
 
     def __init__(
@@ -90,17 +95,17 @@ class CertificateStore:
         self._patience = patience
         self._held: dict[Key, _Held] = {}
         self._prepared: dict[Key, _Held] = {}
-        self._before: dict[Key, _Held] = {}  # Of the last config, which may have to come back.
+        self._before: dict[Key, _Held] = {}  # From the previous config, in case it is restored.
         self._users: dict[Key, list[str]] = {}
         self._contexts: dict[tuple[object, ...], ssl.SSLContext] = {}
         self.current = NO_CERTIFICATES
-        self.account: Account | None = None  # By which certificates are ordered, if any are.
-        self.failed: dict[Key, str] = {}  # Why those did not come.
+        self.account: Account | None = None  # The ACME account, if the config uses ACME.
+        self.failed: dict[Key, str] = {}  # Errors of failed ACME orders.
 
-    # What changes
+    # Updates
 
     def restore(self, parts: Mapping[str, bytes]) -> None:
-        """Start from what a controller before us held, should the files be bad by now."""
+        """Restore the previous controller's certificates, in case the files are now invalid."""
         for files, plain in orjson.loads(parts.get(PART, b"[]")):
             pem = parts.get(TLS + plain["digest"])
             if "pem" in plain:
@@ -114,10 +119,13 @@ class CertificateStore:
 
     async def prepare(self, config: Config, *, lenient: bool = False) -> None:
         """
-        Read all that a config names, so that it can go live. BadCertificateError.
+        Read every certificate that `config` references, before the config is activated.
 
-        `lenient`: what cannot be read stays as it was restored, or is done without. What is
-        ordered may come later.
+        ACME certificates may be missing, since they are obtained later. With `lenient`, any other
+        unreadable file is logged, and its restored version is used if there is one.
+
+        Raises:
+            BadCertificateError: A file is unusable and `lenient` is False.
         """
         self._prepared = {}
         await asyncio.to_thread(account_of, config)
@@ -127,7 +135,7 @@ class CertificateStore:
             try:
                 self._prepared[key] = await asyncio.to_thread(self._read, key, held)
             except OutOfDateError:
-                self._prepared[key] = held  # The next `look` sees that too, and says so.
+                self._prepared[key] = held  # The next `look` detects and reports this.
             except BadCertificateError as error:
                 if key in ordered:
                     self._prepared[key] = held if held.value else _Held(None, stamp)
@@ -138,7 +146,7 @@ class CertificateStore:
                 log.error("%s: %s", error.message, _instead(held))
 
     def follow(self, config: Config) -> None:
-        """Serve this config from now on: `prepare` has read what it names, or it was the last."""
+        """Switch to `config`, which must have been passed to `prepare` or be the previous one."""
         wanted = _wanted(config)
         self._users, self.account = wanted, account_of(config)
         known = {**self._before, **self._held, **self._prepared}
@@ -147,15 +155,15 @@ class CertificateStore:
         self._show()
 
     async def run(self) -> None:
-        """Look, until cancelled."""
+        """Poll the files until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL)
             await self.look()
 
     async def look(self) -> None:
-        """Look once at all files; take up what is new and good."""
+        """Check all files once, and load those that have changed and are valid."""
         changed, known = False, tuple(self._held.items())
-        # In one go: with a thousand names a thread for each would take a seventh of a core.
+        # Use one thread call: with 1,000 hostnames, a call for each would cost a seventh of a core.
         stamps = await asyncio.to_thread(lambda: [stamp_of(key) for key, _ in known])
         for (key, held), stamp in zip(known, stamps, strict=True):
             self._warn_of_end(key, held)
@@ -174,9 +182,9 @@ class CertificateStore:
             self._refuse(key, held, stamp, error)
             return False
         if self._held.get(key) is not held:
-            return False  # A reload came in between.
+            return False  # A reload happened in the meantime.
         self._held[key] = found
-        self._prepared.pop(key, None)  # Read before: a reload that only looked left it.
+        self._prepared.pop(key, None)  # Drop the older version that a dry run may have left.
         if held.error is not None:
             log.info("%s: the file on disk is valid again", key[0])
         assert found.value is not None, "it was read"
@@ -190,9 +198,9 @@ class CertificateStore:
         if held.bad_since is None:
             held.bad_since = now
         elif now - held.bad_since >= self._patience:
-            # Not looked at again until the files change once more.
+            # Stop retrying on every poll, until the files change again.
             held.bad_since, held.stamp = None, stamp
-            # What could not be read may have been the disk's fault.
+            # The read may have failed because of a temporary disk error, so retry later.
             again_at = self._wall() + AGAIN_SECONDS
             held.again_at = error.until if isinstance(error, OutOfDateError) else again_at
             if held.error != error.message:
@@ -200,7 +208,7 @@ class CertificateStore:
             held.error = error.message
 
     def _read(self, key: Key, before: _Held) -> _Held:
-        stamp = stamp_of(key)  # Before the reading: what changes after it is looked at again.
+        stamp = stamp_of(key)  # Stat before reading, so that a later change is detected.
         if len(key) == 1:
             return _Held(read_bundle(key[0]), stamp)
         found, now = read_pair(*key), self._wall()
@@ -223,11 +231,11 @@ class CertificateStore:
             log.warning("the certificate %s", words)
 
     def _end_of(self, key: Key, held: _Held) -> str | None:
-        """Say when a certificate ends, or has ended; None while that is far away."""
+        """Return a warning if a certificate expires soon, has expired or is not yet valid."""
         now, pair = self._wall(), held.value
         if isinstance(pair, Pair) and pair.starts > now:
             return f"{key[0]} is not valid before {day_of(pair.starts)}: check the system clock"
-        # Those that live for days are renewed within the last of them.
+        # Short-lived certificates are renewed in their last days, so scale the threshold.
         if not isinstance(pair, Pair) or pair.ends - now >= min(
             SOON, (pair.ends - pair.starts) * SOON_SHARE
         ):
@@ -270,19 +278,19 @@ class CertificateStore:
         users = self._users.get(key, [])
         return users != [] and OURS.issuperset(users)
 
-    # What others ask
+    # Queries
 
     def pair(self, key: Key) -> Pair | None:
-        """Return the certificate that is shown, whatever lies on the disk by now."""
+        """Return the certificate being served, regardless of what is on disk now."""
         held = self._held.get(key)
         return held.value if held is not None and isinstance(held.value, Pair) else None
 
     def is_lost(self, key: Key) -> bool:
-        """Whether what is shown is here alone, as the files are gone or cannot be used."""
+        """Return whether the files are missing or unusable, so that any copy is only in memory."""
         return (held := self._held.get(key)) is not None and held.error is not None
 
     def to_part(self) -> bytes:
-        """What the next controller should know; the PEM that workers use is in parts of its own."""
+        """Serialise the state for the next controller. PEM data for workers has its own parts."""
         plain = []
         for key, held in self._held.items():
             value = held.value
@@ -297,7 +305,7 @@ class CertificateStore:
         return orjson.dumps(plain)
 
     def standing(self) -> list[dict[str, Any]]:
-        """Each certificate: who shows it, whom it is for, when it ends, what is wrong on disk."""
+        """Return each certificate's status: its users, hostnames, validity period and errors."""
         return [
             {
                 "used_by": users,
@@ -314,7 +322,7 @@ class CertificateStore:
         ]
 
     def context(self, config: Config, upstream: str) -> ssl.SSLContext:
-        """What an upstream's backends are probed by, as workers speak to them."""
+        """Return the TLS context for an upstream's health checks, with the workers' settings."""
         policy = config.upstream[upstream]
         tls = policy.tls
         http2 = policy.protocol == HTTP2 or (policy.health and policy.health.type == "grpc")
@@ -334,14 +342,14 @@ class CertificateStore:
         return context
 
     def admin_context(self, config: Config) -> ssl.SSLContext | None:
-        """What the admin speaks TLS by; None where it speaks none."""
+        """Return the TLS context of the admin API, or None if it does not use TLS."""
         tls = config.admin.tls
         if tls is None:
             return None
         context = self._contexts.get(("admin",))
         if context is None:
             context = self._contexts["admin",] = new_context(ssl.PROTOCOL_TLS_SERVER)
-            # Nobody comes back by a ticket of before: each shows its certificate anew.
+            # Disable session tickets, so that each connection must present its client certificate.
             context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
             context.num_tickets = 0
             context.set_alpn_protocols(ALPN)
@@ -355,7 +363,7 @@ class CertificateStore:
 
 
 def _wanted(config: Config) -> dict[Key, list[str]]:
-    """All that a config names, each with who uses it."""
+    """Map each certificate and CA bundle in a config to the sections that use it."""
     wanted: defaultdict[Key, list[str]] = defaultdict(list)
     for name, listener in config.listener.items():
         for files in (each for pair in listener.tls for each in pair.files()):

@@ -1,9 +1,9 @@
 """
-What changed, when, and by whom: of the registry, and of this instance alone.
+The change history: what changed in the registry or on this instance, when, and by whom.
 
-Whoever is called an hour after it began reads it here: reloads with what they changed, drains,
-splits, rollouts, leaders, certificates. It is kept for a month, so it is told after restarts, too.
-Not here: the events of `/v1/events`, which programs follow, and which leave nothing out.
+It helps an on-call operator to reconstruct an incident from reloads, drains, traffic splits,
+rollouts, leader changes and certificate changes. Entries are retained for a month and survive
+restarts. The complete event stream for programs, `/v1/events`, is implemented elsewhere.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ CHANGES_FILE: Final = "changes.jsonl"
 KEPT_SECONDS_MAX: Final = 31 * 86_400.0
 KEPT_BYTES_MAX: Final = 4 << 20
 LOOK_EVERY_S: Final = 1.0
-# These come and go by the thousand, and nobody is called for them.
+# These commands occur by the thousand and are irrelevant to incidents, so they are not recorded.
 PASSING: Final = (TakeLock, ReleaseLock, EndLocks, RenewLease)
 BACKEND_FIELDS: Final = frozenset({"weight", "state", "backup", "address", "labels"})
 BACK: Final = "/v1/config/reload?undo=true"
@@ -58,34 +58,34 @@ Undo = tuple[str, str, Plain | None]  # A request to the admin API: method, path
 
 
 class WatchedFacts(NamedTuple):
-    """What changes by itself, and is looked at each second."""
+    """State that changes without a command, and is therefore polled every second."""
 
     leader: str
     unready: str
-    certificates: Mapping[str, float | None]  # By the names in them: when each ends.
+    certificates: Mapping[str, float | None]  # Expiry time, keyed by the joined hostnames.
     forced: Mapping[str, Mapping[str, str]]
 
 
 class ChangeHistory:
-    """`changes.jsonl` in the data_dir, and what is in it."""
+    """The change history, held in memory and persisted as `changes.jsonl` in the data_dir."""
 
     def __init__(self, data_dir: str | Path, registry: Registry, wall: Callable[[], float]) -> None:
         self._path = Path(data_dir) / CHANGES_FILE
         self._wall = wall
         self._registry = registry
-        self._lines: deque[tuple[float, bytes]] = deque()  # Each with its time.
+        self._lines: deque[tuple[float, bytes]] = deque()  # (Unix time, JSON line)
         self._bytes = 0
         self._unwritten: list[bytes] = []  # Bounded by `KEPT_BYTES_MAX`, as all lines are.
         self._on_disk = 0
-        self._torn = False  # The file ends within a line: its disk was full.
+        self._torn = False  # The file ends in a partial line because the disk was full.
 
     def read(self) -> None:
-        """Begin with what is on disk; what cannot be read is given up."""
+        """Load the history from disk, skipping anything unreadable."""
         try:
             with open(self._path, "rb") as file:
                 for line in file:
                     self._torn = not line.endswith(b"\n")
-                    with suppress(ValueError, KeyError, TypeError):  # It was cut off.
+                    with suppress(ValueError, KeyError, TypeError):  # A truncated line.
                         self._keep(float(orjson.loads(line)["at"]), line)
                 self._on_disk = file.tell()
         except FileNotFoundError:
@@ -94,7 +94,7 @@ class ChangeHistory:
             log.warning("cannot load %s: %s", self._path, reason_of(error))
 
     def take(self, news: Sequence[Applied]) -> None:
-        """Hear of entries that took a revision; see `Group.subscribe_applied`."""
+        """Record applied entries that changed the revision. See `Group.subscribe_applied`."""
         several: list[str] = []
         for each in news:
             before, self._registry = self._registry, each.registry
@@ -124,9 +124,12 @@ class ChangeHistory:
         revision: int | None = None,
     ) -> None:
         """
-        Write down one change.
+        Record one change.
 
-        `touched`: paths that undo something of before, which is no longer to be undone by them.
+        Args:
+            undo: The admin API request that reverts the change.
+            touched: Admin API paths whose earlier undo requests this change makes obsolete.
+            at: Unix time of the change. Defaults to now.
         """
         at = round(at or self._wall(), 3)
         plain: Plain = {
@@ -144,23 +147,24 @@ class ChangeHistory:
         self._unwritten.append(line)
 
     def reloaded(self, changed: Sequence[str], by: By, *, undo: bool) -> None:
-        """Write down a reload, if it changed anything."""
+        """Record a reload, if it changed anything."""
         if changed:
             head = "restored the previous config" if undo else "reloaded"
             back = None if undo else ("POST", BACK, None)
             self.note("reload", f"{head}: {in_one_line(changed)}", by, undo=back, touched=[BACK])
 
     def rolled_out(self, rollout: Rollout, changed: Sequence[str]) -> None:
-        """Write down what a rollout changed here, or its end."""
+        """Record the changes that a rollout, or the end of one, made on this instance."""
         head = f"rollout {rollout.id} ({rollout.name}) is {public_name(rollout.stage)}"
         text = f"{head}: {in_one_line(changed)}"
         self.note("rollout", text, rollout.offered.by, touched=[BACK], revision=rollout.id)
 
     def newest(self, since: float, rows: int, kind: str = "") -> list[Plain]:
         """
-        Return the last of them, or of a kind, the oldest first.
+        Return up to `rows` of the latest changes since the Unix time `since`, oldest first.
 
-        `undo` is there where that would still undo it.
+        `kind` optionally filters them. An entry's `undo` is None if a later change made it
+        obsolete.
         """
         of_kind = orjson.dumps({"kind": kind})[1:-1] if kind else b""
         found: list[Plain] = []
@@ -169,7 +173,7 @@ class ChangeHistory:
             if len(found) >= rows:
                 break
             if at < since or of_kind not in line:
-                continue  # Not the end: what a member missed while it was away comes late.
+                continue  # Keep scanning: entries applied during catch-up are out of time order.
             plain = orjson.loads(line)
             touched = plain.pop("touched", [])
             if plain["undo"] is not None:
@@ -182,7 +186,7 @@ class ChangeHistory:
         return found[::-1]
 
     async def run(self, instance: Instance) -> None:
-        """Note what changes by itself, and write all down, until cancelled."""
+        """Record changes in `WatchedFacts` and flush the history to disk, until cancelled."""
         before = picture_of(instance)
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
@@ -194,13 +198,13 @@ class ChangeHistory:
                 await asyncio.to_thread(self.write)
 
     async def close(self) -> None:
-        """Write what is left."""
+        """Flush the remaining entries."""
         await asyncio.to_thread(self.write)
 
     def write(self) -> None:
-        """Write what is not yet written, in the calling thread; `alarms` tell of a full disk."""
+        """Flush pending entries in the calling thread. A full disk is reported by `alarms`."""
         lines = self._unwritten[:]
-        del self._unwritten[: len(lines)]  # The loop may be about to add to this very list.
+        del self._unwritten[: len(lines)]  # The event loop may append to this list concurrently.
         data = b"".join((b"\n" * self._torn, *lines))
         try:
             if self._on_disk + len(data) > 2 * KEPT_BYTES_MAX:
@@ -209,7 +213,7 @@ class ChangeHistory:
                 self._on_disk, written = 0, len(data)
             else:
                 with open(self._path, "ab", buffering=0) as file:
-                    written = file.write(data)  # Less than all of it, where the disk is full now.
+                    written = file.write(data)  # A short write if the disk has filled up.
         except (OSError, UnsettledError) as error:
             log.debug("cannot write %s: %s", self._path, reason_of(error))
             return
@@ -225,7 +229,7 @@ class ChangeHistory:
 
 
 def picture_of(instance: Instance) -> WatchedFacts:
-    """Take one."""
+    """Return the instance's current `WatchedFacts`."""
     standing = instance.standing()
     ends = {", ".join(each["names"]): each["expires"] for each in standing.certificates}
     leader = instance.group.standing().leader
@@ -233,7 +237,7 @@ def picture_of(instance: Instance) -> WatchedFacts:
 
 
 def differences(before: WatchedFacts, now: WatchedFacts) -> Iterator[tuple[str, str]]:
-    """Say what became different by itself, each with its kind."""
+    """Yield (kind, description) for each difference between two samples."""
     if now.leader != before.leader:
         was = f"; the previous leader was {before.leader}" if before.leader else ""
         yield "leader", f"the cluster leader is now {now.leader or 'unknown'}{was}"
@@ -251,12 +255,12 @@ def differences(before: WatchedFacts, now: WatchedFacts) -> Iterator[tuple[str, 
 
 
 def is_passing(command: Command | None) -> bool:
-    """Whether nobody is called for such a write: a shop purges a product with each sale."""
+    """Return whether a command is too frequent to record, such as a tag purge for each sale."""
     return isinstance(command, PASSING) or (isinstance(command, PurgeCache) and bool(command.tags))
 
 
 def undo_of(applied: Applied, before: Registry) -> Undo | None:
-    """Return the request that brings back what an entry changed, where there is one."""
+    """Return the admin API request that reverts an entry, or None if there is none."""
     command = applied.command
     if isinstance(command, SetSplit):
         path = f"/v1/splits/{quote(command.route, safe='')}"
@@ -270,7 +274,7 @@ def undo_of(applied: Applied, before: Registry) -> Undo | None:
 
 
 def touched_by(applied: Applied) -> list[str]:
-    """Name what an entry has changed: one backend, or the upstreams of several."""
+    """Return the API paths that an entry changed: one backend, or the upstreams of several."""
     command, changes = applied.command, applied.reply.changes if applied.reply else ()
     name = command.upstream if command is not None else ""
     if len(changes) == 1:

@@ -1,7 +1,9 @@
-"""The config in force, in a form that the next controller goes on from.
+"""
+The active config, in a form from which a restarted controller can resume.
 
-It rides in the edition that the supervisor keeps: a controller that was restarted serves what
-was in force, not what may stand in the file by now. That edition is read here too.
+It is stored in the config snapshot that the supervisor holds, so a restarted controller serves the
+config that was active rather than the current contents of the file. This module also reads that
+config snapshot.
 """
 
 from __future__ import annotations
@@ -28,10 +30,14 @@ PART = "control/config"
 @dataclass(frozen=True)
 class ConfigInForce:
     """
-    `generation` counts the configs of this instance's life; `since` is wall time.
+    The active config and its metadata.
 
-    `path` is this instance's own file, `source` where most of the config comes from. `undone` is
-    the digest of files that somebody went back from: those are not to come again by themselves.
+    Attributes:
+        generation: The number of configs activated since the instance started.
+        path: This instance's own config file. See also `source`.
+        since: When the config was activated, in Unix time.
+        undone: The digest of config files that an operator rolled back. They are not reloaded
+            automatically.
     """
 
     loaded: Loaded
@@ -42,12 +48,12 @@ class ConfigInForce:
 
     @property
     def source(self) -> str:
-        """The file, or what was rolled out in its place."""
+        """Where most of the config comes from: the file path, or the rollout that replaces it."""
         rollout = self.loaded.rollout
         return self.path if rollout is None else f"rollout {rollout.id} ({rollout.name})"
 
     def followed_by(self, loaded: Loaded, since: float, undone: str) -> ConfigInForce:
-        """Return what is in force next; what is the same object is not written out again."""
+        """Return the next generation, reusing the serialised config if it is the same object."""
         after = ConfigInForce(loaded, self.generation + 1, self.path, since, undone)
         if loaded.config is self.loaded.config:
             vars(after).update(plain_config=self.plain_config, hash=self.hash)
@@ -55,12 +61,12 @@ class ConfigInForce:
 
     @cached_property
     def plain_config(self) -> orjson.Fragment:
-        """The config itself, as JSON."""
+        """The config serialised as JSON."""
         return orjson.Fragment(orjson.dumps(config_to_plain(self.loaded.config)))
 
     @cached_property
     def part(self) -> bytes:
-        """It as a part of an edition, of which there are many while it is in force."""
+        """This object as a config snapshot part. Cached, since many config snapshots include it."""
         plain = {
             "loaded": loaded_to_plain(self.loaded, self.plain_config),
             "generation": self.generation,
@@ -72,15 +78,15 @@ class ConfigInForce:
 
     @cached_property
     def hash(self) -> str:
-        """What other members know it by."""
+        """The hash by which cluster members compare their configs."""
         return config_hash(self.loaded.config, os.path.dirname(os.path.abspath(self.path)))
 
     def write_out(self) -> None:
-        """Make `part` and `hash`, which take a while with thousands of upstreams."""
+        """Precompute `part` and `hash`, which is slow with thousands of upstreams."""
         _ = self.part, self.hash
 
     def with_workers(self, count: int) -> ConfigInForce:
-        """Return it with so many workers as there are; an upgrade is what may change them."""
+        """Return this config with the actual worker count, which an upgrade may change."""
         node = self.loaded.config.node
         if count in (0, node.worker_count()):
             return self
@@ -91,7 +97,7 @@ class ConfigInForce:
 
     @classmethod
     def from_part(cls, body: bytes) -> ConfigInForce:
-        """Undo `part`."""
+        """Deserialise the result of `part`."""
         plain = orjson.loads(body)
         return cls(
             loaded=loaded_from_plain(plain["loaded"]),
@@ -103,7 +109,7 @@ class ConfigInForce:
 
 
 def kept_edition(fds: list[int]) -> Edition | None:
-    """Read the edition that the supervisor kept, if it did."""
+    """Read the config snapshot held by the supervisor, or return None. Closes `fds`."""
     if not fds:
         return None
     try:
@@ -116,5 +122,5 @@ def kept_edition(fds: list[int]) -> Edition | None:
 
 
 def via_of(group: str, name: str) -> str:
-    """Return our pseudonym in Via: nobody learns a host's name from it."""
+    """Return this instance's pseudonym for the Via header, which hides its hostname."""
     return f"lb-{hashlib.sha256((group + name).encode()).hexdigest()[:8]}"

@@ -1,7 +1,9 @@
-"""The controller: reads the config, keeps the registry, probes, composes editions, is asked.
+"""
+The controller, which manages the config, registry, health checks and admin API.
 
-This file builds the parts and joins them; what each does is in `control/`. If this process
-dies, traffic goes on: the next one takes up the edition that the supervisor kept.
+It also builds the config snapshots for the workers. This module creates the components in
+`control/` and wires them together. Traffic continues if the controller process dies: the next
+controller resumes from the config snapshot that the supervisor holds.
 """
 
 from __future__ import annotations
@@ -72,7 +74,7 @@ CHECKS_PART = "control/checks"
 NAMES_PART = "control/names"
 OUTLIERS_PART = "control/outliers"
 FORCED_PART = "control/forced"
-FIRST_ANSWERS_SECONDS = 2.0  # A name that takes longer has no address in the first edition.
+FIRST_ANSWERS_SECONDS = 2.0  # Slower DNS lookups are left out of the first config snapshot.
 TASKS_MAX = 1024
 GC_AFTER_OBJECTS = 20_000
 DISK_FAILED = (
@@ -82,26 +84,28 @@ DISK_FAILED = (
 
 
 class Controller:
-    """All of it, and what the admin sees of it: `control.admin.instance.Instance`."""
+    """Owns all control plane components, and implements `control.admin.instance.Instance`."""
 
     def __init__(self, config_path: str, parser: Parser) -> None:
         self._path = config_path
         self._parser = parser
-        self._asked = False  # For readiness, since the last beat.
+        self._asked = False  # Whether readiness was queried since the last heartbeat.
         self._stopping = False
         self._begun = False
-        self._followed: Mapping[str, UpstreamEntry] | None = None  # Whose backends are probed.
-        self._pid, self._began = 0, 0.0  # The supervisor's; by the loop's clock.
+        # The upstreams being health-checked.
+        self._followed: Mapping[str, UpstreamEntry] | None = None
+        self._pid, self._began = 0, 0.0  # The supervisor's pid and start time (loop clock).
         self._reloads = {"ok": 0, "failed": 0}
         self._error: str | None = None
-        self._early: list[tuple[Message, list[int]]] = []  # Links and reloads before we can.
+        # Links and reloads queued during startup.
+        self._early: list[tuple[Message, list[int]]] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._restarting = RestartingTasks()
         self._closers: list[Callable[[], Awaitable[None]]] = []  # In the order of opening.
         self._lock: DataDirLock | None = None
 
     async def main(self, fd: int) -> bool:
-        """Work until the supervisor says otherwise, or is gone; return whether to begin anew."""
+        """Run until the supervisor requests a stop or exits. Return whether to start again."""
         self._loop = asyncio.get_running_loop()
         self._end: asyncio.Future[bool] = self._loop.create_future()
         self._welcomed: asyncio.Future[tuple[Message, list[int]]] = self._loop.create_future()
@@ -121,7 +125,7 @@ class Controller:
         return self._end.done() and self._end.result()
 
     async def _work(self) -> None:
-        # 700 objects, the default, are those of one write, most of them gone by its end.
+        # A single write allocates the default threshold of 700 objects, most of them short-lived.
         gc.set_threshold(GC_AFTER_OBJECTS)
         welcome = await self._welcomed
         with no_collections():
@@ -132,7 +136,7 @@ class Controller:
         begin(lambda: follow(lambda: self._admins.current, self._backends_changed))
         await self._watcher.run()
 
-    # Beginning and ending
+    # Startup and shutdown
 
     async def _begin(self, welcome: Message, fds: list[int]) -> None:
         self._pid, self._stopping = welcome["pid"], welcome["stopping"]
@@ -145,7 +149,8 @@ class Controller:
         self._in_force = in_force.with_workers(welcome["slots"])
         await asyncio.to_thread(self._in_force.write_out)
         config = self._in_force.loaded.config
-        # Whoever is to take over from another program may fail instead: that one goes on.
+        # A controller that is taking over in an upgrade may fail, since the old version keeps
+        # serving.
         serving = kept is not None and not welcome["taking"]
         await self._open_data_dir(config, welcome["disk_failed"], serving=serving)
         self._certificates = CertificateStore(wall_time, self._backends_changed)
@@ -166,7 +171,7 @@ class Controller:
         if self._group.has_leader:
             await self._reloader.start()
         else:
-            self._spawn(self._reloader.start())  # Nobody's traffic waits for a group to agree.
+            self._spawn(self._reloader.start())  # Traffic must not wait for cluster consensus.
         addresses = addresses_of(config)
         await self._supervisor.ensure(addresses)
         own = [
@@ -183,8 +188,8 @@ class Controller:
             self._on_message(message, descriptors)
         admin = await self._open_admin(socks[: len(own)])
         await self._meet_group(socks[-1] if listen else None, admin, serving=serving)
-        # What is here by now stays; each garbage collection would look through it and hold the
-        # loop, with thousands of upstreams for milliseconds. There is next to no garbage in it.
+        # These objects are long-lived and include almost no garbage. Scanning them would block the
+        # event loop on every collection, for milliseconds with thousands of upstreams.
         gc.freeze()
         self._restarting.begin(self.rollouts.run)
         self._restarting.begin(self._acme.run)
@@ -196,7 +201,7 @@ class Controller:
     async def _meet_group(
         self, sock: socket.socket | None, admin: AdminServer, *, serving: bool
     ) -> None:
-        """Let the other members find us, and find them."""
+        """Start serving peer requests and connect to the other members."""
         views = MemberApi(self)
 
         def own() -> Plain:
@@ -215,7 +220,7 @@ class Controller:
         await self._group.serve(sock, methods, own, serving=serving)
 
     async def _config_to_start_with(self, kept: Edition | None) -> ConfigInForce:
-        """Take what was in force; only an instance that starts reads its file."""
+        """Return the previously active config. The file is read only when the instance starts."""
         if kept is not None and PART in kept.parts:
             in_force = ConfigInForce.from_part(kept.parts[PART])
         else:
@@ -246,7 +251,7 @@ class Controller:
             log.warning("%s", self._memory.warning)
 
     def _build(self, config: Config, kept: Edition | None) -> None:
-        """Make the parts and tell each of the others' changes."""
+        """Create the components and subscribe them to each other's changes."""
         probes = ProbeClient()
         self._prober = Prober(
             probes.ask, self._verdict_changed, wall_time, random.Random(), self._loop
@@ -303,7 +308,7 @@ class Controller:
         self._adopt(self._in_force)
 
     def _lend_methods(self) -> None:
-        """Let the admin ask our parts for what each knows alone; `Instance` says what that is."""
+        """Expose the components' methods to the admin API, as declared by `Instance`."""
         self.check, self.force = self._prober.check, self._overrides.force
         self.cut, self.ask_workers = self._links.cut, self._links.ask
         self.name_trouble, self.edition_at = self._resolver.trouble, self._publisher.edition_at
@@ -325,7 +330,7 @@ class Controller:
         return admin
 
     def _adopt(self, in_force: ConfigInForce) -> None:
-        """Put a config in force, for all who act by it."""
+        """Make a config the active one in all components."""
         self._in_force = in_force
         config = in_force.loaded.config
         self._supervisor.settle(
@@ -343,15 +348,15 @@ class Controller:
         self._backends_changed()
 
     async def _close(self) -> None:
-        """End what was begun, as far as it got; the lock last."""
+        """Shut down whatever was started, and release the data_dir lock last."""
         if self._begun:
-            await self._group.hand_over()  # Before anything else: others wait for a leader.
+            await self._group.hand_over()  # First, since other members wait for a leader.
         await self._restarting.close()
         for task in tuple(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._begun:
-            self._publisher.close()  # What ends below still tells of changes.
+            self._publisher.close()  # Components closed below still report changes.
             self._links.close()
         async with AsyncExitStack() as stack:
             if self._lock is not None:
@@ -360,7 +365,7 @@ class Controller:
                 stack.push_async_callback(close)
         self._supervisor.close()
 
-    # The supervisor's channel
+    # Messages from the supervisor
 
     def _on_message(self, message: Message, fds: list[int]) -> None:
         {
@@ -379,7 +384,7 @@ class Controller:
         }[message["kind"]](message, fds)
 
     def _take_welcome(self, message: Message, fds: list[int]) -> None:
-        if self._welcomed.done():  # Told to stop before we had begun.
+        if self._welcomed.done():  # The controller was stopped before it started.
             link.close_all(fds)
         else:
             self._welcomed.set_result((message, fds))
@@ -408,7 +413,7 @@ class Controller:
             finish()
 
     def _finish(self, *, again: bool = False) -> None:
-        """End: told to, or the supervisor is gone, and with it all that we serve."""
+        """End `main`, because the supervisor requested it or has exited along with the workers."""
         if not self._end.done():
             self._end.set_result(again)
 
@@ -417,7 +422,7 @@ class Controller:
         return asked
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> None:
-        """Run something beside the rest; its mistakes are the loop's to report."""
+        """Run a background task, and report its exception to the event loop's handler."""
         assert len(self._tasks) < TASKS_MAX, "signals and links come one by one"
         task = self._loop.create_task(work)
         self._tasks.add(task)
@@ -433,7 +438,9 @@ class Controller:
     # Workers
 
     def _replace_if_silent(self, slot: int) -> None:
-        """Have a worker replaced that serves and takes no editions: it could not read one."""
+        """
+        Replace a worker that is serving but dropped its link over an unreadable config snapshot.
+        """
         up = {each.slot for each in self._standings() if each.up}
         if slot in up and slot not in self._links and not self._stopping:
             self._supervisor.replace(slot)
@@ -467,16 +474,16 @@ class Controller:
 
     def _verdict_changed(self) -> None:
         self._ejections.verdicts_changed()
-        if self._begun:  # Before that an edition would name addresses that we may not get.
+        if self._begun:  # An earlier config snapshot could list addresses that fail to bind.
             self._publisher.touch()
 
     def _registry_changed(self, registry: Registry) -> None:
-        # Locks are taken and given up by the thousand, and no worker need hear of that.
+        # Lock operations occur by the thousand and do not concern the workers.
         if not self._publisher.take_revision(registry) and self._begun:
             self._publisher.touch()
 
     def _backends_changed(self) -> None:
-        """Probe and resolve what is there now, and tell the workers."""
+        """Update health checks and DNS lookups for the current backends, and notify the workers."""
         self._follow_backends()
         if self._begun:
             self._publisher.touch()
@@ -489,27 +496,28 @@ class Controller:
         self._ejections.backends_changed()
 
     def _to_publish(self) -> Sources:
-        """Return what the next edition is made from."""
-        # Once for a thousand changes. Of the newest one nobody may have told us yet.
+        """Return the inputs of the next config snapshot."""
+        # Checking here handles many registry changes in one pass, including the latest one, whose
+        # notification may not have arrived yet.
         if self._followed is not self._group.registry.upstreams:
             self._follow_backends()
         return self._overrides.over(self._sources())
 
     async def _disk_changed(self) -> None:
-        """Reload by ourselves, if that is wanted; raises what may pass."""
+        """Reload if `node.watch` is enabled. Errors propagate so that the watcher retries."""
         if self.config.node.watch and self._watcher.on_disk == CHANGED:
-            with suppress(RefusedError):  # A rollout is in force until somebody releases it.
+            with suppress(RefusedError):  # A rollout stays active until it is released.
                 await self._reload_unasked("watch")
 
     async def _reload_for_signal(self) -> None:
-        with suppress(AccordError):  # Nobody hears an answer: the log has told.
+        with suppress(AccordError):  # There is no caller to notify, and the error is logged.
             await self._reload_unasked("signal")
 
     async def _reload_unasked(self, source: str) -> None:
         by = By(member=self.name, source=source)
         await self.reload(by, dry_run=False, force=False, after=self._watcher.rest)
 
-    # What the admin asks
+    # Interface for the admin API
 
     @property
     def config(self) -> Config:
@@ -527,7 +535,7 @@ class Controller:
         return self._supervisor.workers(self._publisher.live_number)
 
     def _started_at(self) -> float:
-        """Say when the instance began, by the clock on the wall as it goes now: it may be set."""
+        """Return the instance's start time in Unix time, adjusted for any clock steps since."""
         return wall_time() - (self._loop.time() - self._began)
 
     def standing(self) -> InstanceFacts:
@@ -553,18 +561,18 @@ class Controller:
         )
 
     def ejected(self) -> Ejected:
-        """Say who is taken out by what traffic showed."""
+        """Return the backends ejected by outlier detection."""
         return self._ejections.ejections
 
     def forced(self) -> Forced:
-        """Say who is forced up or down on this instance alone."""
+        """Return the backends forced up or down on this instance only."""
         return self._overrides.forced
 
     def resolved(self) -> Resolved:
         return self._resolver.resolved
 
     def unready(self) -> str:
-        """Say why no traffic should come here; nothing if it should."""
+        """Return why this instance is not ready for traffic, or "" if it is ready."""
         if self._stopping:
             return "stopping"
         if self._group.is_removed:
@@ -585,7 +593,7 @@ class Controller:
         )
 
     def note_asked(self) -> None:
-        """Pass on that somebody looks at readiness."""
+        """Record a readiness query, to be reported with the next heartbeat."""
         self._asked = True
 
     async def reload(
@@ -598,7 +606,8 @@ class Controller:
         after: Wait | None = None,
     ) -> Mapping[str, Any]:
         if undo:
-            self._reloader.require_before()  # Else the file would be said to be wrong.
+            # Check first, or the error would be blamed on the file.
+            self._reloader.require_before()
         if dry_run:
             return await self._reloader.reload(by, dry_run=True, force=force, undo=undo)
         failed = "internal error; see the log for details"
@@ -617,7 +626,7 @@ class Controller:
                 "reload failed, config unchanged (requested by %s): %s", asker(by), error.brief
             )
             raise
-        finally:  # Whoever manages us waits for it, and begins no other.
+        finally:  # The service manager waits for this before it starts another reload.
             self._supervisor.reloaded(failed)
         self._reloads["ok"] += 1
         self._error = None

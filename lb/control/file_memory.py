@@ -1,12 +1,14 @@
-"""What this instance's own file last said of backends, and what to propose when it changes.
+"""
+Records the backends in this instance's last-applied config, and plans the registry updates.
 
-The memory makes an edit act once: the registry is told what the file said before and says now,
-and judges by both (`lb.registry.file_view`). It is written after the commit. Before the commit
-it only notes what is being tried, and when: should we crash in between, the view tells whether
-that very write moved it, and if so, it is what the file last said.
+The record makes each edit take effect once: a proposal carries both the file's previous and current
+backends, and the registry compares them (`lb.registry.file_view`). The record is updated after the
+commit. Before the commit, only the attempt and its time are stored. After a crash in between, the
+registry's file view shows whether that attempt was the last to change it, and if so the attempt
+counts as applied.
 
-An upstream that leaves the file keeps its memory, and so does one that no longer says anything
-of backends: should they come back, only what differs from then is a change.
+The record of an upstream is retained if the upstream, or its backend list, is removed from the
+file. If it is added again, only the differences from that record count as changes.
 """
 
 from __future__ import annotations
@@ -43,16 +45,16 @@ from lb.renames import public_name
 
 MEMORY_FILE = "file-memory.json"
 MEMORY_FORMAT = 1
-PROPOSED_AT_ONCE = 256  # Of a file's upstreams: one wait for the disk is then many of them's.
-LEFT_NAMED_MAX = 5  # Backends that one warning names.
-UPSTREAMS_MAX = 10_000  # Remembered, most of them perhaps long gone from the file.
+PROPOSED_AT_ONCE = 256  # Upstreams proposed concurrently, so that they share disk syncs.
+LEFT_NAMED_MAX = 5  # Maximum number of backends listed in one warning.
+UPSTREAMS_MAX = 10_000  # Maximum records, including upstreams no longer in the file.
 
 SaidList = tuple[Said, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Remembered:
-    """What the file last said of one upstream, and what was last `tried`, at which time."""
+    """One upstream's last-applied backends (`said`) and last attempted proposal (`tried`)."""
 
     said: SaidList | None = None
     tried: SaidList | None = None
@@ -61,9 +63,10 @@ class Remembered:
 
 class FileMemory:
     """
-    `file-memory.json` in the data_dir.
+    The last-applied config, stored as `file-memory.json` in the data_dir.
 
-    `warning` tells that it was damaged: we then go on as a new box, which undoes nothing.
+    `warning` is set if the file was corrupt. The instance then behaves like a new one, which
+    reverts nothing.
     """
 
     def __init__(
@@ -72,12 +75,12 @@ class FileMemory:
         self._path = path
         self._upstreams = dict(upstreams)
         self._disk = disk
-        self._writing = threading.Lock()  # A caller that gave up leaves its thread writing.
+        self._writing = threading.Lock()  # A cancelled caller's thread may still be writing.
         self.warning = warning
 
     @classmethod
     def open(cls, data_dir: str | Path, disk: Disk | None = None) -> FileMemory:
-        """Read the memory, if there is one. StartError if that cannot be told."""
+        """Load the record if it exists. Raise StartError if the file cannot be read."""
         disk = disk or Disk()
         path = Path(data_dir) / MEMORY_FILE
         try:
@@ -101,7 +104,7 @@ class FileMemory:
             )
 
     def last_said(self, upstream: str, registry: Registry, member: str) -> SaidList | None:
-        """What this member's file last said of an upstream, and the registry was told."""
+        """Return the backends that this member's file last applied to an upstream, or None."""
         remembered = self._upstreams.get(upstream, Remembered())
         entry = registry.upstreams.get(upstream)
         if remembered.tried is not None and entry is not None and entry.view is not None:
@@ -111,7 +114,7 @@ class FileMemory:
         return remembered.said
 
     def note_tried(self, tried: Mapping[str, SaidList], at: float) -> None:
-        """Write down what is about to be proposed, under the time that its commands carry."""
+        """Persist the backends about to be proposed. `at` must be the commands' timestamp."""
         with self._writing:
             self._write(
                 {
@@ -121,14 +124,14 @@ class FileMemory:
             )
 
     def note_said(self, said: Mapping[str, SaidList]) -> None:
-        """Write down what the file said, once that has been committed."""
+        """Persist the file's backends after they have been committed."""
         with self._writing:
             self._write({name: Remembered(each) for name, each in said.items()})
 
     def _write(self, news: Mapping[str, Remembered]) -> None:
-        """Raises OSError or UnsettledError, and then still remembers what the disk has."""
+        """Persist the updates. On OSError or UnsettledError, the in-memory record is unchanged."""
         upstreams = {name: each for name, each in self._upstreams.items() if name not in news}
-        upstreams |= news  # At the end: those the file no longer names are the oldest.
+        upstreams |= news  # Append, so that upstreams no longer in the file are evicted first.
         while len(upstreams) > UPSTREAMS_MAX:
             del upstreams[next(iter(upstreams))]
         if upstreams == self._upstreams:
@@ -142,11 +145,11 @@ class FileMemory:
 
 @dataclass(frozen=True, slots=True)
 class FileSays(Membership):
-    """What a config file says of membership."""
+    """The upstreams and backends that a config file declares."""
 
     @classmethod
     def of(cls, config: Config) -> FileSays:
-        """Read it from a checked config."""
+        """Extract them from a validated config."""
         return cls(
             upstreams={
                 name: None
@@ -164,9 +167,10 @@ class FileSays(Membership):
 
 def left_behind(before: Container[str], file: FileSays, registry: Registry) -> Iterator[str]:
     """
-    Say where an upstream that was not in the file `before` has backends as they were left.
+    Yield a warning for each upstream that is new in the file but has runtime changes.
 
-    Whoever changed them through the API did so perhaps months ago, and nobody remembers.
+    `before` holds the upstreams of the previous config. The changes may have been made through the
+    API months ago and forgotten.
     """
     for name, said in file.upstreams.items():
         entry = registry.upstreams.get(name)
@@ -197,7 +201,7 @@ def plan_proposals(
     at: float,
     force: bool = False,
 ) -> list[ApplyFile]:
-    """Return one command for each upstream of which the file says something new."""
+    """Return one command for each upstream that is new or whose backends changed in the file."""
     plans = []
     for name, said in says.upstreams.items():
         last = memory.last_said(name, registry, by.member)
@@ -219,7 +223,7 @@ def plan_proposals(
 
 
 def plan_sync(says: FileSays, *, by: By, at: float) -> list[SyncFile]:
-    """Return what `lb config sync` proposes: the view becomes what this file says."""
+    """Return the commands for `lb config sync`, which resets the file view to this file."""
     return [
         SyncFile(
             upstream=name,
@@ -237,11 +241,15 @@ def plan_sync(says: FileSays, *, by: By, at: float) -> list[SyncFile]:
 @dataclass(slots=True)
 class FileOutcome:
     """
-    What became of a file's proposals.
+    The results of a config file's proposals.
 
-    `replies` by upstream; `turned_away` before the registry was asked: for want of room in the log,
-    say; `pending`: upstreams whose proposal could not be decided now and must
-    be made again; `why_pending` and `warnings` are for people.
+    Attributes:
+        replies: The registry's reply for each upstream.
+        turned_away: Proposals rejected before they reached the registry, for example because the
+            log is full.
+        pending: Upstreams whose proposal could not be decided and must be retried.
+        why_pending: The reason for `pending`, for the operator.
+        warnings: Other messages for the operator.
     """
 
     replies: dict[str, Reply] = field(default_factory=dict)
@@ -251,7 +259,7 @@ class FileOutcome:
     warnings: list[str] = field(default_factory=list)
 
     def changed(self) -> list[dict[str, Any]]:
-        """What was done: `{"upstream", "backend", "what", "fields"}` each."""
+        """Return the applied changes, each as `{"upstream", "backend", "what", "fields"}`."""
         return [
             {
                 "upstream": name,
@@ -264,7 +272,7 @@ class FileOutcome:
         ]
 
     def refused(self) -> list[dict[str, str]]:
-        """As a reload answers them: `{"upstream", "reason", "detail"}`."""
+        """Return the refusals for a reload response: `{"upstream", "reason", "detail", "hint"}`."""
         said = [
             (name, reply.refusal.code.value, reply.refusal.detail, reply.refusal.hint)
             for name, reply in self.replies.items()
@@ -277,7 +285,7 @@ class FileOutcome:
         ]
 
     def stale(self) -> list[dict[str, str]]:
-        """Backends of this file that were skipped: others have moved on meanwhile."""
+        """Return the backends that were skipped because other members applied newer changes."""
         return [
             {"upstream": name, "backend": key, "reason": "stale-file"}
             for name, reply in self.replies.items()
@@ -285,7 +293,7 @@ class FileOutcome:
         ]
 
     def differs(self) -> list[dict[str, str]]:
-        """Backends by which this file, new here, differs from what files said so far."""
+        """Return the backends in which a first-time file differs from the registry's file view."""
         return [
             {"upstream": name, "backend": key}
             for name, reply in self.replies.items()
@@ -297,9 +305,9 @@ async def propose_all(
     store: Store, memory: FileMemory, commands: Sequence[ApplyFile | SyncFile]
 ) -> FileOutcome:
     """
-    Propose what was planned, and remember what was committed.
+    Propose the planned commands, and record the committed ones in `memory`.
 
-    The memory of a refused upstream is not moved: the next reload tries again.
+    The record of a refused upstream is not updated, so the next reload tries again.
     """
     outcome = FileOutcome()
     speaking = {command.upstream: command for command in commands if command.said is not None}
@@ -316,7 +324,7 @@ async def propose_all(
             elif isinstance(reply, RefusedError):
                 outcome.turned_away[command.upstream] = reply
             elif isinstance(reply, NoQuorum | NotStored | UnknownOutcome):
-                # It is safe to propose it again: an edit acts only once.
+                # Retrying is safe, because an edit takes effect only once.
                 outcome.pending.append(command.upstream)
                 outcome.why_pending = reply.message
             else:
@@ -334,7 +342,7 @@ async def propose_all(
 def try_all(
     registry: Registry, commands: Sequence[ApplyFile | SyncFile | RemoveUpstream]
 ) -> tuple[FileOutcome, Registry]:
-    """Return what `propose_all` would say and lead to, and change nothing: for a dry run."""
+    """Dry-run `propose_all`: return its outcome and the resulting registry, changing nothing."""
     outcome = FileOutcome()
     for command in commands:
         registry, outcome.replies[command.upstream] = apply(registry, command)
@@ -345,7 +353,7 @@ async def _note(note: Callable[[], None], outcome: FileOutcome) -> None:
     try:
         await asyncio.to_thread(note)
     except (OSError, UnsettledError) as error:
-        # No harm: after a restart the same is proposed again, and found to be done.
+        # Harmless: after a restart the same change is proposed again and has no effect.
         outcome.warnings.append(f"cannot save the last-applied config: {reason_of(error)}")
 
 

@@ -1,9 +1,9 @@
 """
-Ends splits that were set live and that the file has overtaken.
+Resets runtime traffic splits that an edit of the config file has superseded.
 
-A split goes before the file until somebody resets it, and nobody remembers one that finished a
-release months ago. So a file that says something new of a route counts, as it does for weights of
-backends; one that says the same as before undoes nothing.
+A runtime split overrides the config file until it is reset, and one left over from a release months
+ago is easily forgotten. So if a reload changes a route's `upstream`, the file wins, as it does for
+backend weights. A reload that leaves the setting unchanged does not affect the split.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from lb.registry import By, SetSplit, Split
 
 
 def overtaken(before: Config, after: Config, splits: Mapping[str, Split]) -> Iterator[str]:
-    """Yield routes with a split of which a file now says something else than before."""
+    """Yield the routes with a runtime split whose `upstream` differs between the two configs."""
     for route in splits:
         said = [config.route[route].upstream if route in config.route else None
                 for config in (before, after)]  # fmt: skip
@@ -31,10 +31,10 @@ async def end_overtaken(
     store: Store, before: Config, loaded: Loaded, written: float, by: By, at: float
 ) -> list[str]:
     """
-    End them; return what whoever reloads should know.
+    Reset the superseded splits, and return messages for the operator who reloaded.
 
-    One that was set after the file was `written` stays: where each instance has a file of its own,
-    the last of them is reloaded when the next split may have begun.
+    A split that was set after the file was `written` (Unix time) is retained. If each instance has
+    its own file, the next split may already have started when the last instance is reloaded.
     """
     told = []
     splits = store.registry.splits
@@ -60,7 +60,7 @@ async def end_overtaken(
 
 
 def written_at(files: Iterable[str]) -> float:
-    """Return when the newest of these was written; 0 where none is there any more."""
+    """Return the latest modification time of the files, or 0 if none of them exists."""
     times = [0.0]
     for file in files:
         try:

@@ -1,13 +1,12 @@
 """
-Looks whether the files of the configuration still say what is in force.
+Detects whether the config files on disk differ from the active config.
 
-A stat of each file every second, since every way of replacing one shows in it: writing in
-place, an editor's rename, a ConfigMap's swapped symlink. What has changed is judged once it
-has stopped changing, in the parser's process. Files that were rewritten with the same
-contents are no change.
+Each file is polled with stat once a second, which detects every way of replacing it: an in-place
+write, an editor's rename, or a ConfigMap's symlink swap. Once the files stop changing, the parser
+process validates them. Rewriting a file with the same contents is not a change.
 
-Not here: a new file that an `include` would take in now. The folder of each file is looked
-at as well, which finds it where others of that folder are read already.
+`include` patterns are not expanded here. The directory of each file is polled too, so a new
+included file is detected only if its directory already holds a loaded file.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ from lb.errors import AccordError
 
 log = logging.getLogger(__name__)
 
-INTERVAL = 1.0  # Seconds from look to look.
-REST_SECONDS_MAX = 10.0  # That a reload waits for files that are being written.
-ERROR_LENGTH_MAX = 500  # Of the first of a file's errors, as shown in status.
+INTERVAL = 1.0  # Polling interval, in seconds.
+REST_SECONDS_MAX = 10.0  # How long a reload waits for files that are still being written.
+ERROR_LENGTH_MAX = 500  # Maximum length of the first config error, as shown in the status.
 
-LOOKS_TILL_AGAIN = 30  # Where the files may be found good, or go live, though nobody touches them.
+LOOKS_TILL_AGAIN = 30  # Polls until a failed parse or reload is retried with unchanged files.
 
 SAME = "same"
 CHANGED = "changed"
 
-# What the log says where they are not the same.
+# Log messages for any state other than `SAME`.
 OTHER = "the config on disk differs from the running config: %s"
 UNKNOWN = "cannot compare the config on disk with the running config: %s"
 
@@ -47,13 +46,16 @@ class FileWatcher:
     """
     Keeps `on_disk` up to date: `same`, `changed`, `invalid: ...`, or `unknown: ...`.
 
-    `judge` parses the files as they are; `on_change` is called with each new judgement but
-    `same`, and is what `node.watch` reloads by; not for files that somebody went back from. Where
-    that fails, as for a port in use, all is done again after a while. One look at a time, whatever
-    they take.
-    `unknown` is where the parser failed, not the files. They are judged again after a while, as
-    are invalid ones: what they name may have come.
-    `wall` gives the seconds since 1970, by which files are stamped.
+    `unknown` means that the parser failed, not that the files are wrong. Both `unknown` and
+    `invalid` files are parsed again later, since a file that they reference may have appeared.
+    Polls never overlap, however long they take.
+
+    Args:
+        judge: Parses the files as they are now.
+        on_change: Called after each `changed` or `invalid` result, except for files that an
+            operator rolled back. `node.watch` reloads from it. If it fails, for example because a
+            port is in use, the check is repeated later.
+        wall: Returns Unix time, the clock of file timestamps.
     """
 
     def __init__(
@@ -68,52 +70,52 @@ class FileWatcher:
         self._wall = wall
         self._interval = interval
         self._files: tuple[str, ...] = ()
-        self._secrets: tuple[str, ...] = ()  # Files, too.
+        self._secrets: tuple[str, ...] = ()  # Paths of secret files.
         self._digest = self._undone = ""
         self._read: tuple[tuple[str, ...], str, Stamp | None] = ((), "", None)
-        self._judged: Stamp | None = None  # What was last judged,
-        self._seen: Stamp | None = None  # and what was last seen.
-        self._looks_till_again = 0  # 0 where the last judgement stands.
+        self._judged: Stamp | None = None  # The stamp at the last parse.
+        self._seen: Stamp | None = None  # The stamp at the last poll.
+        self._looks_till_again = 0  # 0 if no retry is scheduled.
         self.on_disk = SAME
-        self.rollout: InPlace | None = None  # What the files were last found to say beside one.
+        self.rollout: InPlace | None = None  # How the files last compared with the active rollout.
 
     def follow(self, loaded: Loaded, undone: str = "") -> None:
-        """This is in force from now on, in place of `undone`."""
+        """Track `loaded` as the active config. `undone` is the digest of rolled-back files."""
         self._files, self._digest = loaded.files, loaded.digest
-        # Of their folders, where anything may come and go, nothing is to be known.
+        # The directories of secret files are not polled, since unrelated files may change there.
         self._secrets = secret_files(loaded.config)
         self._undone, self.rollout = undone, None
-        # Not stamped here: they may have changed since they were read. Unless `read` knows what
-        # they were like, the next look judges them once, and finds the same digest.
+        # Do not stat here: the files may have changed since they were read. Unless `read` recorded
+        # their stamp, the next poll parses them once and finds the same digest.
         *read, stamp = self._read
         self._judged = stamp if read == [loaded.files, loaded.digest] else None
         self.on_disk, self._looks_till_again = SAME, 0
 
     async def read(self) -> Loaded:
-        """Have the files judged for somebody who may put them in force."""
+        """Parse the files for a caller that may activate the result."""
         files = self._files
-        # Before: what is written later differs.
+        # Stat before parsing, so that a later write is detected.
         stamp = await asyncio.to_thread(_stamp, files, self._secrets)
         judged = await self._judge()
         self._read = (judged.files, judged.digest, stamp if judged.files == files else None)
         return judged
 
     async def run(self) -> None:
-        """Look, until cancelled."""
+        """Poll until cancelled."""
         while True:
             await asyncio.sleep(self._interval)
             await self.look()
 
     async def rest(self) -> None:
         """
-        Wait until the files have not been touched for a while: somebody may be writing them.
+        Wait until the files have been unmodified for one interval, in case a write is in progress.
 
-        Half a file may well be valid. One that is never at rest is read as it is.
+        A half-written file can be valid. The wait ends after `REST_SECONDS_MAX` regardless.
         """
         began = time.monotonic()
         files = (*self._files, *self._secrets)
         seen = await asyncio.to_thread(_changed_at, files)
-        # By the clock that files are stamped by; one of the future is watched for as long.
+        # File timestamps use the wall clock. For one in the future, wait a full interval.
         pause = self._interval - min(max(self._wall() - seen, 0.0), self._interval)
         while pause > 0 and time.monotonic() - began < REST_SECONDS_MAX:
             await asyncio.sleep(pause)
@@ -121,7 +123,7 @@ class FileWatcher:
             pause = self._interval if seen != before else 0.0
 
     async def look(self) -> None:
-        """Look once; judge what differs from what was judged, if it is at rest."""
+        """Poll once, and parse the files if they have changed and then stopped changing."""
         files = self._files
         if self._looks_till_again:
             self._looks_till_again -= 1
@@ -134,10 +136,10 @@ class FileWatcher:
         before, digest = self.on_disk, self._digest
         found, of = await self._judge_now(digest)
         if digest != self._digest or files != self._files:
-            return  # A reload came in between: what we judged is no longer the question.
+            return  # A reload happened in the meantime, so the result is obsolete.
         self._judged = stamp
         self.on_disk = found
-        # What is wrong may be a certificate that is not there yet: that file is not ours to watch.
+        # The error may be a missing certificate, whose file is not polled here, so retry later.
         self._looks_till_again = 0 if found in (SAME, CHANGED) else LOOKS_TILL_AGAIN
         if found not in (SAME, before):
             log.warning(UNKNOWN if found.startswith("unknown") else OTHER, found)
@@ -147,11 +149,11 @@ class FileWatcher:
             return
         try:
             await self._on_change()
-        except AccordError:  # Who was to reload has told.
+        except AccordError:  # The reload has already logged the error.
             self._looks_till_again = LOOKS_TILL_AGAIN
 
     async def _judge_now(self, digest: str) -> tuple[str, str | None]:
-        """Return how the files are, and the digest of those that are sound."""
+        """Return the new value of `on_disk`, and the digest of the files if they are valid."""
         try:
             judged = await self._judge()
         except AccordError as error:
@@ -162,7 +164,7 @@ class FileWatcher:
 
 
 def _changed_at(files: tuple[str, ...]) -> float:
-    """Return when the newest of the files was last touched, in any way."""
+    """Return the latest ctime of the files, which covers any kind of modification."""
     newest = 0.0
     for path in files:
         with suppress(OSError):
@@ -176,14 +178,14 @@ def _stamp(files: tuple[str, ...], secrets: tuple[str, ...]) -> Stamp:
 
 
 def stamp_of(paths: Iterable[str]) -> Stamp:
-    """Return what differs once one of these was changed in any way: who may read it is one, too."""
+    """Return a fingerprint that changes with any change to the files, including permissions."""
     return tuple(map(_stamp_one, paths))
 
 
 def _stamp_one(path: str) -> tuple[int, int, int]:
-    """Follow symlinks: the file that is read in the end is what matters."""
+    """Return (ctime, size, inode), following symlinks to the file that is actually read."""
     try:
         found = os.stat(path)
     except OSError as error:
-        return error.errno or 0, 0, 0  # What was missing may have come where we may not look.
+        return error.errno or 0, 0, 0  # A missing file may become an inaccessible one.
     return found.st_ctime_ns, found.st_size, found.st_ino

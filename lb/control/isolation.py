@@ -1,9 +1,9 @@
 """
-An instance that reaches no backend at all, though others do, is better left alone by clients.
+Marks an instance as not ready if it can reach no backend while another member can.
 
-Only then does it say that it is not ready. Where nobody reaches any, all go on as before: no member
-may ever make all of them go by itself. And a member that lacks some backends, but not all, stays:
-else a single bad upstream could leave the whole load to whoever sees it last.
+If no member can reach a backend, all of them stay ready (unless `node.needs_backends` is set), so
+that they never all withdraw automatically. A member that reaches only some backends also stays
+ready. Otherwise one failing upstream could shift the whole load to the last member to notice.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ from lb.control.admin.seen import look_at
 log = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0
-AFTER_S: Final = 8.0  # Of both: by then what others say is newer than our own trouble.
-LOOKED_AT_MAX: Final = 1_000  # Backends; where so many are out, all are.
+# How long both conditions must hold, so that peers' reports postdate the fault.
+AFTER_S: Final = 8.0
+LOOKED_AT_MAX: Final = 1_000  # If this many backends are unusable, all are assumed to be.
 
 
 class Isolation:
-    """Looks whether that is so, and says `why` no client should come here; nothing if they may."""
+    """Detects isolation. `why` is the reason for not being ready, or "" if not isolated."""
 
     def __init__(
         self,
@@ -35,26 +36,26 @@ class Isolation:
         others: Callable[[], Mapping[str, Mapping[str, Any]]],
         changed: Callable[[], None],
     ) -> None:
-        """`others`: what the other members say of themselves, each with what is `told` here."""
+        """`others` returns each other member's latest status, which includes its `told` fields."""
         self._instance = instance
         self._others = others
         self._changed = changed
         self._since: float | None = None
-        self.reaches = True  # some backend, or there is none to reach
+        self.reaches = True  # Some backend is usable, or there are no backends.
         self.why = ""
 
     async def run(self) -> None:
-        """Look again and again."""
+        """Check periodically, until cancelled."""
         while True:
             self.look(monotonic())
             await asyncio.sleep(LOOK_S)
 
     def told(self) -> dict[str, Any]:
-        """Return what other members are to know."""
+        """Return the status fields to share with other members."""
         return {"reaches": self.reaches}
 
     def look(self, now: float) -> None:
-        """See how it is now."""
+        """Update `reaches` and `why`. `now` is monotonic time, in seconds."""
         before, self.why = self.why, ""
         self.reaches = reaches_any(self._instance)
         able = sorted(name for name, said in self._others().items() if said.get("reaches"))
@@ -71,7 +72,7 @@ class Isolation:
 
 
 def reaches_any(instance: Instance) -> bool:
-    """Whether any backend is usable from here, or there is none that could be."""
+    """Return whether this instance has a usable backend, or has no backends at all."""
     backends = (
         (name, backend)
         for name in instance.config.upstream

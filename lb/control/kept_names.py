@@ -1,4 +1,4 @@
-"""The last addresses of backends given by name, on disk: a name server may be away at a start."""
+"""Persists the last resolved addresses of backend hostnames, in case DNS is down at startup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WRITE_EVERY_S: Final = 5.0
 
 
 class KeptNames:
-    """`names.json` in the data_dir."""
+    """Reads and writes `names.json` in the data_dir."""
 
     def __init__(self, data_dir: str | Path) -> None:
         self._path = Path(data_dir) / NAMES_FILE
@@ -28,7 +28,7 @@ class KeptNames:
         self._written: Mapping[str, list[str]] = {}
 
     def read(self) -> Mapping[str, list[str]]:
-        """Return what is kept; nothing where that cannot be trusted: the names are asked anyway."""
+        """Return the stored addresses, or none if the file is unusable. DNS is queried anyway."""
         try:
             data = self._disk.read(self._path)
             if data is not None:
@@ -40,13 +40,13 @@ class KeptNames:
         return self._written
 
     async def follow(self, resolver: Resolver) -> None:
-        """Write what is known whenever it has changed, until cancelled."""
+        """Periodically persist the resolver's addresses if they have changed, until cancelled."""
         while True:
             await asyncio.sleep(WRITE_EVERY_S)
             await asyncio.to_thread(self.write, resolver.to_plain())
 
     def write(self, names: Mapping[str, list[str]]) -> None:
-        """Write it now, in the calling thread; a disk that cannot is told of elsewhere."""
+        """Write the addresses in the calling thread. Disk failures are reported elsewhere."""
         if names == self._written:
             return
         try:

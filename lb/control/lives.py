@@ -1,4 +1,4 @@
-"""One controller after the other, for as long as this process is wanted."""
+"""Runs one `Controller` after another for the lifetime of the controller process."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ log = logging.getLogger(__name__)
 
 async def work(config_path: str, fd: int, first: ParserProcess) -> int:
     """
-    Be the controller, and begin anew as often as the supervisor wants it; `first` parses.
+    Run the controller, and restart it whenever the supervisor requests that.
 
-    While another program takes over we hold nothing, but are there: if it fails, what we were
-    started from may be gone from disk.
+    `first` is the already running parser process. During an upgrade, this process releases its
+    resources but stays alive: if the upgrade fails, its code may no longer be on disk.
     """
     parser = Parser(config_path, first)
     try:

@@ -1,8 +1,8 @@
 """
-Who reads configurations for the controller, which has leases and probes to attend to meanwhile.
+Client for the config parser process, which keeps the controller free for leases and probes.
 
-The process `lb.control.parser_process` is kept from one file to the next: what it imports costs
-some hundred milliseconds of CPU, which workers would miss at each reload.
+The process (`lb.control.parser_process`) is reused between parses, because its imports cost a few
+hundred milliseconds of CPU that each reload would otherwise take from the workers.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from lb.errors import OperatorError, OurError
 from lb.ipc.build import BUILD
 from lb.ipc.collector import no_collections
 
-# A reload may take a moment longer where workers need the CPU for those they serve. Measured on
-# two cores, by turns, the median of what was asked during a reload: 2.1 ms as it is, 1.4 with 5,
-# 1.2 with 10. Its p99 shows nothing that neighbours do not hide. On a machine that is full a
-# reload takes 3.6 s, 4.4 and 6.7.
+# Niceness increment of the parser: a reload may be slower if the workers need the CPU. Measured in
+# alternating runs on two cores, the median request latency during a reload was 2.1 ms with 0, 1.4
+# ms with 5 and 1.2 ms with 10. Differences in p99 were lost in the noise. On a saturated machine
+# the reload took 3.6 s, 4.4 s and 6.7 s respectively.
 NICER = 5
 
 ParserProcess = subprocess.Popen[bytes] | ForkedParser
@@ -39,9 +39,9 @@ ParserProcess = subprocess.Popen[bytes] | ForkedParser
 
 class Parser:
     """
-    Reads one file, as often as it is asked to, one at a time.
+    Parses one config file on demand, one request at a time.
 
-    `first` is a process that is there already, and has been asked once.
+    `first` is an already running parser process that has been sent one request.
     """
 
     def __init__(self, path: str, first: ParserProcess | None = None) -> None:
@@ -50,18 +50,19 @@ class Parser:
         self._process = first
         self._answers: asyncio.StreamReader | None = None
         self._pipe: asyncio.BaseTransport | None = None
-        self._known = ""  # The `content` of the last config that was read, which is kept:
-        self._config: Config | None = None  # mostly it is what the next one says.
-        self._owed = 0 if first is None else 1  # Answers to come that nobody waits for yet.
+        self._known = ""  # The `content` of the last parsed config.
+        self._config: Config | None = None  # Cached, because the next parse usually matches it.
+        self._owed = 0 if first is None else 1  # Responses that have not been read yet.
         if first is not None:
             _be_nicer(first.pid)
 
     async def parse(self, offered: str = "", *, at_start: bool = False) -> Loaded:
         """
-        Load the configuration. Raises what `config.load.load` raises.
+        Load the config. Raises the same errors as `config.load.load`.
 
-        With `offered`, the file of a rollout that is not in force yet. `at_start` makes do with
-        what the file said when this process began.
+        Args:
+            offered: The file of a rollout that is not active yet.
+            at_start: Accept the result of the parse that was requested when this process started.
         """
         async with self._turn:
             whole = False
@@ -78,7 +79,7 @@ class Parser:
                     "try again when this machine is less busy, or simplify the config",
                 ) from None
             finally:
-                if not whole:  # It may be in the midst of an answer that nobody waits for.
+                if not whole:  # The process may be partway through an abandoned response.
                     self.close()
         return loaded
 
@@ -100,7 +101,7 @@ class Parser:
             while self._owed:
                 answer = await self._next_answer()
                 self._owed -= 1
-            # Thousands of upstreams take a second, in which the loop has others to attend to.
+            # Thousands of upstreams take a second to decode, so keep that off the event loop.
             plain = await asyncio.to_thread(json.loads, answer)
         except (OSError, ValueError, asyncio.IncompleteReadError):
             raise _died(_last_words(process)) from None
@@ -126,7 +127,9 @@ class Parser:
         )
         try:
             await asyncio.shield(connecting)
-        finally:  # Cut short, uvloop closes the descriptor, and its file later somebody else's.
+        # If cancelled, uvloop closes the descriptor, and the file object would later close a reused
+        # one.
+        finally:
             self._pipe, _ = await connecting
 
     async def _next_answer(self) -> bytes:
@@ -135,7 +138,7 @@ class Parser:
         return await self._answers.readexactly(size)
 
     def close(self) -> None:
-        """End the process; the next file has another."""
+        """Kill the parser process. The next parse starts a new one."""
         process, self._process = self._process, None
         pipe, self._pipe = self._pipe, None
         self._answers, self._owed = None, 0
@@ -146,7 +149,7 @@ class Parser:
                 if file is not None:
                     file.close()
         if pipe is not None:
-            pipe.close()  # And stdout with it.
+            pipe.close()  # This also closes stdout.
 
 
 def _loaded(plain: dict[str, Any], known: Config | None) -> Loaded:
@@ -173,13 +176,14 @@ def _started() -> ParserProcess:
 
 
 def _be_nicer(pid: int) -> None:
-    # It may have ended, and whoever asks it will be told; or a hardened unit forbids the call.
+    # The process may have exited, which the next request reports, or a hardened systemd unit may
+    # forbid the call.
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, 0) + NICER)
 
 
 def _last_words(process: ParserProcess) -> str:
-    process.kill()  # Or we would wait for what it does not say.
+    process.kill()  # Otherwise reading stderr could block.
     process.wait()
     if process.stderr is None:
         return ""

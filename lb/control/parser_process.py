@@ -1,11 +1,11 @@
 """
-The parser of configurations, a process of its own.
+The config parser process.
 
-It is told of a file by a line, JSON, and answers with a line that says how many bytes come, and
-so many of JSON. A megabyte of TOML takes its time, and plugins' code may do anything, so each
-file is read by a fork that ends with it; what all of them need has been imported before, which
-is most of the work. For the same reason the first parser of a controller is a fork of it, made
-before it is more than this: see `forked`. Each later one is `python -m lb.control.parser_process`.
+Each request is one line of JSON. Each response is a line with a byte count, followed by that many
+bytes of JSON. A megabyte of TOML is slow to parse and plugin code can do anything, so each file is
+parsed in a short-lived fork. Imports are most of the work, and are done once before forking. For
+the same reason, a controller's first parser is forked from the controller early in its startup (see
+`forked`). Later parsers run as `python -m lb.control.parser_process`.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from lb.linux import keep_descriptors, memory_file
 from lb.renames import reports_rename
 
 PARSE_SECONDS_MAX = 30.0
-PATIENCE = 10.0  # Seconds for a certificate and a key to match that are being replaced.
-OUTPUT_BYTES_MAX = 64 * 1024 * 1024  # 1 MiB of plain addresses becomes some 20 MiB.
+PATIENCE = 10.0  # Seconds to wait for a certificate and key to match while being replaced.
+OUTPUT_BYTES_MAX = 64 * 1024 * 1024  # 1 MiB of plain addresses expands to about 20 MiB.
 SAID_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2
 PR_SET_PDEATHSIG = 1  # <sys/prctl.h>
 
 
 class ForkedParser(Forked):
-    """A parser that is a fork of this process."""
+    """A parser process forked from this process."""
 
-    stderr: IO[bytes] | None = None  # Ours: it has nothing to say there.
+    stderr: IO[bytes] | None = None  # Shared with this process; the parser does not write to it.
 
     def __init__(self, pid: int, stdin: IO[bytes], stdout: IO[bytes]) -> None:
         super().__init__(pid)
@@ -54,24 +54,24 @@ class ForkedParser(Forked):
 
 
 def forked() -> ForkedParser:
-    """Make a parser of this process, which may have no threads and no loop yet."""
+    """Fork a parser process. This process must not have threads or an event loop yet."""
     (asked, ask), (answers, answer) = os.pipe(), os.pipe()
     pid = os.fork()
     if pid == 0:
         status = 1
         try:
-            signal.signal(signal.SIGINT, signal.SIG_IGN)  # A terminal's, for the supervisor.
+            signal.signal(signal.SIGINT, signal.SIG_IGN)  # The supervisor handles Ctrl-C.
             with open("/proc/self/comm", "w") as name:
                 name.write("lb-parser")
             null = os.open(os.devnull, os.O_RDWR)
-            for fd in {STDIN, STDOUT} - {asked, answer}:  # Free ones may have become these.
+            for fd in {STDIN, STDOUT} - {asked, answer}:  # The pipes may have been given fd 0 or 1.
                 os.dup2(null, fd)
             keep_descriptors(STDIN, STDOUT, STDERR, asked, answer)
             with open(asked, "rb") as questions, open(answer, "wb") as to:
                 serve(questions, to)
             status = 0
         except BrokenPipeError:
-            pass  # Whoever asked is gone.
+            pass  # The controller has exited.
         finally:
             os._exit(status)
     os.close(asked)
@@ -83,11 +83,15 @@ def ask(
     stdin: IO[bytes], path: str, *, offered: str = "", at_start: bool = False, known: str = ""
 ) -> None:
     """
-    Have a parser read a file. A pipe takes the longest names, so this does not wait.
+    Send a parse request. This does not block, since even the longest paths fit in the pipe.
 
-    What was rolled out to this instance is in force with it; or `offered`, a file, would be.
-    `at_start` is `load`'s; the file alone will do then, if what was rolled out can't be used.
-    `known`: the `content` of a config that need not be sent again.
+    Args:
+        stdin: The parser's standard input.
+        path: This instance's config file. A stored rollout is applied on top of it.
+        offered: The file of a proposed rollout, to apply instead of the stored one.
+        at_start: Passed to `load`. Also allows falling back to the config file alone if the stored
+            rollout is unusable.
+        known: The `content` digest of a config that need not be sent again.
     """
     question = {"path": path, "offered": offered, "at_start": at_start, "known": known}
     stdin.write(json.dumps(question).encode() + b"\n")
@@ -95,14 +99,14 @@ def ask(
 
 
 def main() -> int:
-    """Answer what stdin asks."""
+    """Serve parse requests from stdin."""
     serve(sys.stdin.buffer, sys.stdout.buffer)
     return 0
 
 
 def serve(questions: IO[bytes], answers: IO[bytes]) -> None:
-    """Answer until there are no more questions."""
-    gc.freeze()  # Forks share these pages for as long as no collection writes to them.
+    """Serve parse requests until end of file."""
+    gc.freeze()  # Forks share these pages only until a collection writes to them.
     while line := questions.readline():
         answer = answer_of(json.loads(line))
         answers.write(b"%d\n%s" % (len(answer), answer))
@@ -110,7 +114,7 @@ def serve(questions: IO[bytes], answers: IO[bytes]) -> None:
 
 
 def answer_of(question: dict[str, Any]) -> bytes:
-    """Have a fork read a file; return its answer, or which last words it died with."""
+    """Parse a file in a fork. Return its JSON response, or its last output if it died."""
     with (
         open(memory_file("answer"), "w+b") as answer,
         open(memory_file("said"), "w+b") as said,
@@ -129,7 +133,7 @@ def answer_of(question: dict[str, Any]) -> bytes:
 
 
 def ended_by(status: int) -> str:
-    """Say in words with which wait status a process ended."""
+    """Describe how a process exited, given its wait status."""
     code = os.waitstatus_to_exitcode(status)
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
@@ -138,9 +142,10 @@ def parsed(
     path: str, offered: str = "", *, at_start: bool = False, known: str = ""
 ) -> dict[str, Any]:
     """
-    Return a `Loaded`, or the errors, as JSON has it, and what program would read it anew.
+    Return a `Loaded`, or the config errors, as JSON data.
 
-    `content` is a digest of the config; where that is `known`, the config itself is None.
+    `build` identifies the installed version of the program. `content` is a digest of the config. If
+    it equals `known`, `config` is None.
     """
     build = {"build": build_on_disk()}
     try:
@@ -189,15 +194,16 @@ def _outdated_rollout(data_dir: str, errors: ConfigErrors) -> ConfigErrors:
 
 def config_to_plain(config: Config) -> dict[str, Any]:
     """
-    For JSON, secrets included.
+    Convert a config to JSON data, including its secrets.
 
-    Defaults are left out: of thousands of upstreams nearly all is one, and each would be judged.
+    Unset values are omitted: with thousands of upstreams nearly all values are defaults, and each
+    one would be validated again on loading.
     """
     return config.model_dump(mode="json", context=REVEALED, exclude_unset=True)
 
 
 def loaded_to_plain(loaded: Loaded, plain_config: object = None) -> dict[str, Any]:
-    """For JSON; see `loaded_from_plain`. `plain_config` is its config, if that is known so."""
+    """Convert a `Loaded` to JSON data. `plain_config` is its config, if already converted."""
     return {
         "config": plain_config or config_to_plain(loaded.config),
         "files": list(loaded.files),
@@ -208,7 +214,7 @@ def loaded_to_plain(loaded: Loaded, plain_config: object = None) -> dict[str, An
 
 
 def loaded_from_plain(plain: dict[str, Any], known: Config | None = None) -> Loaded:
-    """Undo `loaded_to_plain`; `known` is the config that was not sent again."""
+    """Invert `loaded_to_plain`. `known` is the config, if the parser did not resend it."""
     return Loaded(
         config=known or Config.model_validate(plain["config"]),
         files=tuple(plain["files"]),
@@ -219,25 +225,25 @@ def loaded_from_plain(plain: dict[str, Any], known: Config | None = None) -> Loa
 
 
 def _end_with(parser: int) -> None:
-    """Have the kernel end this fork when its parser ends, whatever a plugin is doing in it."""
+    """Have the kernel kill this fork when the parser exits, whatever a plugin is doing."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parser:
-        os._exit(1)  # It ended before prctl: no signal will come.
+        os._exit(1)  # The parser exited before prctl, so no signal will arrive.
 
 
 def _answer_and_end(question: dict[str, Any], answer: int, said: int) -> NoReturn:
-    """Be the fork: nobody waits for it for longer, and what plugins print is not the answer."""
+    """Parse in the fork and exit. The response goes to fd `answer`, other output to `said`."""
     status = 1
     try:
         signal.alarm(int(PARSE_SECONDS_MAX) + 1)
-        gc.disable()  # It ends before there is garbage; looking for it took a sixth of its time.
-        with suppress(OSError):  # A filter of system calls may refuse it.
+        gc.disable()  # The fork is short-lived, and collections took a sixth of its time.
+        with suppress(OSError):  # A seccomp filter may deny this.
             _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
             most = (
                 OUTPUT_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, OUTPUT_BYTES_MAX)
             )
             resource.setrlimit(resource.RLIMIT_FSIZE, (most, hard))
-        # It may be the pipe that the parser reads questions from.
+        # stdin may be the pipe from which the parser reads its requests.
         os.dup2(os.open(os.devnull, os.O_RDONLY), STDIN)
         os.dup2(said, STDOUT)
         os.dup2(said, STDERR)

@@ -1,9 +1,9 @@
 """
-Sends editions to workers: composes when anything changed, sends what changed, knows who has it.
+Builds config snapshots, sends the changed parts to workers, and tracks which ones they apply.
 
-Changes that come close together make one edition. A worker that is slow to take one up gets
-the newest afterwards, not each in turn, so that what is on its way to it has a bound. The
-newest edition, packed, goes to the supervisor as well, for workers and controllers to come.
+Changes in quick succession are combined into one config snapshot. A slow worker skips to the latest
+one, which limits the data queued for it. The latest config snapshot is also packed and sent to the
+supervisor, for workers and controllers that start later.
 """
 
 from __future__ import annotations
@@ -18,25 +18,26 @@ from lb.control.admin.requests import wall_time
 from lb.ipc.edition import Composer, Edition, Sources, digest, pack
 from lb.registry import Registry
 
-UNLIVE_MAX = 2  # Editions sent to a worker that it did not yet call live.
-WAITERS_MAX = 1024  # Requests that wait for workers at once.
-PAST_MAX: Final = 64  # Editions remembered, to explain what was done by them.
-PAUSE_MIN = 0.002  # Seconds after an edition; what changes meanwhile is one edition.
-PAUSE_COSTS = 3.0  # As many times longer than making it took: the larger, the fewer.
-LOOK_SECONDS: Final = 1.0  # Between two looks at what the group is like.
-CALM_LOOKS: Final = 2  # What holds for so many is believed: a link may blink.
+UNLIVE_MAX = 2  # Maximum unacknowledged config snapshots per worker.
+WAITERS_MAX = 1024  # Maximum concurrent requests waiting for workers.
+PAST_MAX: Final = 64  # Config snapshots retained to explain how past requests were routed.
+PAUSE_MIN = 0.002  # Minimum seconds between config snapshots; changes in between are combined.
+PAUSE_COSTS = 3.0  # The pause is also at least this multiple of the last build time.
+LOOK_SECONDS: Final = 1.0  # Polling interval of `follow`.
+CALM_LOOKS: Final = 2  # Polls for which a value must be stable, because a peer link may flap.
 
 
-# What no worker would notice, and the next controller begins with: tokens that were taken back.
+# Parts that workers ignore but the next controller starts from, for example for revoked tokens. A
+# change to them must still reach the supervisor.
 LASTING = ("control/config", "control/forced")
 
 
 @dataclass(slots=True)
 class _Worker:
-    """One attached worker: what it was sent and what it made live."""
+    """An attached worker: the config snapshots sent to it and acknowledged by it."""
 
-    send: Callable[..., None]  # Of its `link.FrameStream`: it keeps the order, and never blocks.
-    sent: dict[str, bytes]  # Parts that it holds once it has read all that was sent.
+    send: Callable[..., None]  # `link.FrameStream.send`: preserves order and never blocks.
+    sent: dict[str, bytes]  # The parts that the worker holds once it has read everything sent.
     sent_number: int = 0
     live_number: int = 0
     live_revision: int = 0
@@ -45,11 +46,13 @@ class _Worker:
 
 class Publisher:
     """
-    The one place where editions come from.
+    The only producer of config snapshots.
 
-    `sources` is asked for what to compose, `extra` for the `control/` parts; `keep` gets
-    number and packed bytes of each new edition. `last` is the edition that a controller
-    before us left: numbers go on from there.
+    Args:
+        sources: Returns the inputs of a config snapshot.
+        keep: Receives the number and packed bytes of each new config snapshot.
+        extra: Returns the `control/` parts, which only controllers read.
+        last: The previous controller's last config snapshot, from which numbering continues.
     """
 
     def __init__(
@@ -67,31 +70,31 @@ class Publisher:
         self._number = 0 if last is None else last.number
         self._edition: Edition | None = None
         self._past: deque[tuple[float, Edition]] = deque(maxlen=PAST_MAX)
-        self._registry: Registry | None = None  # What it was made of.
+        self._registry: Registry | None = None  # The registry of the latest config snapshot.
         self._workers: dict[int, _Worker] = {}
         self._waiters: set[tuple[Callable[[], bool], asyncio.Future[None]]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._next_at = float("-inf")
         self._closed = False
 
-    # What others ask
+    # Queries
 
     @property
     def edition(self) -> Edition:
-        """The newest edition; the first question composes the first one."""
+        """The latest config snapshot. The first access builds one if necessary."""
         return self._edition or self.publish()
 
     def live_number(self, slot: int) -> int:
-        """The newest edition that this worker called live; 0 if none or not attached."""
+        """Return the latest config snapshot number that a worker acknowledged, or 0."""
         worker = self._workers.get(slot)
         return 0 if worker is None else worker.live_number
 
     def behind(self, number: int) -> set[int]:
-        """The attached workers in which the edition `number` is not live yet."""
+        """Return the slots of attached workers that have not applied config snapshot `number`."""
         return {slot for slot, each in self._workers.items() if each.live_number < number}
 
     def routed_revision(self) -> int:
-        """The newest registry revision by which every attached worker routes; 0 without any."""
+        """Return the latest registry revision that all attached workers use, or 0 if none."""
         return min(map(self._revision_of, self._workers.values()), default=0)
 
     def _revision_of(self, worker: _Worker) -> int:
@@ -101,31 +104,32 @@ class Publisher:
         return worker.live_revision
 
     async def wait_live(self, number: int, seconds: float) -> set[int]:
-        """Wait until no attached worker is behind `number`; the slots that still are."""
+        """Wait up to `seconds` for workers to apply `number`. Return the slots still behind."""
         await self._wait(lambda: not self.behind(number), seconds)
         return self.behind(number)
 
     async def wait_routed(self, revision: int, seconds: float) -> bool:
         """
-        Wait until every worker routes by `revision`; False when time ran out, or too many wait.
+        Wait up to `seconds` until every worker routes with `revision`.
 
-        That is no error: what they wait for has been agreed on.
+        Returns False on timeout, or if there are too many waiters. That is not an error, because
+        the write is already committed.
         """
         if len(self._waiters) >= WAITERS_MAX:
             return self.routed_revision() >= revision
         return await self._wait(lambda: self.routed_revision() >= revision, seconds)
 
-    # What changes
+    # Updates
 
     def touch(self) -> None:
-        """Something that editions are made of has changed: make one soon."""
+        """Schedule a new config snapshot, because one of its inputs has changed."""
         if self._timer is None and not self._closed:
             loop = asyncio.get_running_loop()
             at = max(loop.time(), self._next_at)
             self._timer = loop.call_at(at, self.publish)
 
     def take_revision(self, registry: Registry) -> bool:
-        """Count a revision as routed by that changed nothing to route by; False if one did."""
+        """Mark a revision as routed if it does not affect workers. Return False if it does."""
         last = self._registry
         if (
             self._edition is None
@@ -134,7 +138,7 @@ class Publisher:
             or registry.splits is not last.splits
             or registry.blocks is not last.blocks
             or registry.purges is not last.purges
-            or registry.members is not last.members  # Plugins ask how many there are.
+            or registry.members is not last.members  # Plugins can query the member count.
         ):
             return False
         self._edition = replace(self._edition, revision=registry.revision)
@@ -142,12 +146,12 @@ class Publisher:
         return True
 
     def publish(self) -> Edition:
-        """Make an edition of things as they are now, and send it; the last one if none differs."""
+        """Build and send a config snapshot. If workers would see no change, return the last."""
         loop = asyncio.get_running_loop()
         began = loop.time()
-        self._stop_timer()  # First, or a mistake in what follows would be the end of all touches.
+        self._stop_timer()  # First, or an exception below would disable `touch` permanently.
         sources = self._sources()
-        self._stop_timer()  # Asking for them may have changed them.
+        self._stop_timer()  # Reading the sources may have called `touch`.
         edition = self._composer.compose(sources, self._number + 1, self._extra())
         self._registry = sources.registry
         last = self._edition
@@ -158,7 +162,7 @@ class Publisher:
             return self._edition or last
         self._number += 1
         self._edition = edition
-        # Without what is the controller's: that differs each time, the rest is mostly shared.
+        # Omit the controller's parts: they differ every time, while the rest is mostly shared.
         shared = Edition(edition.number, edition.revision, edition.for_workers())
         self._past.append((wall_time(), shared))
         for worker in self._workers.values():
@@ -169,12 +173,12 @@ class Publisher:
         return edition
 
     def edition_at(self, at: float) -> Edition:
-        """Return what was in force at a time of day, or the oldest that is remembered."""
+        """Return the config snapshot active at the Unix time `at`, or the oldest one retained."""
         past = [edition for since, edition in self._past if since <= at]
         return past[-1] if past else self._past[0][1] if self._past else self.edition
 
     def rehearse(self) -> None:
-        """Compose, and send nothing: raises if things as they are now make no edition."""
+        """Build a config snapshot without sending it, to raise any error in the current inputs."""
         self._composer.compose(self._sources(), self._number + 1)
 
     def attach(
@@ -185,14 +189,16 @@ class Publisher:
         number: int = 0,
     ) -> None:
         """
-        A worker is there and holds these parts, by digest: send it all others.
+        Attach a worker, and send it the parts that it lacks.
 
-        `number` is the edition that it serves by; ours must come after it, or it would take
-        a new one for old.
+        Args:
+            held: The digest of each part that the worker already has, by name.
+            number: The config snapshot that the worker uses. The next one must have a higher
+                number, or the worker would treat it as outdated.
         """
         edition = self.edition
         if number >= self._number:
-            # The controller before us ended before the supervisor had its newest edition.
+            # The previous controller exited before the supervisor got its last config snapshot.
             self._number = number + 1
             edition = Edition(self._number, edition.revision, edition.parts)
             self._edition = edition
@@ -200,8 +206,7 @@ class Publisher:
             for worker in self._workers.values():
                 self._send(worker, edition)
         parts = edition.for_workers()
-        # What it holds in another form than ours is noted as empty, which no part is: so it is
-        # sent anew, or dropped.
+        # Record an outdated part as empty. No real part is empty, so it is resent or dropped.
         sent = {
             name: parts[name] if name in parts and digest(parts[name]) == mark else b""
             for name, mark in (held or {}).items()
@@ -211,15 +216,15 @@ class Publisher:
         self._send(worker, edition)
 
     def detach(self, slot: int) -> None:
-        """The worker, or the way to it, is gone; nobody waits for it any longer."""
+        """Stop waiting for a worker that has exited or whose link has closed."""
         if self._workers.pop(slot, None) is not None:
             self._wake()
 
     def on_live(self, slot: int, number: int) -> None:
-        """A worker says that the edition `number` is live in it."""
+        """Handle a worker's acknowledgement that it has applied config snapshot `number`."""
         worker = self._workers.get(slot)
         if worker is None:
-            return  # It was detached while this was on its way.
+            return  # The worker was detached while the message was in flight.
         while worker.unlive and worker.unlive[0][0] <= number:
             worker.live_number, worker.live_revision = worker.unlive.popleft()
         if self._edition is not None:
@@ -227,14 +232,14 @@ class Publisher:
         self._wake()
 
     def close(self) -> None:
-        """Send nothing more; whoever waits is told that it is behind."""
+        """Stop publishing, and wake all waiters even if their condition is not met."""
         self._closed = True
         self._stop_timer()
         for _, future in self._waiters:
             if not future.done():
                 future.set_result(None)
 
-    # Within
+    # Internals
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -242,14 +247,15 @@ class Publisher:
             self._timer = None
 
     def _send(self, worker: _Worker, edition: Edition) -> None:
-        """Bring a worker to `edition`, unless it has enough to do: then `on_live` comes again."""
+        """Send a worker the changed parts. If it has a backlog, `on_live` retries later."""
         if worker.sent_number >= edition.number or len(worker.unlive) >= UNLIVE_MAX:
             return
         parts = edition.for_workers()
         for name in worker.sent.keys() - parts.keys():
             worker.send("gone", name=name)
         for name, body in parts.items():
-            if worker.sent.get(name) != body:  # Mostly the same object, so this costs nothing.
+            # Usually the same object, so the comparison is cheap.
+            if worker.sent.get(name) != body:
                 worker.send("part", body, name=name)
         worker.send("commit", number=edition.number)
         worker.sent = parts
@@ -277,12 +283,12 @@ class Publisher:
 
 
 def _same(edition: Edition, last: Edition) -> bool:
-    """Whether workers would not notice; the `control/` parts alone are worth no edition."""
+    """Return whether two config snapshots are equal for workers, ignoring `control/` parts."""
     return edition.revision == last.revision and edition.for_workers() == last.for_workers()
 
 
 async def follow(look: Callable[[], object], on_change: Callable[[], None]) -> None:
-    """Call `on_change` whenever what one sees has become another thing, and stayed."""
+    """Poll `look`, and call `on_change` once a new value is stable for `CALM_LOOKS` polls."""
     told, seen, calm = look(), None, 0
     while True:
         await asyncio.sleep(LOOK_SECONDS)

@@ -1,9 +1,10 @@
 """
-Room in the registry for upstreams that are new in a file.
+Evicts unused upstreams from a full registry to admit new ones from a config file.
 
-An upstream that leaves the file stays in the registry: another member's file may name it, and who
-names it again finds it as it was. Names that come and go, as of previews, would fill it so. Where
-new ones find no room, the oldest go that no member's config names and nobody but files has filled.
+An upstream that is removed from the file stays in the registry, because another member's file may
+use it, and so that its state is intact if it is added again. Short-lived upstreams, such as those
+of preview environments, would eventually fill the registry. If new upstreams do not fit, the oldest
+ones are evicted that no member's config uses and whose backends all came from config files.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ log = logging.getLogger(__name__)
 
 REMOVED_AT_ONCE = 256
 
-# Asks each other member how it stands.
+# Queries the status of every other member.
 Ask = Callable[[], Awaitable[Mapping[str, Mapping[str, Any]]]]
 
 
 def lacking(registry: Registry, commands: Sequence[ApplyFile]) -> int:
-    """Return how many of the upstreams that a file brings would find no room."""
+    """Return how many new upstreams would not fit in the registry; zero or less if all fit."""
     new = sum(command.upstream not in registry.upstreams for command in commands)
     return new and len(registry.upstreams) + new - UPSTREAMS_MAX
 
@@ -34,7 +35,7 @@ def lacking(registry: Registry, commands: Sequence[ApplyFile]) -> int:
 def in_the_way(
     registry: Registry, commands: Sequence[ApplyFile], named: Collection[str]
 ) -> list[RemoveUpstream]:
-    """Return what to remove for those that lack room; `named` are all that any config names."""
+    """Return the removals needed to fit the new upstreams. `named` are those in any config."""
     free = [
         (entry.revision, name)
         for name, entry in registry.upstreams.items()
@@ -45,7 +46,7 @@ def in_the_way(
             upstream=name,
             by=commands[0].by,
             at=commands[0].at,
-            if_match=(revision,),  # Nobody has used it again meanwhile.
+            if_match=(revision,),  # Only if the upstream has not changed in the meantime.
         )
         for revision, name in sorted(free)[: max(0, lacking(registry, commands))]
     ]
@@ -54,7 +55,7 @@ def in_the_way(
 async def plan_room(
     registry: Registry, commands: Sequence[ApplyFile], own: Collection[str], ask: Ask
 ) -> list[RemoveUpstream]:
-    """Return what to remove; nothing where a member doesn't say what its config names."""
+    """Return the removals needed, or none if a member does not report its upstreams."""
     if lacking(registry, commands) <= 0:
         return []
     named = set(own)
@@ -71,7 +72,7 @@ async def plan_room(
 
 
 async def make_room(store: Store, removals: Sequence[RemoveUpstream]) -> None:
-    """Remove them; where that can't be decided now, those who lack room are told so."""
+    """Propose the removals. Failures surface later, when the new upstreams are refused."""
     for start in range(0, len(removals), REMOVED_AT_ONCE):
         some = removals[start : start + REMOVED_AT_ONCE]
         for reply in await asyncio.gather(*map(store.propose, some), return_exceptions=True):

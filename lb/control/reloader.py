@@ -1,13 +1,14 @@
 """
-A new file: parsed, judged, made ready for, adopted; or refused, and then nothing has changed.
+Config reloads: a new config is either activated, or rejected without changing anything.
 
-In this order: parsed in the parser's process, compared, sockets bound, names looked up, an edition
-rehearsed. Up to here any failure undoes everything. Then the config is in force, what the file
-says of backends is proposed to the registry, which may refuse it for one upstream or another,
-and the edition goes to the workers. A worker that does not take it up in time is replaced.
+A reload parses the file in the parser process, compares it with the active config, binds sockets,
+resolves hostnames and builds a trial config snapshot. Any failure up to this point rolls everything
+back. After it, the config is active. The file's backend changes are proposed to the registry, which
+may refuse them for individual upstreams, and the config snapshot is sent to the workers. A worker
+that does not apply it in time is replaced.
 
-A key that needs a restart keeps its old value in the config in force, so that each reload
-names it again until there was one.
+A setting that requires a restart retains its old value in the active config, so every reload
+reports it again until the restart.
 """
 
 from __future__ import annotations
@@ -49,21 +50,24 @@ log = logging.getLogger(__name__)
 
 Wait = Callable[[], Awaitable[None]]
 
-CHANGES_NAMED_MAX = 5  # In one line of the log; the rest is counted.
-RELOADS_MAX = 8  # One runs, the others wait; more are turned away.
-LIVE_SECONDS_MAX = 5.0  # For workers to take up the edition; or as long as we took to make it.
-NAMES_SECONDS_MAX = 2.0  # For names that are new; one that takes longer comes in later.
-PENDING_AGAIN = 0.5  # Seconds until what the registry could not decide is proposed again.
+CHANGES_NAMED_MAX = 5  # Changes listed in one log line; the rest are only counted.
+RELOADS_MAX = 8  # One runs and the others wait. Further reloads are rejected.
+LIVE_SECONDS_MAX = 5.0  # Time for workers to apply a reload; more if preparing it took longer.
+NAMES_SECONDS_MAX = 2.0  # Wait for new hostnames to resolve; slower results are applied later.
+PENDING_AGAIN = 0.5  # Seconds between retries of undecided proposals.
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
     """
-    What a reload needs of others.
+    The dependencies of `Reloader`.
 
-    `parse` reads and judges the file, `prepare` the certificates that a config names. `adopt`
-    puts a config in force: from its return on, editions are made by it, and everybody who acts by
-    the config knows. It is called with the old one again to undo that.
+    Attributes:
+        parse: Reads and validates the config file.
+        prepare: Loads the certificates that a config references.
+        adopt: Activates a config. Once it returns, all components and new config snapshots use that
+            config. It is called with the old config to roll back.
+        wall: Returns Unix time.
     """
 
     parse: Callable[[], Awaitable[Loaded]]
@@ -75,12 +79,12 @@ class Parts:
     publisher: Publisher
     resolver: Resolver
     wall: Callable[[], float]
-    ask: Ask  # The other members how they stand.
+    ask: Ask  # Queries the status of the other members.
     member: str = ""  # This instance's name, as in `By`.
 
 
 class Reloader:
-    """The one way to another config. One at a time; a second reload waits for the first."""
+    """The only way to change the active config. Reloads run one at a time."""
 
     def __init__(self, parts: Parts, in_force: ConfigInForce) -> None:
         self._parts = parts
@@ -88,22 +92,22 @@ class Reloader:
         self._turn = asyncio.Lock()
         self._asked = 0
         self._again: asyncio.Task[None] | None = None
-        # What was wanted last, what of it could be in force, and what waits for a restart.
+        # The last requested config, its applicable version, and its keys that need a restart.
         self._last: tuple[Config, Config, list[str]] | None = None
-        self._before = b""  # What was in force before the last change of it, as a part.
+        self._before = b""  # The previous config for undo, as `ConfigInForce.part`.
 
     @property
     def in_force(self) -> ConfigInForce:
-        """The config in force, and where it came from."""
+        """The active config and its origin."""
         return self._in_force
 
     async def start(self) -> FileOutcome:
-        """Propose what the file says at a start, where it is not what it said last time."""
+        """At startup, propose the backend changes made since the file was last applied."""
         async with self._turn:
             return await self._propose(By(member=self._parts.member, source="file"), force=False)
 
     async def when_idle(self, then: Callable[[], None]) -> None:
-        """Do something once what was asked for before is over."""
+        """Call `then` once all previously requested reloads have finished."""
         async with self._turn:
             then()
 
@@ -117,13 +121,17 @@ class Reloader:
         after: Wait | None = None,
     ) -> dict[str, Any]:
         """
-        Make what the file says now the config in force; with `dry_run` only say what would be.
+        Load the config file and activate it. Return the body of the reload response.
 
-        `undo`: instead, go back to what was in force before. `after` is waited for within our turn,
-        so that an upgrade does not forget who waits.
+        Args:
+            dry_run: Only report what would change.
+            undo: Restore the previous config instead of reading the file.
+            after: Awaited while holding the reload lock, so that an upgrade waits for this reload
+                instead of dropping it.
 
-        Returns the design's reply. Raises ConfigErrors for a bad file and other AccordErrors
-        where a good one could not go live; then nothing has changed.
+        Raises:
+            ConfigErrors: The file is invalid. Nothing has changed.
+            AccordError: A valid config could not be activated. Nothing has changed.
         """
         async with self._queued():
             if after is not None:
@@ -145,9 +153,9 @@ class Reloader:
 
     async def _compared_with(self, wanted: Config) -> tuple[ConfigDiff, Config]:
         """
-        Return what another config would change, and what of it can be in force.
+        Return the differences from the active config, and the config to apply without a restart.
 
-        Where that is in force already it is the very same object, for which nobody does anything.
+        If that config is already active, the same object is returned, so components can skip work.
         """
         running = self._in_force.loaded.config
         if wanted is running:
@@ -160,7 +168,7 @@ class Reloader:
         return changes, config
 
     def require_before(self) -> None:
-        """Raise unless there is something to go back to."""
+        """Raise RefusedError unless there is a reload that can be undone."""
         if self._in_force.loaded.rollout is not None:
             hint = "run `lb rollout rollback` to restore the previous config on all instances"
             raise RefusedError(
@@ -182,20 +190,20 @@ class Reloader:
         return (await asyncio.to_thread(ConfigInForce.from_part, self._before)).loaded
 
     async def hold(self, config: Config) -> list[str]:
-        """Hold the sockets that another config needs; return those addresses. See `let_go`."""
+        """Bind the additional sockets that `config` needs. Return their addresses for `let_go`."""
         held = addresses_of(self._in_force.loaded.config)
         new = [address for address in addresses_of(config) if address not in held]
         await self._parts.supervisor.ensure(new)
         return new
 
     async def let_go(self, addresses: Iterable[str]) -> None:
-        """Let go of what was held and has come to nothing."""
+        """Release sockets bound by `hold`, except those that the active config uses."""
         async with self._turn:
             used = addresses_of(self._in_force.loaded.config)
             self._parts.supervisor.forget(each for each in addresses if each not in used)
 
     async def take(self, loaded: Loaded) -> dict[str, Any]:
-        """Put a rollout in force here. Raises as `reload`, and then nothing has changed."""
+        """Activate a rollout on this instance. Fails like `reload`, changing nothing."""
         async with self._turn:
             await self._parts.prepare(loaded.config)
             running = self._in_force.loaded.config
@@ -203,17 +211,17 @@ class Reloader:
             loaded = replace(loaded, config=keep_restart_keys(running, loaded.config))
             by = By(member=self._parts.member, source="rollout")
             reply = await self._go_live(loaded, changes, by, force=False)
-            # Its backends, too, though the registry had them before.
+            # Report its backend changes too, although the registry already had them.
             return reply | {"changed": changes.changed}
 
     async def release(self) -> None:
-        """Go on by what was rolled out, as if it were the file's: the next reload reads that."""
+        """Detach the active config from its rollout. The next reload reads the local file."""
         async with self._turn:
             loaded = replace(self._in_force.loaded, rollout=None)
             self._adopt(replace(self._in_force, loaded=loaded))
 
     async def sync(self, by: By, *, dry_run: bool = False) -> dict[str, Any]:
-        """Make the registry's view of the file what the config in force says."""
+        """Reset the registry's file view to the backends in the active config."""
         parts = self._parts
         async with self._queued():
             config = self._in_force.loaded.config
@@ -227,7 +235,7 @@ class Reloader:
             return _sync_reply(outcome, dry_run=False)
 
     async def close(self) -> None:
-        """Propose nothing more."""
+        """Stop retrying pending proposals."""
         again, self._again = self._again, None
         if again is not None:
             again.cancel()
@@ -235,7 +243,7 @@ class Reloader:
 
     @asynccontextmanager
     async def _queued(self) -> AsyncIterator[None]:
-        """Wait for our turn, if not too many do."""
+        """Acquire the reload lock. Raise OperatorError if too many reloads are queued."""
         if self._asked >= RELOADS_MAX:
             raise OperatorError(
                 f"too many reloads are queued (limit {RELOADS_MAX})",
@@ -248,7 +256,7 @@ class Reloader:
         finally:
             self._asked -= 1
 
-    # A reload
+    # Reloading
 
     async def _go_live(
         self, loaded: Loaded, changes: ConfigDiff, by: By, *, force: bool, undone: str = ""
@@ -268,7 +276,7 @@ class Reloader:
                 self._adopt(after)
                 parts.publisher.rehearse()
                 undo.pop_all()
-            # From here on the config is in force, whatever the registry says to the rest.
+            # From here on the config is active, even if the registry refuses the backend changes.
             outcome = await self._propose(by, force=force)
             outcome.warnings += await self._end_splits(before.loaded.config, loaded, by)
             outcome.warnings += left_behind(
@@ -285,10 +293,10 @@ class Reloader:
             parts.supervisor.replace(slot)
         parts.supervisor.forget(address for address in old if address not in new)
         if undone:
-            self._before = b""  # Asked for twice, as of somebody in a hurry, it must not come back.
+            self._before = b""  # A repeated undo must not bring the undone config back.
         elif not is_same(loaded.digest, before.loaded.digest):
-            # A reload too many must not forget it. What was rolled out is for all instances to go
-            # back to, or for none.
+            # A reload of unchanged files must not overwrite the undo target. A rollout is never an
+            # undo target, because it must be restored on all instances or on none.
             self._before = b"" if before.loaded.rollout else before.part
         return {
             **self._reply(changes, outcome, loaded),
@@ -317,19 +325,19 @@ class Reloader:
     async def _foresee(
         self, loaded: Loaded, changes: ConfigDiff, by: By, *, force: bool
     ) -> dict[str, Any]:
-        """Say what a reload would answer, as far as that can be known without doing it."""
+        """Return the response that a reload would give, as far as a dry run can tell."""
         commands = self._plan(loaded, by, force=force)
         _, registry = try_all(self._parts.store.registry, await self._plan_room(loaded, commands))
         outcome, after = try_all(registry, commands)
-        live = _live(loaded.config, after)  # What the file would change is among the changes.
+        live = _live(loaded.config, after)  # The file's own changes are reported under `changed`.
         return {**self._reply(changes, outcome, loaded), "live": live, "dry_run": True}
 
-    # What the file says of backends
+    # Backend changes from the config file
 
     def _plan(self, loaded: Loaded, by: By, *, force: bool) -> list[ApplyFile]:
         parts = self._parts
         if loaded.rollout is not None:
-            return []  # What it says was applied in the revision that brought it in force.
+            return []  # Its backends were applied in the revision that activated the rollout.
         return plan_proposals(
             parts.memory,
             FileSays.of(loaded.config),
@@ -346,7 +354,7 @@ class Reloader:
         return await plan_room(parts.store.registry, commands, own, parts.ask)
 
     async def _propose(self, by: By, *, force: bool) -> FileOutcome:
-        """Propose what is new; what cannot be decided now is proposed again until it is."""
+        """Propose the backend changes, and retry undecided ones in the background."""
         await self.close()
         outcome = await self._propose_once(by, force=force)
         _tell(outcome)
@@ -363,7 +371,7 @@ class Reloader:
     async def _propose_again(self, by: By, *, force: bool) -> None:
         while True:
             await asyncio.sleep(PENDING_AGAIN)
-            # Planned anew: the registry may know by now what we could not hear of.
+            # Plan again: a proposal with an unknown outcome may have been committed by now.
             outcome = await self._propose_once(by, force=force)
             if not outcome.pending:
                 _tell(outcome)
@@ -378,7 +386,7 @@ class Reloader:
 
 
 def keep_restart_keys(running: Config, wanted: Config) -> Config:
-    """Return `wanted` with the values that `running` has of keys that need a restart."""
+    """Return `wanted`, but with the `running` values of all settings that require a restart."""
     update: dict[str, Any] = {}
     for name, field in Config.model_fields.items():
         before, after = getattr(running, name), getattr(wanted, name)
@@ -389,12 +397,12 @@ def keep_restart_keys(running: Config, wanted: Config) -> Config:
             update[name] = before
     group = update.get("cluster")
     if running.cluster and isinstance(group, Group) and not (group.store or group.members):
-        # Whoever leaves a store needs members to ask, and those wait for a restart.
+        # Leaving an external store requires `members`, which changes only at a restart.
         store = {key: getattr(running.cluster, key) for key in STORE_KEYS if not group.join}
         update["cluster"] = group.model_copy(update=store)
     if security_changes(running, wanted):
         assert running.cluster is not None
-        # Listening where others can reach us, and asking nobody who they are, is never in force.
+        # Never let a peer listener that others can reach run without authentication.
         kept = {key: getattr(running.cluster, key) for key in ("tls", "secret", "secret_file")}
         update["cluster"] = update["cluster"].model_copy(update=kept)
     return wanted.model_copy(update=update)
@@ -405,16 +413,16 @@ def _restart_keys(section: type[Section]) -> list[str]:
 
 
 def addresses_of(config: Config) -> list[str]:
-    """The addresses on which a config accepts clients."""
+    """Return the config's listener addresses, without duplicates."""
     return list(dict.fromkeys(a for listener in config.listener.values() for a in listener.address))
 
 
 def what_changed(changes: ConfigDiff, outcome: FileOutcome) -> list[str]:
     """
-    Return a file's differences, in words; of backends those that the registry took up.
+    Describe a reload's changes, with backend changes as the registry applied them.
 
-    The registry may refuse what the file says of backends, have it already, or only now take
-    what an earlier file said and it had refused.
+    The registry may refuse a backend change, already have it, or only now accept a change that it
+    refused in an earlier reload.
     """
     done = {(each["upstream"], each["backend"]): each for each in outcome.changed()}
     lines = []
@@ -431,7 +439,7 @@ def what_changed(changes: ConfigDiff, outcome: FileOutcome) -> list[str]:
 
 
 def in_one_line(changes: Sequence[str]) -> str:
-    """Return the first of a reload's changes, and how many more there are."""
+    """Join the first few changes into one line, followed by a count of the rest."""
     more = len(changes) - CHANGES_NAMED_MAX
     named = "; ".join(changes[:CHANGES_NAMED_MAX]) or "nothing changed"
     return named + (f"; and {more} more" if more > 0 else "")
@@ -472,7 +480,7 @@ def _tell(outcome: FileOutcome) -> None:
 
 
 def _live(config: Config, registry: Registry) -> list[str]:
-    """Say where backends are not as the file has them, and who has made them so."""
+    """Describe how the registry's backends differ from the config, and who changed them."""
     shown = [
         {"name": name, "backends": list(map(whole_plain, each.backends.values()))}
         for name, each in registry.upstreams.items()
@@ -498,7 +506,7 @@ def _add_pending(reply: dict[str, Any], outcome: FileOutcome) -> None:
 
 
 def _in_words(change: dict[str, Any]) -> str:
-    """As `config.diff` words it."""
+    """Describe a backend change in the same format as `config.diff`."""
     where = f"upstream.{change['upstream']}.backends"
     if change["what"] == "changed":
         return f"{where} {change['backend']}: {', '.join(change['fields'])}"

@@ -1,10 +1,11 @@
 """
-This instance's part in rollouts: it looks at what is offered, votes, and goes by what is decided.
+This instance's side of config rollouts: validate the offer, vote, and apply the decision.
 
-What becomes of a rollout is for `lb.registry.rollouts` to say; here is only what follows from it.
-To vote yes is to have everything ready: the config read with this instance's own sections and
-variables, its certificates seen, its sockets held. An instance that can't take up what was
-decided without it goes on by the last good config, says why, and tries again at a reload.
+`lb.registry.rollouts` defines the state machine, and this module acts on its state. An instance
+votes yes only when it is fully prepared: it has parsed the config with its own sections and
+variables, checked the certificates and bound the sockets. An instance that cannot apply a rollout
+that was decided without its vote stays on the last good config, reports why, and tries again at the
+next reload.
 """
 
 from __future__ import annotations
@@ -47,22 +48,22 @@ from lb.registry.rollouts import REASON_LENGTH_MAX, VOTE_SECONDS_MAX, unsettled
 
 log = logging.getLogger(__name__)
 
-EARLY_SECONDS = 0.3  # For a config that is plainly wrong to be refused before others are asked.
-LOOK_SECONDS = 0.05  # Between two looks at whether there is something new to go by.
-AGAIN_SECONDS = 0.5  # Until what the group can't decide now is tried again.
-TROUBLE_SECONDS = 10.0  # The same for what is no fault of the group's, as a full disk.
-DECIDE_SECONDS_MAX = VOTE_SECONDS_MAX + 10.0  # The leader may change meanwhile.
+EARLY_SECONDS = 0.3  # Time to reject a clearly invalid config before offering it to others.
+LOOK_SECONDS = 0.05  # Polling interval while waiting for a rollout to be applied.
+AGAIN_SECONDS = 0.5  # Retry delay if the cluster cannot commit a proposal now.
+TROUBLE_SECONDS = 10.0  # Retry delay after other errors, such as a full disk.
+DECIDE_SECONDS_MAX = VOTE_SECONDS_MAX + 10.0  # Allows for a leader change.
 # How long a connected member has to respond before it is left out of a vote. The transport drops a
 # silent peer sooner than this, so a member that is merely slow is still included.
 ANSWER_SECONDS_MAX = 2 * SILENCE
-TAKE_SECONDS_MAX = 8.0  # For all to go by what was decided, before the answer.
+TAKE_SECONDS_MAX = 8.0  # How long a response waits for all members to apply the decision.
 
 Plain = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """What an instance has made ready; `held` are addresses that only this config needs."""
+    """A prepared config. `held` lists the bound addresses that only this config needs."""
 
     loaded: Loaded
     held: tuple[str, ...]
@@ -71,9 +72,9 @@ class Ready:
 @dataclass(frozen=True, slots=True)
 class Obstacle:
     """
-    Why this instance can't go by a rollout, or by its own file where `rollout` is 0.
+    Why this instance cannot apply a rollout, or its own file if `rollout` is 0.
 
-    It is over once another config is in force than that of `generation`.
+    The error is obsolete once the active config's generation differs from `generation`.
     """
 
     rollout: int
@@ -82,7 +83,7 @@ class Obstacle:
 
 
 class Rollouts:
-    """Woken by each change of the registry's rollouts; `run` follows them, one by one."""
+    """Follows the registry's rollouts. Each change wakes `run`, which handles them in turn."""
 
     def __init__(
         self,
@@ -100,20 +101,20 @@ class Rollouts:
         self._note = note
         self._loop = asyncio.get_running_loop()
         self._disk = Disk()
-        self._is_kept = False  # Whether there is a text in the data_dir.
-        self._ready: dict[str, asyncio.Task[Ready]] = {}  # By text.
-        self._offering: set[str] = set()  # Texts that are ours to offer.
-        self._reading = asyncio.Lock()  # One offered file at a time.
+        self._is_kept = False  # Whether a rolled-out config is stored in the data_dir.
+        self._ready: dict[str, asyncio.Task[Ready]] = {}  # Keyed by config text.
+        self._offering: set[str] = set()  # Config texts that this instance is offering.
+        self._reading = asyncio.Lock()  # All offers use the same temporary file.
         self._settling = False
         self._problem: Obstacle | None = None
         self._seen: tuple[Rollout, ...] | None = None
         self._woken = asyncio.Event()
         self._settled: asyncio.Future[None] = self._loop.create_future()
 
-    # --- Following the group ------------------------------------------------------------------
+    # --- Following the cluster ----------------------------------------------------------------
 
     def registry_changed(self, registry: Registry) -> None:
-        """See whether there is something to do; most changes are about something else."""
+        """Wake `run` if the rollouts have changed. Most registry changes do not affect them."""
         if registry.rollouts is not self._seen:
             self._seen = registry.rollouts
             self._woken.set()
@@ -150,17 +151,17 @@ class Rollouts:
 
     @property
     def _live(self) -> int:
-        """The rollout that this instance goes by; 0 for its own file."""
+        """The ID of the rollout active on this instance, or 0 for the local config file."""
         rollout = self._reloader.in_force.loaded.rollout
         return 0 if rollout is None else rollout.id
 
     @property
     def _failed(self) -> int | None:
-        """The rollout that this instance has found that it can't go by."""
+        """The ID of the rollout that this instance failed to apply, if any."""
         return None if self._problem is None else self._problem.rollout
 
     async def _vote(self, id_: int) -> None:
-        await self._group.member().confirm()  # A log that is read again has votes long over.
+        await self._group.member().confirm()  # A replayed log contains votes that ended long ago.
         rollout = self._group.registry.voting
         if rollout is None or rollout.id != id_:
             return
@@ -178,14 +179,15 @@ class Rollouts:
         try:
             refuse(await self._group.propose(vote))
         except RefusedError as error:
-            # So many backends do not fit into an entry of the log, or into a registry.
+            # The backends are too many for one log entry or for the registry.
             no = error.brief[:REASON_LENGTH_MAX]
             refuse(await self._group.propose(replace(vote, no=no, says=None)))
 
     async def _settle(self, id_: int) -> None:
-        """Go by what the group has decided: a rollout, or 0, which is our own file."""
+        """Apply the cluster's decision: rollout `id_`, or the local config file if it is 0."""
         rollout = self._group.registry.rollout(id_)
-        if rollout is None or rollout.config not in self._ready:  # Else we have just voted on it.
+        # Otherwise the vote just confirmed it.
+        if rollout is None or rollout.config not in self._ready:
             await self._group.member().confirm()
         registry = self._group.registry
         if (registry.in_force.id if registry.in_force else 0) != id_:
@@ -203,7 +205,7 @@ class Rollouts:
             settled.set_result(None)
 
     async def _take(self, rollout: Rollout) -> None:
-        """Go by a rollout. One that can't be put into effect is kept, for the next reload."""
+        """Apply a rollout. If that fails, store it anyway for the next reload."""
         rolled = Rolled(rollout.id, rollout.name, rollout.config)
         self._problem = None
         try:
@@ -225,7 +227,7 @@ class Rollouts:
             )
 
     async def _leave(self, registry: Registry) -> None:
-        """Have the own file count again: at once after a revert, else at the next reload."""
+        """Return to the local file: immediately after a revert, otherwise at the next reload."""
         await asyncio.to_thread(self._disk.remove, self._folder / KEPT_FILE)
         self._is_kept = False
         self._problem = None
@@ -248,10 +250,10 @@ class Rollouts:
     def _by(self) -> By:
         return By(member=self._group.name, source="rollout")
 
-    # --- Making ready -------------------------------------------------------------------------
+    # --- Preparing ----------------------------------------------------------------------------
 
     def _make_ready(self, name: str, config: str) -> asyncio.Task[Ready]:
-        """Begin to make ready for a config, or return what was begun."""
+        """Return the task that prepares a config, starting one if none exists or it failed."""
         begun = self._ready.get(config)
         if begun is None or (begun.done() and begun.exception() is not None):
             self._ready[config] = self._loop.create_task(self._read_and_hold(name, config))
@@ -270,14 +272,14 @@ class Rollouts:
         return Ready(loaded, tuple(await self._reloader.hold(loaded.config)))
 
     async def _tidy(self) -> None:
-        """Let go of what was made ready for configs that are not decided on any more."""
+        """Release the resources prepared for configs that are no longer needed."""
         registry = self._group.registry
         needed = {registry.voting.config} if registry.voting else set()
         if registry.in_force and unsettled(registry, self._live, self._failed) is not None:
             needed.add(registry.in_force.config)
         for config in self._ready.keys() - needed - self._offering:
             ready = self._ready.pop(config)
-            await asyncio.wait({ready})  # Cut short, it might leave sockets that nobody knows of.
+            await asyncio.wait({ready})  # Cancelling the task could leak bound sockets.
             if not ready.cancelled() and ready.exception() is None:
                 await self._reloader.let_go(ready.result().held)
 
@@ -287,26 +289,28 @@ class Rollouts:
             await asyncio.to_thread(self._disk.replace, self._folder / KEPT_FILE, data)
             self._is_kept = True
         except (OSError, UnsettledError) as error:
-            # The group has it: at the next start it is taken up again from there.
+            # The registry still has the rollout, so it is applied from there at the next start.
             log.error("cannot save the rolled-out config in %s: %s", self._folder, reason_of(error))
 
-    # --- What operators ask -------------------------------------------------------------------
+    # --- Operator requests --------------------------------------------------------------------
 
     @property
     def problem(self) -> str:
-        """Why this instance does not go by what the group has decided; nothing if it does."""
+        """Why this instance has not applied the cluster's decision, or "" if it has."""
         problem, generation = self._problem, self._reloader.in_force.generation
         return "" if problem is None or problem.generation != generation else problem.text
 
     async def offer(self, command: OfferRollout) -> Rollout:
         """
-        Offer a config to all instances, and return what became of it.
+        Offer a config to all instances, and return the rollout once it is decided.
 
-        `command` names no voters yet: they are those that answer now. ConfigErrors: it is wrong
-        here already.
+        The voters of `command` are set here, to the members that currently respond.
+
+        Raises:
+            ConfigErrors: The config is invalid on this instance.
         """
         name, config = command.name, command.config
-        await self._group.member().confirm()  # Else it would take longer to say that nobody leads.
+        await self._group.member().confirm()  # Fail early if there is no leader.
         answers = await self._group.ask_all("standing", {}, ANSWER_SECONDS_MAX)
         live = [each for each, said in answers.items() if "error" not in said]
         command = replace(command, voters=(self._group.name, *live))
@@ -324,7 +328,8 @@ class Rollouts:
             if rollout.stage is Stage.ABORTED and ready.done():
                 with_errors = None if ready.cancelled() else ready.exception()
                 if isinstance(with_errors, ConfigErrors):
-                    raise with_errors  # With place and line, of which a vote has only the first.
+                    # These have full positions; a vote carries only the first error.
+                    raise with_errors
             return rollout
         finally:
             self._offering.discard(config)
@@ -355,9 +360,9 @@ class Rollouts:
 
     async def members(self, seconds: float = 0.0) -> dict[str, Plain]:
         """
-        Say what each instance goes by: `{"rollout": id, "problem": text}`, by name.
+        Return `{"rollout": id, "problem": text}` for each instance, by name.
 
-        Those that have yet to take up what is in force now have so many seconds for it.
+        Instances that have not yet applied the current decision get up to `seconds` to do so.
         """
         params = {"revision": self._group.registry.revision, "seconds": seconds}
         patience = seconds + ANSWER_SECONDS_MAX
@@ -367,14 +372,14 @@ class Rollouts:
         return dict(sorted({self._group.name: own, **others}.items()))
 
     async def settled(self, _: object, params: Plain) -> Plain:
-        """Answer a member, or ourselves, once we go by what is in force, or can't."""
+        """Return this instance's rollout state once it has applied the decision or failed to."""
         until = self._loop.time() + min(params["seconds"], TAKE_SECONDS_MAX)
         while not self._is_settled(params["revision"]) and (left := until - self._loop.time()) > 0:
             await asyncio.wait({self._settled}, timeout=min(left, LOOK_SECONDS))
         return {"rollout": self._live, "problem": self.problem}
 
     def _is_settled(self, revision: int) -> bool:
-        """Whether we go by what was in force at a revision, or by what has replaced it since."""
+        """Return whether this instance has handled the decision as of `revision` or later."""
         registry = self._group.registry
         settled = unsettled(registry, self._live, self._failed) is None
         return registry.revision >= revision and not self._settling and settled

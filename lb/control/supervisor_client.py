@@ -1,4 +1,4 @@
-"""The supervisor as the controller sees it: holds sockets, keeps editions, knows the workers."""
+"""Client for the supervisor, which owns the sockets, the last config snapshot and the workers."""
 
 from __future__ import annotations
 
@@ -20,31 +20,31 @@ if TYPE_CHECKING:
     from lb.ipc.child import SupervisorLink
     from lb.registry import Registry
 
-BIND_SECONDS_MAX = 10.0  # The supervisor tries for 2 s; it has other things to do, but not many.
-UPGRADE_SECONDS_MAX = 100.0  # It gives up before that by itself.
+BIND_SECONDS_MAX = 10.0  # The supervisor retries for 2 s; the rest allows for its other work.
+UPGRADE_SECONDS_MAX = 100.0  # The supervisor's own timeout is shorter.
 
 
 class SupervisorClient:
-    """What is asked of the supervisor, and what it told last."""
+    """Sends requests to the supervisor, and caches the state that it last reported."""
 
     def __init__(
         self, post: SupervisorLink, present: Callable[[], tuple[Config, Registry]]
     ) -> None:
-        """`present` says by what requests are counted; threads ask it, too."""
+        """`present` returns the state that determines metric labels. Threads also call it."""
         self._post = post
         self._present = present
         self._asked = 0
         self._answers: dict[int, asyncio.Future[tuple[Message, list[int]]]] = {}
         self._workers: list[Message] = []
-        self.metrics: dict[int, int] = {}  # The counters' memory of each slot, and retired ones.
+        self.metrics: dict[int, int] = {}  # Counter memory fds by slot (negative slot: retired).
         self._reading: Reading | None = None
-        self._reading_of: tuple[int, ...] = ()  # The slots in it.
-        self.upgrading: Mapping[str, Any] | None = None  # How the last went, if it is not done.
+        self._reading_of: tuple[int, ...] = ()  # The slots that `_reading` covers.
+        self.upgrading: Mapping[str, Any] | None = None  # A running or failed upgrade.
 
-    # What it told
+    # Messages from the supervisor
 
     def bound(self, message: Message, fds: list[int]) -> None:
-        """Take the answer to a `bind`; nobody may be waiting for it any more."""
+        """Handle the response to a `bind`, whose caller may have stopped waiting."""
         answer = self._answers.pop(message["id"], None)
         if answer is None or answer.done():
             link.close_all(fds)
@@ -52,18 +52,18 @@ class SupervisorClient:
             answer.set_result((message, fds))
 
     def take_welcome(self, message: Message) -> None:
-        """Take what came of the last upgrade: we may stand in the middle of it."""
+        """Record the state of the last upgrade, which may still be in progress."""
         failed = message["upgrade"]
         self.upgrading = {"state": "failed", **failed} if failed else None
         if message["taking"]:
             self.upgrading = {"state": "taking over", "error": None, "at": None}
 
     def yours(self, _: Message, __: list[int]) -> None:
-        """Hear that the program before ours has left the instance to us."""
+        """Handle the notice that the previous version has handed the instance over."""
         self.upgrading = None
 
     def upgraded(self, message: Message, _: list[int]) -> None:
-        """Take how an upgrade went, as far as that is known; we may not have asked for it."""
+        """Handle the result of an upgrade, which this controller may not have requested."""
         if message["error"]:
             error, at = message["error"], message["at"]
             self.upgrading = {"state": "failed", "error": error, "at": at}
@@ -72,11 +72,11 @@ class SupervisorClient:
             answer.set_result((message, []))
 
     def take_workers(self, message: Message) -> None:
-        """Take what runs in each slot now."""
+        """Record the current worker of each slot."""
         self._workers = message["workers"]
 
     def take_metrics(self, message: Message, fds: list[int]) -> None:
-        """Take the descriptors of counters; a slot keeps its memory for good."""
+        """Store the file descriptors of counter memory. A slot's memory never changes."""
         for slot, fd in zip(message["slots"], fds, strict=True):
             if slot in self.metrics:
                 os.close(fd)
@@ -84,7 +84,7 @@ class SupervisorClient:
                 self.metrics[slot] = fd
 
     def workers(self, edition_of: Callable[[int], int]) -> list[WorkerStanding]:
-        """Say who works in each slot, and which edition is live there."""
+        """Return the status of each worker, including the config snapshot that it uses."""
         return [
             WorkerStanding(
                 slot=each["slot"],
@@ -97,10 +97,11 @@ class SupervisorClient:
         ]
 
     def reading(self) -> Reading:
-        """Return all counters, at which nobody has looked yet: `Reading.anew` does."""
+        """Return a reader for all counters. Call `Reading.anew` on it to read the values."""
         if self._reading is None or self._reading_of != tuple(self.metrics):
             self._reading_of = tuple(self.metrics)
-            # The one before is not closed: a thread may be at it. It lets go when nobody has it.
+            # Do not close the previous reader, which a thread may be using. It releases its
+            # resources when the last reference is dropped.
             self._reading = Reading(
                 [memory for slot, memory in self.metrics.items() if slot >= 0],
                 [memory for slot, memory in self.metrics.items() if slot < 0],
@@ -109,28 +110,28 @@ class SupervisorClient:
             )
         return self._reading
 
-    # What is asked of it
+    # Requests to the supervisor
 
     async def ensure(self, addresses: Iterable[str]) -> None:
-        """Hold sockets for these listeners' addresses. StartError where one cannot be had."""
+        """Have the supervisor bind these listener addresses. Raise StartError on failure."""
         await self._bind(list(addresses), [])
 
     async def own(self, addresses: Sequence[str]) -> list[socket.socket]:
-        """Hold sockets that we accept on ourselves, and return them in this order."""
+        """Bind addresses on which the controller itself accepts. Return the sockets in order."""
         return [socket.socket(fileno=fd) for fd in await self._bind([], list(addresses))]
 
     def forget(self, addresses: Iterable[str]) -> None:
-        """Let go of listeners' addresses; their queues are accepted to empty first."""
+        """Release listener addresses. Queued connections are accepted first."""
         gone = list(addresses)
         if gone:
             self._post.send("forget", addresses=gone)
 
     def settle(self, workers: int, grace: float, drain: float, log: Mapping[str, str]) -> None:
-        """Tell what the config says that the supervisor acts on."""
+        """Send the config settings that the supervisor uses."""
         self._post.send("settings", workers=workers, grace=grace, drain=drain, log=dict(log))
 
     def keep(self, number: int, packed: bytes) -> None:
-        """Hand over the newest edition, for those who start later."""
+        """Send the latest config snapshot, for processes that start later."""
         fd = link.seal(f"lb-edition-{number}", packed)
         self._post.send("edition", [fd], number=number)
         os.close(fd)
@@ -139,11 +140,11 @@ class SupervisorClient:
         self._post.send("restart", slot=slot)
 
     def stop(self, drain: float | None) -> None:
-        """Have the whole instance stopped gracefully."""
+        """Request a graceful shutdown of the whole instance."""
         self._post.send("stop", drain=drain)
 
     def close(self) -> None:
-        """Let go of what it gave us."""
+        """Close the counter memory received from the supervisor."""
         if self._reading is not None:
             self._reading.close()
         link.close_all(list(self.metrics.values()))
@@ -153,15 +154,15 @@ class SupervisorClient:
         self._post.send("reloading")
 
     def reloaded(self, error: str) -> None:
-        """Say that it is over, and why it changed nothing if so."""
+        """Report that a reload has finished. `error` is empty on success."""
         self._post.send("reloaded", error=error)
 
     def up(self, *, in_doubt: bool) -> None:
-        """Say that our start is over, and whether there is a log that nobody may go on with."""
+        """Report that startup is complete. `in_doubt` means that the cluster log is unusable."""
         self._post.send("up", in_doubt=in_doubt)
 
     async def upgrade(self) -> int:
-        """Have what is installed now run in our place; return its process, once it serves."""
+        """Upgrade to the installed version. Return the new pid once it is serving."""
         message, _ = await self._ask("upgrade", UPGRADE_SECONDS_MAX)
         if message["error"]:
             raise OperatorError(
@@ -194,7 +195,7 @@ class SupervisorClient:
 
 
 def names_in(config: Config, registry: Registry) -> set[Name]:
-    """Return all that requests may be counted by."""
+    """Return every listener, route, plugin, upstream and backend that can have metrics."""
     known = registry.upstreams
     names: set[Name] = {("listener", name) for name in config.listener}
     names.update(("route", name) for name in config.route)

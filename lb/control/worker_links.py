@@ -1,4 +1,4 @@
-"""The ways to this instance's workers: what they report goes on, and all can be asked at once."""
+"""The controller's links to its workers: dispatches their reports and broadcasts queries."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from lb.control.publisher import Publisher
 from lb.ipc import link
 from lb.ipc.link import Frame, FrameStream
 
-SILENT_SECONDS: Final = 1.0  # From the end of a worker's stream to its replacement, if it runs.
-ANSWER_SECONDS_MAX: Final = 1.0  # A worker that takes longer has more urgent things to do.
-ASKED_MAX: Final = 64  # Questions under way.
+SILENT_SECONDS: Final = 1.0  # Delay from a link closing to replacing a worker that still runs.
+ANSWER_SECONDS_MAX: Final = 1.0  # A slower worker is busy, and is left out of the result.
+ASKED_MAX: Final = 64  # Maximum concurrent queries.
 
 Plain = dict[str, Any]
 
 
 class WorkerLinks:
     """
-    Streams to those workers that are there, by slot.
+    The streams to the connected workers, by slot.
 
-    `replace` is told of a worker whose stream has ended, a while after that.
+    `replace` is called with a worker's slot `SILENT_SECONDS` after its stream has closed.
     """
 
     def __init__(
@@ -70,18 +70,18 @@ class WorkerLinks:
         await link.open_stream(sock, heard, ended)
 
     def close(self) -> None:
-        """Close them all. That is no silence of theirs: our own end may take a while."""
+        """Close all streams without triggering `replace`, since shutdown may take some time."""
         linked, self._linked = self._linked, {}
         for stream in linked.values():
             stream.close()
 
     def cut(self, upstream: str, key: str) -> None:
-        """Have workers cut what still runs on a backend that was removed."""
+        """Tell the workers to abort in-flight requests to a removed backend."""
         for stream in self._linked.values():
             stream.send("cut", upstream=upstream, key=key)
 
     async def ask(self, question: str, **fields: Any) -> list[Plain]:
-        """Ask all workers something that each answers with a list."""
+        """Query all workers, and return the concatenation of the lists that arrive in time."""
         if not self._linked or len(self._asked) >= ASKED_MAX:
             return []
         number = next(self._numbers)
@@ -94,14 +94,14 @@ class WorkerLinks:
             async with asyncio.timeout(ANSWER_SECONDS_MAX):
                 await done
         except TimeoutError:
-            pass  # What others said is better than nothing.
+            pass  # Return the partial result.
         finally:
             del self._asked[number]
         return answers
 
     def _answered(self, slot: int, number: int, answers: list[Plain]) -> None:
         if number not in self._asked:
-            return  # It came too late.
+            return  # The query has already timed out.
         silent, known, done = self._asked[number]
         known += answers
         silent.discard(slot)

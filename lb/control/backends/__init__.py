@@ -1,1 +1,1 @@
-"""What is known of backends: DNS, probes, ejections, overrides."""
+"""Backend state in the controller: service discovery, health checks, ejections and overrides."""

@@ -1,8 +1,8 @@
 """
-The members' admins, as endpoints: where a site led to one, the world would stand before it.
+Recognises the members' admin API endpoints, which a route would expose to the public.
 
-Only a file may name one as a backend. What gets past this comes to the admin as a proxy's request,
-and so needs a token there.
+Only a config file may use such an endpoint as a backend. A request that gets past this check still
+reaches the admin API as a proxied request, and therefore needs a token.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from lb.config.schema import Config
     from lb.registry import Member
 
-News = Mapping[str, Mapping[str, Any]]  # What each other member says of itself.
-DISCARD: Final = 9  # Any port: nothing is sent.
+News = Mapping[str, Mapping[str, Any]]  # The latest status that each other member reported.
+DISCARD: Final = 9  # Any port works, since nothing is sent.
 
 
 def is_here(ip: Ip) -> bool:
-    """Whether an address is this machine's: then it would be our own address to itself."""
+    """Return whether an IP is local, that is, whether it is the source address for itself."""
     if ip.is_loopback or ip.is_unspecified:
         return True
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
@@ -40,9 +40,10 @@ def is_here(ip: Ip) -> bool:
 
 class Admins:
     """
-    Whether an endpoint is an admin: one `in` this.
+    A set of admin API endpoints, tested with `endpoint in admins`.
 
-    `listening` are the addresses that members' admins listen on; `hosts` where members are.
+    `listening` holds the listen addresses of the members' admin APIs, and `hosts` the members'
+    hosts.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class Admins:
         here: Callable[[Ip], bool] = is_here,
     ) -> None:
         self._files: set[str] = set()
-        self._places: dict[int, set[str]] = {}  # By port: addresses, "" for all of a machine.
+        self._places: dict[int, set[str]] = {}  # Hosts by port; "" is the wildcard address.
         self._hosts = frozenset(hosts)
         self._here = here
         for text in listening:
@@ -80,15 +81,15 @@ class Admins:
 
 
 class KnownAdmins:
-    """Those of all members, as far as we have heard; another `current` once they have changed."""
+    """Tracks all members' known admin endpoints. `current` is a new object after a change."""
 
     def __init__(self, look: Callable[[], tuple[Config, News, Mapping[int, Member]]]) -> None:
         self._look = look
-        # What it was made of, as seen and as it came out, and the newest.
+        # Cache: the raw inputs, the addresses derived from them, and the resulting `Admins`.
         self._made: tuple[tuple[object, ...], object, Admins] = (None, None, None), None, Admins()
 
     def own(self) -> list[str]:
-        """Return what the other members are told."""
+        """Return this instance's admin addresses, as reported to the other members."""
         admin = self._look()[0].admin
         return [admin.address, *([admin.probe_address] if admin.probe_address else [])]
 
@@ -96,14 +97,14 @@ class KnownAdmins:
     def current(self) -> Admins:
         seen = _, news, members = self._look()
         before, made_of, current = self._made
-        if any(map(is_not, seen, before)):  # Each is replaced as a whole.
+        if any(map(is_not, seen, before)):  # The inputs are replaced, never mutated.
             said = [each for one in news.values() for each in one.get("admins", ())]
             listening = frozenset([*self.own(), *filter(_is_address, said)])
-            named = {each.address for each in members.values()} - {""}  # Of one alone.
+            named = {each.address for each in members.values()} - {""}  # "" if standalone.
             hosts = frozenset(backend_address(each).host for each in named)
             if (listening, hosts) != made_of:
                 made_of, current = (listening, hosts), Admins(listening, hosts)
-            self._made = seen, made_of, current  # All at once: the admin's threads ask, too.
+            self._made = seen, made_of, current  # One assignment: admin threads also read it.
         return current
 
 

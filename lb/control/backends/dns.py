@@ -1,8 +1,8 @@
 """
-Asks for the addresses of names: the hosts file first, then DNS, with times to live.
+Looks up hostnames and SRV records, with their TTLs: in the hosts file first, then in DNS.
 
-By dnspython and not by the system's `getaddrinfo`, which blocks a thread, hides the time to live
-and cannot ask for services. Where the system names no DNS server, the system is asked after all.
+It uses dnspython because the system's `getaddrinfo` blocks a thread, hides the TTL and cannot query
+SRV records. If no DNS server is configured, it falls back to `getaddrinfo`.
 """
 
 from __future__ import annotations
@@ -33,47 +33,51 @@ log = logging.getLogger(__name__)
 
 HOSTS: Final = "/etc/hosts"
 RESOLV_CONF: Final = "/etc/resolv.conf"
-FILE_TTL_S: Final = 5.0  # of what no DNS server said
-ASK_S: Final = 2.0  # one server, before the next is asked
+FILE_TTL_S: Final = 5.0  # TTL of results from the hosts file or getaddrinfo.
+ASK_S: Final = 2.0  # Timeout per server, before the next one is queried.
 ASK_ALL_S: Final = 5.0
-ASK_TCP_S: Final = 1.0  # for the rest: some networks let nothing through, and a start waits for 2 s
-TARGETS_MAX: Final = 1_000  # of one service,
-ASKED_MAX: Final = 32  # and of those, which are asked for at once
-QUERIES_MAX: Final = 256  # of one record type in flight, over all names
-PRIORITIES_MAX: Final = 4  # of one service, tried in turn until one has an address
-GRACE_S: Final = 0.1  # without any response, before a lookup returns the addresses it has
-LATE_TTL_S: Final = 1.0  # of such a result: the next lookup collects the late responses
-TTL_MAX: Final = 60.0  # for which a response is reused
-EARLY_S: Final = 0.5  # before its expiry a response is no longer reused: timers may fire early
-UNUSED_S: Final = 600.0  # after which the response to a query that nobody repeats is forgotten
+ASK_TCP_S: Final = 1.0  # Short, since some networks drop DNS over TCP and startup waits only 2 s.
+TARGETS_MAX: Final = 1_000  # Maximum targets of one SRV name.
+ASKED_MAX: Final = 32  # Maximum concurrent queries per record type for those targets.
+QUERIES_MAX: Final = 256  # Maximum concurrent queries per record type, over all names.
+PRIORITIES_MAX: Final = 4  # SRV priorities that are tried in turn until one has an address.
+GRACE_S: Final = 0.1  # If no response arrives for this long, a lookup returns a partial result.
+LATE_TTL_S: Final = 1.0  # TTL of a partial result. The next lookup collects the late responses.
+TTL_MAX: Final = 60.0  # Maximum seconds for which a response is reused.
+EARLY_S: Final = 0.5  # A response expires this much before its TTL, since timers may fire early.
+UNUSED_S: Final = 600.0  # A cached query that is unused for this long is dropped.
 VERSIONS: Final = {"A": 4, "AAAA": 6}
 NXDOMAIN: Final = "the name does not exist (NXDOMAIN)"
-EDNS: Final = 0  # the version of it, and dnspython's word for none
+EDNS: Final = 0  # The EDNS version.
 NO_EDNS: Final = -1
-DATAGRAM_BYTES: Final = 1232  # what passes everywhere in one piece
-SHORT_ANSWER_MAX: Final = 8  # records that fit into one, whatever their names
+DATAGRAM_BYTES: Final = 1232  # UDP payload size that avoids fragmentation.
+SHORT_ANSWER_MAX: Final = 8  # This many records fit in a datagram, whatever their names.
 DNS_PORT: Final = 53
-FAR_AWAY: Final = ("2001:4860:4860::8888", 53)  # Nothing is sent there: is there a way at all?
+FAR_AWAY: Final = ("2001:4860:4860::8888", 53)  # Only tests for a route; nothing is sent.
 
 Slots = defaultdict[str, asyncio.Semaphore]  # By record type.
 
 
 class LookupFailedError(OSError):
-    """Nobody could say: what was known before still holds."""
+    """The lookup failed, so the previously known addresses remain valid."""
 
 
 class NoSuchNameError(LookupFailedError):
-    """Whoever knows says that there is no such name, or that it has no address."""
+    """The source reports that the name does not exist or has no address."""
 
 
 @dataclass(frozen=True, slots=True)
 class DnsAnswer:
     """
-    Addresses of a host (`ip`), or endpoints of a service (`ip:port`), and for how long.
+    The result of a lookup.
 
-    `without` are the service's hosts that gave none, `weights` what its records say of each
-    endpoint: nothing where they say the same of all. `unanswered` has the IP versions (4, 6) of
-    which addresses may be missing, because a query has had no response yet.
+    Attributes:
+        answers: The addresses of a host (`ip`), or the endpoints of a service (`ip:port`).
+        ttl: How long the result is valid, in seconds.
+        without: The service's targets that yielded no address.
+        weights: The SRV weight of each endpoint. Empty if all records have the same weight.
+        unanswered: The IP versions (4, 6) whose addresses may be missing, because a query has had
+            no response yet.
     """
 
     answers: tuple[str, ...]
@@ -86,16 +90,17 @@ class DnsAnswer:
 @dataclass(slots=True)
 class _Query:
     """
-    One record type of one name. It outlives a lookup, so that no lookup has to wait for it.
+    A query for one record type of one name. It can outlive a lookup, which need not wait.
 
-    `records` is the last response. It stays after a failure, unless the name or type is gone.
+    `records` is the last response. It is retained after a failure, unless the name or record type
+    no longer exists.
     """
 
     name: str
     kind: str
     task: asyncio.Task[None] | None = None
     records: Any = None
-    error: Exception | None = None  # Of the last attempt.
+    error: Exception | None = None  # From the last attempt.
     answered_at: float = -math.inf
     used_at: float = 0.0
 
@@ -105,18 +110,18 @@ class _Query:
 
     @property
     def current(self) -> bool:
-        """Whether it has records that are not merely left over from an earlier attempt."""
+        """Whether it has records from its latest attempt, rather than from an earlier one."""
         return self.records is not None and self.error is None and not self.running
 
     @property
     def unanswered(self) -> bool:
-        """Whether nothing is known, not even that there are no records."""
+        """Whether there is no result yet, not even a negative one."""
         return self.records is None and not isinstance(self.error, NoSuchNameError)
 
     def ttl(self, now: float) -> float:
-        """Return the seconds until it should be looked at again."""
+        """Return the seconds until it should be checked again. `now` is the loop clock."""
         if self.error is not None:
-            return math.inf  # It is repeated whenever the others are.
+            return math.inf  # A failed query is retried along with the others.
         if self.running:
             return LATE_TTL_S
         return min(_ttl(self.records), TTL_MAX) - int(now - self.answered_at)
@@ -124,9 +129,9 @@ class _Query:
 
 class DnsClient:
     """
-    Answers questions: a host's name, or `srv://` and a service's.
+    Looks up a hostname, or an SRV name prefixed with `srv://`.
 
-    `servers` are `ip` or `ip:port`; without any the system's are asked.
+    `servers` are `ip` or `ip:port`. If there are none, the system's DNS servers are used.
     """
 
     def __init__(self, servers: Sequence[str] = (), hosts: str = HOSTS) -> None:
@@ -141,7 +146,7 @@ class DnsClient:
         self._slots = _slots(QUERIES_MAX)
 
     def use(self, servers: Sequence[str]) -> None:
-        """Ask these from the next question on."""
+        """Use these DNS servers from the next lookup on."""
         if tuple(servers) != self._servers:
             self._servers = tuple(servers)
             self._conf_at = -1.0
@@ -153,7 +158,7 @@ class DnsClient:
         await asyncio.gather(*self._running, return_exceptions=True)
 
     async def __call__(self, question: str) -> DnsAnswer:
-        """Look up; LookupFailedError if that came to nothing."""
+        """Look up a name. Raise LookupFailedError if there is no result."""
         if question.startswith(SRV):
             return await self._service(question.removeprefix(SRV))
         return await self._host(question)
@@ -201,7 +206,7 @@ class DnsClient:
         records: Sequence[Any],
         brought: Mapping[str, DnsAnswer],
     ) -> DnsAnswer | LookupFailedError:
-        """Return the endpoints of SRV records of one priority, or why there are none."""
+        """Return the endpoints of the SRV records of one priority, or the error if none."""
         without = [_target(record) for record in records[TARGETS_MAX:]]
         records = records[:TARGETS_MAX]
         kinds, slots = _kinds(), _slots(ASKED_MAX)
@@ -221,7 +226,7 @@ class DnsClient:
         for record in records:
             host = _target(record)
             if ips := hosts[host].answers:
-                # RFC 2782: where others have a weight, none is a very small one.
+                # RFC 2782: next to positive weights, weight 0 gets a very small share.
                 share = max(record.weight, 0.1) / len(ips)
                 weights |= {f"{in_brackets(ip)}:{record.port}": share for ip in ips}
             elif any(each.error is not None for each in asked[host]):
@@ -242,7 +247,7 @@ class DnsClient:
     def _query(
         self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots
     ) -> _Query:
-        """Return a query, and start it unless it is running or its last response still holds."""
+        """Return a query, starting it unless it is running or its last response is still valid."""
         now = _now()
         if now - self._swept_at > UNUSED_S:
             self._swept_at = now
@@ -263,7 +268,7 @@ class DnsClient:
         try:
             async with slots[query.kind], self._slots[query.kind]:
                 query.records = await self._ask(resolver, query.name, query.kind)
-        except Exception as error:  # `_wait_for` raises what was unforeseen.
+        except Exception as error:  # `_wait_for` re-raises unexpected errors.
             query.error = error
             if isinstance(error, NoSuchNameError):
                 query.records = None
@@ -272,10 +277,11 @@ class DnsClient:
 
     async def _ask(self, resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> Any:
         """
-        Return all records of a name.
+        Return all records of one type for a name.
 
-        Consul cuts an answer to what fits a datagram, and does not say so. So whatever may have
-        been cut is asked for again by TCP; where that is no way, what came must do.
+        Consul truncates a response to fit a datagram without setting the TC flag. A response that
+        may be truncated is therefore requested again over TCP. If that fails, the UDP response is
+        used.
         """
         said = await self._ask_once(resolver, name, kind)
         if len(said) > SHORT_ANSWER_MAX:
@@ -286,7 +292,7 @@ class DnsClient:
     async def _ask_once(
         self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, *, tcp: bool = False
     ) -> Any:
-        edns = resolver.edns  # Another question may turn it off while this one is on its way.
+        edns = resolver.edns  # A concurrent query may disable EDNS while this one is in flight.
         seconds = ASK_TCP_S if tcp else None
         try:
             return await resolver.resolve(
@@ -300,7 +306,7 @@ class DnsClient:
             raise LookupFailedError(0, "the DNS query timed out") from None
         except dns.resolver.NoNameservers as error:
             codes = _faults(error.kwargs.get("errors", ()))
-            if "FORMERR" in codes and edns == EDNS:  # They are too old for it.
+            if "FORMERR" in codes and edns == EDNS:  # The servers do not support EDNS.
                 resolver.use_edns(NO_EDNS)
                 return await self._ask_once(resolver, name, kind, tcp=tcp)
             raise LookupFailedError(0, f"all DNS servers failed: {codes}") from None
@@ -308,16 +314,16 @@ class DnsClient:
             raise LookupFailedError(0, str(error) or type(error).__name__) from None
 
     def _ready(self) -> dns.asyncresolver.Resolver | None:
-        """Return what asks; made anew when the system's servers have changed."""
+        """Return the resolver, rebuilt if the servers changed. None means there are no servers."""
         conf_at = 0.0 if self._servers else _changed_at(RESOLV_CONF)
         if conf_at == self._conf_at:
             return self._resolver
         self._conf_at = conf_at
-        self._queries = {}  # What other servers said no longer holds.
+        self._queries = {}  # Discard the responses of the previous servers.
         try:
             resolver = dns.asyncresolver.Resolver(RESOLV_CONF, configure=not self._servers)
         except (dns.exception.DNSException, ValueError) as error:
-            # The system passes over what it can't read there, so it is asked.
+            # Fall back to the system resolver, which skips lines that it cannot parse.
             if not isinstance(error, dns.resolver.NoResolverConfiguration):
                 log.warning("%s: %s", RESOLV_CONF, str(error) or type(error).__name__)
             self._resolver = None
@@ -325,7 +331,8 @@ class DnsClient:
         if self._servers:
             resolver.nameservers = [_server(each) for each in self._servers]
         resolver.timeout, resolver.lifetime = ASK_S, ASK_ALL_S
-        resolver.use_edns(EDNS, payload=DATAGRAM_BYTES)  # Without it Consul names three at random.
+        # Otherwise Consul returns 3 random records.
+        resolver.use_edns(EDNS, payload=DATAGRAM_BYTES)
         self._resolver = resolver if resolver.nameservers else None
         return self._resolver
 
@@ -358,12 +365,12 @@ def _now() -> float:
 
 
 def _slots(count: int) -> Slots:
-    """Return a limit for each record type: a type that gets no responses blocks no other."""
+    """Return a semaphore per record type, so that an unresponsive type blocks no other."""
     return defaultdict(lambda: asyncio.Semaphore(count))
 
 
 async def _wait_for(queries: Sequence[_Query], usable: Callable[[], bool]) -> None:
-    """Wait until all have ended, or until the result is `usable` and the rest has stalled."""
+    """Wait until all queries finish, or until the result is `usable` and the rest stall."""
     running = {each.task for each in queries if each.task is not None and each.running}
     while running:
         done, running = await asyncio.wait(running, timeout=GRACE_S)
@@ -375,15 +382,15 @@ async def _wait_for(queries: Sequence[_Query], usable: Callable[[], bool]) -> No
 
 
 def _addresses(queries: Sequence[_Query]) -> DnsAnswer:
-    """Return what is known of one host by its queries for A and AAAA; it may be nothing."""
-    # In one order always: servers turn theirs, and a turn alone would be a new edition.
+    """Combine one host's A and AAAA queries into a result, which may be empty."""
+    # Sort, because servers rotate their records and each rotation would cause a config snapshot.
     ips = (ip for each in queries for ip in sorted(one.address for one in each.records or ()))
     unanswered = frozenset(VERSIONS[each.kind] for each in queries if each.unanswered)
     return DnsAnswer(tuple(ips), min(each.ttl(_now()) for each in queries), unanswered=unanswered)
 
 
 def _failure(queries: Sequence[_Query]) -> LookupFailedError:
-    """Return why queries gave no current records; NoSuchNameError only if that is certain."""
+    """Return the error for queries without current records; NoSuchNameError only if certain."""
     # NXDOMAIN holds for all types, but broken servers also return it for AAAA alone (RFC 4074).
     errors = [(each, each.error) for each in queries if isinstance(each.error, LookupFailedError)]
     gone = {each.name for each, error in errors if each.kind == "A" and error.strerror == NXDOMAIN}
@@ -396,12 +403,12 @@ def _failure(queries: Sequence[_Query]) -> LookupFailedError:
 
 
 def _ttl(said: Any) -> float:
-    """Return for how long an answer holds: names on the way there may change first."""
+    """Return a response's TTL in seconds: the minimum along its CNAME chain."""
     return float(said.chaining_result.minimum_ttl)
 
 
 def _brought_along(response: dns.message.Message) -> dict[str, DnsAnswer]:
-    """Return the addresses that came with an answer: a large service would be as many questions."""
+    """Return the addresses in the additional section, which saves one query per SRV target."""
     kinds = _kinds()
     found: dict[str, DnsAnswer] = {}
     for each in response.additional:
@@ -414,20 +421,20 @@ def _brought_along(response: dns.message.Message) -> dict[str, DnsAnswer]:
 
 
 def _faults(errors: Iterable[Any]) -> str:
-    """Say what each server answered, or why it did not."""
+    """Describe each server's error response, or why it did not respond."""
     return ", ".join(
         sorted(
             {f"{os.strerror(what.errno)} (TCP)"
              if by_tcp and isinstance(what, OSError) and what.errno else str(what)
              for _, by_tcp, _, what, _ in errors
-             # One that was cut is asked for again by TCP: what matters is how that went.
+             # A truncated response is retried over TCP, and only that result matters.
              if not isinstance(what, dns.message.Truncated)}
         )
     )  # fmt: skip
 
 
 def in_brackets(ip: str) -> str:
-    """Return an address as it stands before a port."""
+    """Format an IP address for use before a port: IPv6 addresses get brackets."""
     return f"[{ip}]" if ":" in ip else ip
 
 
@@ -437,7 +444,7 @@ def _host_lines(lines: Iterable[str]) -> Iterable[tuple[str, list[str]]]:
         try:
             yield str(unmapped(ipaddress.ip_address(ip))), [name.lower() for name in names]
         except ValueError:
-            continue  # An empty line, or one that the system passes over too.
+            continue  # An empty or invalid line, which the system resolver also skips.
 
 
 def _server(text: str) -> dns.nameserver.Nameserver:
@@ -456,13 +463,13 @@ async def _ask_the_system(host: str) -> DnsAnswer:
     except socket.gaierror as error:
         kind = NoSuchNameError if error.errno == socket.EAI_NONAME else LookupFailedError
         raise kind(0, error.strerror or str(error)) from None
-    except UnicodeError as error:  # A label that no DNS could hold.
+    except UnicodeError as error:  # A label that is not valid in DNS.
         raise NoSuchNameError(0, str(error)) from None
     return DnsAnswer(tuple(str(where[0]) for *_, where in said), FILE_TTL_S)
 
 
 def _has_ipv6() -> bool:
-    """Whether there is any way to an IPv6 address from here."""
+    """Return whether this machine has a route to the IPv6 internet."""
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
             sock.connect(FAR_AWAY)

@@ -1,8 +1,8 @@
 """
-Ejections of this instance: workers report what answers show, this decides for all of them.
+Outlier ejection for one instance: workers report failures, and the controller decides for all.
 
-The rules are `lb.balance.outlier`'s. What stands goes into each edition, so it outlives this
-process, and workers go by it while there is none.
+The rules are in `lb.balance.outlier`. Current ejections are part of each config snapshot, so they
+survive a controller restart, and workers apply them while no controller is running.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from lb.model import FAILING, Health, State, endpoint_id
 
 log = logging.getLogger(__name__)
 
-SAY_AGAIN_S: Final = 60.0  # that the same endpoint is spared
+SAY_AGAIN_S: Final = 60.0  # Minimum interval between "not ejected" warnings per endpoint.
 CAUSES: Final = {
     "connect": "connections to it fail",
     "reset": "it closes or resets connections",
@@ -41,10 +41,12 @@ CAUSES: Final = {
 
 class EjectionDecider:
     """
-    Keeps `ejections` for the upstreams there are.
+    Maintains `ejections` for the configured upstreams.
 
-    `sources` is what editions are made from; `on_change` is called when `ejections` has become
-    another mapping; `now` is the monotonic clock, which workers see as well.
+    Args:
+        sources: Returns the inputs of config snapshots.
+        on_change: Called when `ejections` has been replaced by a new mapping.
+        now: The monotonic clock, in seconds, which the workers share.
     """
 
     def __init__(
@@ -59,17 +61,18 @@ class EjectionDecider:
         self._now = now
         self._rng = rng
         self._upstreams: dict[str, Ejections] = {}
-        self._seen: dict[tuple[str, str], Health] = {}  # Verdicts on those that are out.
-        self._pools: dict[str, tuple[tuple[object, ...], dict[str, bool]]] = {}  # And made of what.
-        self._spared: dict[tuple[str, str], float] = {}  # When that was last said.
+        self._seen: dict[tuple[str, str], Health] = {}  # Last health status of ejected endpoints.
+        # Cache for `_pool`.
+        self._pools: dict[str, tuple[tuple[object, ...], dict[str, bool]]] = {}
+        self._spared: dict[tuple[str, str], float] = {}  # When "not ejected" was last logged.
         self.ejections: Ejected = {}
 
     def found(self, slot: int, upstream: str, address: str, cause: str) -> None:
-        """A worker says that an endpoint failed too often in a row, or in its trial."""
+        """Handle a worker's report of too many consecutive failures, or of a failed trial."""
         sources = self._sources()
         configured = sources.config.upstream.get(upstream)
         if configured is None or not outlier_of(configured).errors:
-            return  # Or no more: what was under way is no reason to begin again.
+            return  # Outlier detection is off, so ignore any reports that were still in flight.
         ejections = self._upstreams.setdefault(upstream, Ejections())
         now = self._now()
         before = ejections.standing.get(address)
@@ -98,11 +101,11 @@ class EjectionDecider:
             self._show()
 
     def returned(self, upstream: str, address: str) -> None:
-        """A worker says that an endpoint answered well in its trial."""
+        """Handle a worker's report that an endpoint's trial request succeeded."""
         self._end(upstream, address, "it is responding again")
 
     def verdicts_changed(self) -> None:
-        """An active check's turn to healthy ends an ejection: it asks what the trial would."""
+        """End an ejection when the active health check turns healthy, which replaces a trial."""
         if not self.ejections:
             return
         sources = self._sources()
@@ -113,7 +116,7 @@ class EjectionDecider:
                 self._end(upstream, address, "its health check passes again")
 
     def backends_changed(self) -> None:
-        """Forget what is no more, and all where a new config ejects nobody."""
+        """Drop the state of removed endpoints, and of upstreams where ejection is now off."""
         if not self._upstreams:
             return
         sources = self._sources()
@@ -130,21 +133,22 @@ class EjectionDecider:
             self._show()
 
     def to_plain(self) -> dict[str, Any]:
-        """What the next controller should know, as JSON can hold it."""
+        """Return the state for the next controller, as JSON data."""
         return {name: each.to_plain() for name, each in self._upstreams.items()}
 
     def restore(self, plain: Mapping[str, Any]) -> None:
-        """Go on where a controller before us stopped."""
+        """Restore the state saved by the previous controller."""
         self._upstreams = {name: Ejections.from_plain(each) for name, each in plain.items()}
         self.ejections = self._standing()
         for name, ejections in self.ejections.items():
-            # What its verdict was is not known; only a turn that we see ends anything.
+            # The earlier health status is unknown. Assume healthy, so that only an observed
+            # transition ends an ejection.
             self._seen.update(dict.fromkeys(((name, each) for each in ejections), Health.HEALTHY))
 
     def _left_out(self, upstream: str, sources: Sources) -> set[str]:
-        """Return who may be back with the next answer: many servers of DNS name a few at a time."""
+        """Return ejected endpoints that DNS may list again: many servers return only a subset."""
         by_name = {
-            endpoint_id("", found_by(row.address))  # How all those end that it leads to.
+            endpoint_id("", found_by(row.address))  # The ID suffix of all endpoints of this name.
             for row in _taking(upstream, sources)
             if is_name(row.address) and not row.address.startswith(KUBERNETES)
         }
@@ -156,7 +160,7 @@ class EjectionDecider:
         }
 
     def _pool(self, upstream: str, sources: Sources) -> dict[str, bool]:
-        """Return `pool_of`, made once: where all are ill, thousands are reported in a second."""
+        """Return `pool_of`, cached: in a total outage, thousands of reports arrive per second."""
         entry, verdicts = sources.registry.upstreams.get(upstream), sources.verdicts.get(upstream)
         made_of = sources.config.upstream[upstream], entry, sources.resolved, verdicts
         known = self._pools.get(upstream)
@@ -183,7 +187,7 @@ class EjectionDecider:
         }
 
     def _say_spared(self, key: tuple[str, str], words: str, now: float) -> None:
-        """Say that an endpoint stays; it may go on failing for hours."""
+        """Log that an endpoint is not ejected, rate-limited because it may fail for hours."""
         for old in [old for old, at in self._spared.items() if now - at >= SAY_AGAIN_S]:
             del self._spared[old]
         if key not in self._spared:
@@ -192,7 +196,7 @@ class EjectionDecider:
 
 
 def pool_of(upstream: str, sources: Sources) -> dict[str, bool]:
-    """Return an upstream's endpoints that take traffic by intent, each with whether it is well."""
+    """Map the endpoints of active, weighted backends to whether they are not failing checks."""
     return {
         address: verdict_on(upstream, address, sources) not in FAILING
         for row in _taking(upstream, sources)
@@ -208,10 +212,10 @@ def _taking(upstream: str, sources: Sources) -> Iterator[BackendRow]:
 
 
 def verdict_on(upstream: str, address: str, sources: Sources) -> Health:
-    """Return an endpoint's verdict; unchecked where nobody probes it."""
+    """Return an endpoint's health status, or UNCHECKED if it has no active health check."""
     return sources.verdicts.get(upstream, {}).get(address, Health.UNCHECKED)
 
 
 def nth(times: int) -> str:
-    """Say how often in a row."""
+    """Describe the number of consecutive ejections."""
     return "first ejection" if times == 1 else f"{times} consecutive ejections"

@@ -1,4 +1,4 @@
-"""A probe in HTTP/2: one request, or gRPC's own question whether a service is well."""
+"""Active health checks over HTTP/2: a plain request, or the gRPC health checking protocol."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from lb.http2.events import (
     TrailersReceived,
 )
 
-BODY_BYTES_MAX: Final = 64 * 1024  # of an answer
+BODY_BYTES_MAX: Final = 64 * 1024  # Reading a response stops at this size.
 GRPC_CHECK: Final = b"/grpc.health.v1.Health/Check"
-SERVING: Final = b"\x08\x01"  # the one field of its answer, and the one good value
+SERVING: Final = b"\x08\x01"  # An encoded HealthCheckResponse with status SERVING.
 NO_SUCH_CALL: Final = "12"  # UNIMPLEMENTED
 NO_SUCH_SERVICE: Final = "5"  # NOT_FOUND
 
 
 class ProbeError(Exception):
-    """There is no answer; the text says why."""
+    """No valid response was received. The message gives the reason."""
 
 
 @dataclass(slots=True)
 class ProbeResponse:
-    """What came."""
+    """The response received so far. `fields` holds both headers and trailers."""
 
     fields: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
 
     @property
     def status(self) -> int:
-        """Its HTTP status."""
+        """The HTTP status code, or 0 if no headers have arrived."""
         return int(self.fields.get(":status", "0"))
 
     def take(self, event: Event) -> bool:
-        """Take a part of it; True if that was the last. ProbeError."""
+        """Process an event. Return True if the response has ended; raise ProbeError on error."""
         if isinstance(event, ResponseReceived | TrailersReceived):
             for name, value in event.headers:
                 self.fields[name.decode("latin-1")] = value.decode("latin-1")
@@ -61,7 +61,7 @@ async def ask(
     fields: list[tuple[bytes, bytes]],
     body: bytes | None = None,
 ) -> ProbeResponse:
-    """Send one request on a connection of its own, and read the answer. ProbeError."""
+    """Send one request on a new connection and read the response. May raise ProbeError."""
     engine = with_backend()
     stream = engine.send_request(fields, end_stream=body is None)
     if body is not None:
@@ -83,7 +83,7 @@ async def ask(
 
 
 def grpc_question(service: str) -> bytes:
-    """Return the message that asks for a service, "" for the whole server."""
+    """Encode a gRPC HealthCheckRequest for `service`, or for the whole server if it is empty."""
     name = service.encode()
     size = len(name)
     length = bytes([size]) if size < 128 else bytes([size & 127 | 128, size >> 7])
@@ -92,7 +92,7 @@ def grpc_question(service: str) -> bytes:
 
 
 def grpc_trouble(answer: ProbeResponse) -> str:
-    """Say why a service is not well, "" if it is."""
+    """Return why a gRPC health check failed, or "" if the service is serving."""
     if answer.status != 200:
         return f"status {answer.status}: the backend may not be a gRPC server"
     match answer.fields.get("grpc-status"):

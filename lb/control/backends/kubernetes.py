@@ -1,11 +1,11 @@
 """
-Follows the endpoints of Kubernetes' services, as its own proxies do: by EndpointSlices.
+Kubernetes service discovery through EndpointSlices, as in kube-proxy.
 
-One list, then one watch of what changes after it, and both again when the watch ends: at the
-latest after a minute. Nothing is ever resumed, so that a server that was restarted, one that was
-put back, a line that went dead and a token that is over are all the same case.
+The client lists the slices and then watches for changes. It repeats both when the watch ends, which
+takes at most a minute. A watch is never resumed, so a restarted or restored API server, a dead
+connection and an expired token are all handled in the same way.
 
-Not here: a client library; zones and hints; several clusters.
+No client library is used. Zones, topology hints and multiple Kubernetes clusters are not supported.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from lb.ipc.endpoints import KUBERNETES
 from lb.named_file import excuse, read_named
 from lb.pem import client_context
 
-LIST_S: Final = 5.0  # For all of a list.
-WATCH_S: Final = 60  # After which the server ends a watch,
-SILENCE_S: Final = WATCH_S + 5.0  # and we do, if it does not.
-NEWS_EVERY_S: Final = 0.1  # Between two answers: a rollout changes many pods at once.
-LISTS_EVERY_S: Final = 1.0  # Between two lists, however soon a watch ends.
+LIST_S: Final = 5.0  # Total timeout of a list request.
+WATCH_S: Final = 60  # The server ends a watch after this time.
+SILENCE_S: Final = WATCH_S + 5.0  # Client-side read timeout, in case it does not.
+NEWS_EVERY_S: Final = 0.1  # Minimum time between updates: a rollout changes many pods together.
+LISTS_EVERY_S: Final = 1.0  # Minimum time between list requests, however soon a watch ends.
 LIST_BYTES_MAX: Final = 16 << 20
 FILE_BYTES_MAX: Final = 1 << 20
 REASON_MAX: Final = 300
 UNASKED: Final = "cannot query the Kubernetes API server"
 NO_API: Final = "the server's response is not a valid Kubernetes API response"
-EVENT_BYTES_MAX: Final = 4 << 20  # One changed slice: 100 endpoints are 26 KB, 1,000 may be in one.
+EVENT_BYTES_MAX: Final = 4 << 20  # One slice: 100 endpoints are 26 KB, and it may hold 1,000.
 PORT_MAX: Final = 65_535
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
 
@@ -46,7 +46,7 @@ Slice = Mapping[str, Any]  # An EndpointSlice, discovery.k8s.io/v1.
 
 
 class Service(NamedTuple):
-    """What `kubernetes://shop/web:http` names; `port` is empty where the service's has no name."""
+    """A parsed `kubernetes://shop/web:http`. `port` is empty if the service's port is unnamed."""
 
     namespace: str
     name: str
@@ -54,7 +54,7 @@ class Service(NamedTuple):
 
     @classmethod
     def of(cls, address: str) -> Service:
-        """Read an address that was judged already."""
+        """Parse an address that has already been validated."""
         namespace, _, rest = address.removeprefix(KUBERNETES).partition("/")
         name, _, port = rest.partition(":")
         return cls(namespace, name, port)
@@ -62,15 +62,16 @@ class Service(NamedTuple):
 
 def endpoints(slices: Iterable[Slice], port: str, bad: list[str] | None = None) -> tuple[str, ...]:
     """
-    Return the endpoints (`ip:port`) of a service that take requests.
+    Return the endpoints (`ip:port`) of a service that should receive requests.
 
-    Those that are ready; while none is, those that end and still serve, as kube-proxy has it. Of a
-    service with two families the one that has any, IPv4 first: both are the same pods.
+    These are the ready endpoints or, if there are none, the terminating ones that are still
+    serving, as in kube-proxy. A dual-stack service lists the same pods in both address families, so
+    only one family is used, preferably IPv4.
 
     A malformed slice or endpoint is skipped, and described in `bad`.
     """
     bad = [] if bad is None else bad
-    found: dict[tuple[bool, str], dict[str, None]] = {}  # By whether it ends, and family.
+    found: dict[tuple[bool, str], dict[str, None]] = {}  # Keyed by (terminating, family).
     for each in slices:
         try:
             for ends, family, address in _serving(each, port, bad):
@@ -85,7 +86,7 @@ def endpoints(slices: Iterable[Slice], port: str, bad: list[str] | None = None) 
 
 
 def _serving(one: Slice, port: str, bad: list[str]) -> Iterator[tuple[bool, str, str]]:
-    """Yield, for each endpoint that serves, whether it is terminating, its family and address."""
+    """Yield (terminating, address family, address) for each serving endpoint of a slice."""
     numbers = [
         row.get("port")
         for row in one.get("ports") or ()
@@ -103,11 +104,11 @@ def _serving(one: Slice, port: str, bad: list[str]) -> Iterator[tuple[bool, str,
     for endpoint in one.get("endpoints") or ():
         try:
             conditions = endpoint.get("conditions") or {}
-            ready = conditions.get("ready") is not False  # Nothing said is a yes, says the API.
+            ready = conditions.get("ready") is not False  # The API defines unset as ready.
             ends = conditions.get("terminating") is True
             serves = conditions.get("serving", ready) is not False
             if (ready and not ends) or (serves and ends):
-                # All addresses of one endpoint are the same pod: the first will do.
+                # All addresses of an endpoint belong to the same pod, so use the first.
                 ip = parse(str(endpoint["addresses"][0]))
                 yield ends, family, f"{in_brackets(str(ip))}:{number}"
         except MALFORMED:
@@ -123,24 +124,26 @@ def _name_of(one: Any) -> str:
 
 
 class KubernetesClient:
-    """Asks one API server."""
+    """A client for one Kubernetes API server."""
 
     def __init__(self) -> None:
         self._settings = Kubernetes()
 
     def use(self, settings: Kubernetes) -> None:
-        """Ask this one from the next list on."""
+        """Use these settings from the next list request on."""
         self._settings = settings
 
     async def follow(self, address: str) -> AsyncGenerator[DnsAnswer]:
         """
-        Yield a service's endpoints, after each list and whenever they are others, until it fails.
+        Yield a service's endpoints after each list request and each change, until an error.
 
-        LookupFailedError says why it did; NoSuchNameError that there is no such service.
+        Raises:
+            NoSuchNameError: The service does not exist.
+            LookupFailedError: The API server could not be queried.
         """
         service = Service.of(address)
         while True:
-            # Each list is told, changed or not: who hears knows by that when all was last well.
+            # Yield after every list, even if unchanged, so the caller sees that lookups succeed.
             told: DnsAnswer | None = None
             async with self._session() as session:
                 slices, version = await self._list(session, service)
@@ -166,13 +169,13 @@ class KubernetesClient:
                 finally:
                     watching.cancel()
                     await asyncio.wait([watching])
-            await asyncio.sleep(LISTS_EVERY_S)  # However soon a watch ends.
+            await asyncio.sleep(LISTS_EVERY_S)  # Even if the watch ended immediately.
 
     def _session(self) -> aiohttp.ClientSession:
         settings, url = self._settings, _url_of(self._settings)
         headers = {"Accept": "application/json", "User-Agent": f"accord-lb/{__version__}"}
         authorities = b""
-        # `kubectl proxy` speaks no TLS, and says itself who asks.
+        # `kubectl proxy` uses plain HTTP and adds the credentials itself.
         if url.startswith("https:") or os.path.exists(settings.token_file):
             headers["Authorization"] = f"Bearer {_read(settings.token_file).decode().strip()}"
         if url.startswith("https:"):
@@ -185,13 +188,13 @@ class KubernetesClient:
             url,
             headers=headers,
             connector=aiohttp.TCPConnector(ssl=context),
-            read_bufsize=EVENT_BYTES_MAX // 2,  # A line may have twice as much.
+            read_bufsize=EVENT_BYTES_MAX // 2,  # aiohttp allows lines of twice this size.
         )
 
     async def _list(
         self, session: aiohttp.ClientSession, service: Service
     ) -> tuple[dict[str, Slice], str]:
-        """Return a service's slices by name, and the version that a watch goes on from."""
+        """Return a service's slices by name, and the resourceVersion at which to start a watch."""
         try:
             async with asyncio.timeout(LIST_S), session.get(**_question(service)) as response:
                 body = await response.content.read(LIST_BYTES_MAX)
@@ -226,7 +229,7 @@ class KubernetesClient:
         slices: dict[str, Slice],
         news: asyncio.Event,
     ) -> None:
-        """Keep slices up to date while the server goes on; `news` says that they changed."""
+        """Update `slices` until the watch ends. Set `news` after each event and at the end."""
         watch = {"watch": "1", "resourceVersion": version, "timeoutSeconds": str(WATCH_S)}
         silence = aiohttp.ClientTimeout(total=None, sock_read=SILENCE_S)
         try:
@@ -236,12 +239,12 @@ class KubernetesClient:
                         break
                     news.set()
         except ValueError as error:
-            if not isinstance(error, orjson.JSONDecodeError):  # Half a line is the end of a line.
+            if not isinstance(error, orjson.JSONDecodeError):  # A partial line means a disconnect.
                 raise LookupFailedError(
                     0, f"a watch event is larger than {EVENT_BYTES_MAX >> 20} MiB"
                 ) from None
         except (aiohttp.ClientError, OSError):
-            pass  # The next list finds out whether that was more than the end of a connection.
+            pass  # The next list request shows whether this was more than a closed connection.
         finally:
             news.set()
 
@@ -254,7 +257,7 @@ def _read(name: str) -> bytes:
 
 
 def _url_of(settings: Kubernetes) -> str:
-    """Return where the API server is; in a pod the environment has it."""
+    """Return the API server's URL from the settings or, in a pod, from the environment."""
     if settings.server:
         return settings.server
     host = os.environ.get("KUBERNETES_SERVICE_HOST", "")
@@ -266,7 +269,7 @@ def _url_of(settings: Kubernetes) -> str:
 
 
 def apply(event: Any, slices: dict[str, Slice]) -> bool:
-    """Carry out one event of a watch, unless it is malformed; return whether the watch goes on."""
+    """Apply a watch event to `slices`, unless malformed. Return whether the watch continues."""
     if not isinstance(event, dict):
         return True
     name = _name_of(event.get("object"))
@@ -276,20 +279,20 @@ def apply(event: Any, slices: dict[str, Slice]) -> bool:
                 slices[name] = event["object"]
         case "DELETED":
             slices.pop(name, None)
-        case _:  # ERROR, such as 410 in a 200: that revision is over.
+        case _:  # ERROR, such as a 410 inside a 200 response: the resourceVersion has expired.
             return False
     return True
 
 
 def _question(service: Service, more: Mapping[str, str] | None = None) -> dict[str, Any]:
-    """Return what asks for a service's slices."""
+    """Return the request arguments (`url` and `params`) for a service's slices."""
     selector = f"kubernetes.io/service-name={service.name}"
     path = f"/apis/discovery.k8s.io/v1/namespaces/{service.namespace}/endpointslices"
     return {"url": path, "params": {"labelSelector": selector, **(more or {})}}
 
 
 def _refusal(status: int, service: Service, body: bytes) -> str:
-    """Say why the API server does not tell, and what would mend it."""
+    """Describe an error response from the API server, with a fix if one is known."""
     if status == HTTPStatus.UNAUTHORIZED:
         return "the API server rejected the token (401)"
     if status == HTTPStatus.FORBIDDEN:

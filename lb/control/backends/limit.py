@@ -1,12 +1,13 @@
 """
-A limit in time that does not run while the event loop stands still.
+A timeout that does not count the time during which the event loop is stalled.
 
-A probe that timed out because *we* did not get to read its answer says nothing about the
-backend: on a starved machine, or after a long pause of this process, every backend would fail
-at once. So a limit is counted in steps, and a step that ends late counts as one, however long the
-loop was away: whatever arrived meanwhile is read first.
+If a probe times out because the controller could not read the response, the backend is not at
+fault. On an overloaded machine, or after a long pause of this process, every backend would fail at
+the same time. The timeout is therefore counted in steps. A step that ends late counts as one step
+however long the stall was, so data that arrived in the meantime is read first.
 
-Not here: time that the backend lost to the same starved machine. `fall` is for that.
+Time that the backend loses on the same overloaded machine is not compensated for. The `fall`
+setting covers that.
 """
 
 from __future__ import annotations
@@ -15,15 +16,16 @@ import asyncio
 from types import TracebackType
 from typing import Final, Self
 
-STEPS: Final = 8  # Of a limit. An absence that is shorter than one cannot be told from work.
-LATE_STEPS_MAX: Final = STEPS  # At the end of a limit, each of which gives it another.
+STEPS: Final = 8  # Steps per timeout. A stall shorter than a step looks like normal work.
+LATE_STEPS_MAX: Final = STEPS  # Maximum extra steps, one for each final step that ends late.
 
 
 class Limit:
     """
-    Raises TimeoutError when the block takes longer than `seconds` in which the loop was there.
+    Raises TimeoutError if the block takes longer than `seconds`, excluding event loop stalls.
 
-    Nothing of it is left to the garbage collector: there are many.
+    After the block, `spent` holds the counted time in seconds. Many instances are created, so they
+    leave no reference cycles for the garbage collector.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, seconds: float) -> None:
@@ -60,7 +62,8 @@ class Limit:
     def _end_step(self) -> None:
         self._steps += 1
         if self._steps >= STEPS:
-            # Timers go before sockets: after an absence the answer may lie there unread.
+            # Timers run before socket callbacks, so after a stall the response may be waiting
+            # unread.
             was_away = self._in_step() > 2 * self._step
             if not was_away or self._late_steps >= LATE_STEPS_MAX:
                 self._timeout.reschedule(self._loop.time())

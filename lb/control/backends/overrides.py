@@ -1,9 +1,9 @@
 """
-Backends that somebody forced up or down on this instance alone.
+Backends that an operator has forced up or down on this instance only.
 
-For when the group cannot agree, or when this instance sees what others do not. It overrides
-the registry's state, checks and ejections; it needs no quorum, is told to no other member, and
-is gone when the instance starts anew. Status, metrics and the log all show it.
+Use an override if the cluster has no quorum, or if this instance sees a problem that others do not.
+It takes precedence over the registry state, health checks and ejections. It needs no quorum, is not
+replicated, and is lost when the instance restarts. It appears in the status, metrics and log.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ log = logging.getLogger(__name__)
 UP, DOWN, AUTO = "up", "down", "auto"
 WORDS: Final = (UP, DOWN, AUTO)
 
-Forced = Mapping[str, Mapping[str, str]]  # Upstream, backend's key.
+Forced = Mapping[str, Mapping[str, str]]  # Upstream -> backend key -> UP or DOWN.
 
 
 class Overrides:
-    """Keeps `forced`; `on_change` is called when it has become another mapping."""
+    """Maintains `forced`, and calls `on_change` whenever it is replaced by a new mapping."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
         self.forced: Forced = {}
 
     def force(self, upstream: str, key: str, to: str, why: str) -> None:
-        """Have a backend up, down, or as everybody else sees it."""
+        """Force a backend `up` or `down`, or clear the override with `auto`. `why` is logged."""
         assert to in WORDS, "the admin API validates the value"
         of_upstream = dict(self.forced.get(upstream, {}))
         before = of_upstream.pop(key, AUTO)
@@ -53,7 +53,7 @@ class Overrides:
         self._on_change()
 
     def over(self, sources: Sources) -> Sources:
-        """Return what editions are made from, with what is forced laid over it."""
+        """Return the inputs of a config snapshot with the overrides applied."""
         if not self.forced:
             return sources
         verdicts = dict(sources.verdicts)
@@ -76,9 +76,9 @@ class Overrides:
         return replace(sources, verdicts=verdicts, ejections=ejections, forced=self.forced)
 
     def to_plain(self) -> dict[str, Any]:
-        """What the next controller of this instance should know."""
+        """Return the state for the next controller, as JSON data."""
         return {name: dict(each) for name, each in self.forced.items()}
 
     def restore(self, plain: Mapping[str, Any]) -> None:
-        """Go on where a controller before us stopped."""
+        """Restore the state saved by the previous controller."""
         self.forced = {name: dict(each) for name, each in plain.items()}

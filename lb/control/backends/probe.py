@@ -1,10 +1,10 @@
 """
-One question to one endpoint: is it there, and does it answer as it should?
+Runs a single active health check (a probe) against one endpoint.
 
-HTTP by aiohttp, each time on a new connection, since a pooled one says nothing about whether
-the next client gets in. Redirects are not followed: where one leads is not this endpoint. The
-data path has its own reader of HTTP, on purpose: `control` never imports `proxy`, and a check
-has other needs than a byte on its way.
+HTTP/1.1 probes use aiohttp, with a new connection each time, because a pooled connection does not
+show whether the backend accepts new ones. Redirects are not followed, since their target is not
+this endpoint. The data path deliberately has a separate HTTP parser: `control` never imports
+`proxy`, and health checks have different needs than proxying.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ from lb.linux import is_own_lack
 from lb.model import HTTPS, endpoint_id, site_in
 from lb.plugin.code import FAILURES, PluginError, described, module_of, registered_in
 
-BODY_BYTES_MAX = 64 * 1024  # Of an answer, searched for `body`.
+BODY_BYTES_MAX = 64 * 1024  # How much of a response body is searched for `body`.
 REASON_MAX = 300
-UNCONNECTED = "no connection"  # What an error carries that came before there was one.
-ELSEWHERE = ", to "  # In the reason of a check whose answer leads there.
+UNCONNECTED = "no connection"  # Exception note: the probe was cancelled before it connected.
+ELSEWHERE = ", to "  # Precedes the redirect target in a probe's reason.
 USER_AGENT = f"accord-lb/{__version__} health"
 ASKED_AS = {
     "User-Agent": USER_AGENT,
     "Accept": "*/*",
-    "Accept-Encoding": "identity",  # Or `body` would be looked for in compressed bytes.
+    "Accept-Encoding": "identity",  # `body` cannot be matched against compressed bytes.
 }
 
-TLS_ALERT = r"\\x15\\+x03"  # How what a TLS port says to plain HTTP begins, in Python's words.
+TLS_ALERT = r"\\x15\\+x03"  # The start of a TLS alert sent in reply to plain HTTP, as a repr.
 PLAIN_TO_TLS = rb"(?i)plain HTTP request was sent|speaking plain HTTP|HTTP request to an HTTPS"
-OF_THE_HOST = frozenset({400, 403, 404, 421})  # What servers say to a Host that is not theirs.
+OF_THE_HOST = frozenset({400, 403, 404, 421})  # Typical responses to an unknown Host.
 
-# By OpenSSL's numbers of what was wrong, and by its words for why there is no TLS.
+# Hints, keyed by OpenSSL verification error code (certificates) or reason string (handshakes).
 _CERTIFICATE_CURES = {
     **dict.fromkeys(
         (18, 19, 20, 21), "; set the upstream's tls.ca to the CA that signed the certificate"
@@ -71,10 +71,13 @@ _TLS_CURES = {
 @dataclass(frozen=True, slots=True)
 class Subject:
     """
-    What is probed, and how. `host` is what Host says unless the check says otherwise.
+    An endpoint to probe, and how to probe it.
 
-    `tls` and `name`, where TLS is spoken: by which terms, and whom we expect. `found_by` is the
-    name that led to the address, if one did.
+    Attributes:
+        host: The Host header, unless the check sets its own.
+        tls: The TLS context, or None for plain text.
+        name: The expected TLS server name.
+        found_by: The hostname that resolved to `address`, if any.
     """
 
     upstream: str
@@ -83,20 +86,20 @@ class Subject:
     check: Health
     tls: ssl.SSLContext | None = None
     name: str = ""
-    greeting: bytes = b""  # what a connection begins with, before TLS: a PROXY header
-    code: Mapping[str, str] | None = None  # of a plugin's check
+    greeting: bytes = b""  # The PROXY protocol header, sent before the TLS handshake.
+    code: Mapping[str, str] | None = None  # The plugin code, for a plugin health check.
     found_by: str = ""
     http2: bool = False
-    in_service: bool = field(default=True, compare=False)  # It is active and has a weight.
+    in_service: bool = field(default=True, compare=False)  # Active, with a weight above zero.
 
     @property
     def endpoint(self) -> str:
-        """What its verdict is kept by: its `Endpoint.id`."""
+        """The `Endpoint.id` under which the health status is stored."""
         return endpoint_id(self.address, self.found_by)
 
     @property
     def target(self) -> list[object]:
-        """What a verdict is about: while this stays, the verdict holds, whatever else changes."""
+        """The settings that identify the check. The health status is reset only if they change."""
         check = self.check
         digest = self.code["digest"] if self.code is not None else ""
         return [check.type, digest, check.path, check.port, check.host, check.expect, check.body,
@@ -104,7 +107,7 @@ class Subject:
 
 
 class _Stage:
-    """How far a probe has come."""
+    """Tracks whether a probe has connected."""
 
     __slots__ = ("connected",)
 
@@ -115,9 +118,10 @@ class _Stage:
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
     """
-    What a probe found; `reason` is for a person.
+    The result of a probe, with a human-readable `reason`.
 
-    `lacking`: nothing, as we had no descriptor, port or memory left to ask with.
+    `lacking` means that the result is inconclusive, because this machine ran out of file
+    descriptors, ports or memory.
     """
 
     ok: bool
@@ -126,16 +130,16 @@ class ProbeResult:
 
 
 class ProbeClient:
-    """Makes probes. Use it within a running loop, and `close` it there."""
+    """Sends probes. Create, use and `close` it within a running event loop."""
 
     def __init__(self) -> None:
         self._session = _session(aiohttp.TCPConnector(force_close=True, limit=0))
 
     async def ask(self, subject: Subject) -> ProbeResult:
         """
-        Probe once; how long that may take is the caller's to say.
+        Probe once. The caller is responsible for the timeout.
 
-        One that is cancelled before there was a connection says so: the error has `UNCONNECTED`.
+        If the probe is cancelled before it connects, the CancelledError has the note `UNCONNECTED`.
         """
         stage = _Stage()
         try:
@@ -169,7 +173,7 @@ class ProbeClient:
 
     async def _ask(self, subject: Subject, stage: _Stage) -> ProbeResult:
         if subject.code is not None:
-            stage.connected = True  # Or not: that is the plugin's to say.
+            stage.connected = True  # Only the plugin knows whether it connected.
             return await _ask_plugin(subject, subject.code)
         if subject.check.type == "tcp":
             return await _connect(subject)
@@ -191,7 +195,7 @@ class ProbeClient:
 
 
 async def _ask_plugin(subject: Subject, code: Mapping[str, str]) -> ProbeResult:
-    """Have a plugin's check made: what it raises is why the endpoint is not well."""
+    """Run a plugin's health check. Any exception that it raises fails the check."""
     name = subject.check.type_plugin
     try:
         check = registered_in(module_of(code), "health_check").get(name)
@@ -200,7 +204,7 @@ async def _ask_plugin(subject: Subject, code: Mapping[str, str]) -> ProbeResult:
         await check(_probed_address(subject), subject.check.timeout)
     except PluginError as error:
         return ProbeResult(False, f"plugin check {name}: {error.message}"[:REASON_MAX])
-    except FAILURES as error:  # Whatever it raises: that is how it says no.
+    except FAILURES as error:  # Plugins report failure by raising.
         return ProbeResult(False, described(error)[:REASON_MAX])
     return ProbeResult(True, f"{name} passed")
 
@@ -214,7 +218,7 @@ def _session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
         cookie_jar=aiohttp.DummyCookieJar(),
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=None),
         auto_decompress=False,
-        # As requests may have it: else what serves them well would fail its check.
+        # Use the proxy's limits, or a backend that serves requests correctly could fail its check.
         max_line_size=REPLY_HEAD_BYTES_MAX,
         max_field_size=REPLY_HEAD_BYTES_MAX,
     )
@@ -232,7 +236,7 @@ async def _judge(
     *,
     over_tls: bool = False,
 ) -> ProbeResult:
-    """Ask, and judge the answer; `over_tls`: as a client that reached us by TLS is passed on."""
+    """Send an HTTP probe and evaluate the response. `over_tls` sets X-Forwarded-Proto: https."""
     check = subject.check
     headers = {**ASKED_AS, "Host": check.host or subject.host}
     if over_tls:
@@ -246,7 +250,7 @@ async def _judge(
         trace_request_ctx=stage,
     ) as response:
         status = response.status
-        wants_more = any(first < 300 for first, _ in check.expected)  # Than to be sent elsewhere.
+        wants_more = any(first < 300 for first, _ in check.expected)  # Not just redirects.
         if wants_more and not over_tls and _sends_to_tls(response, url.raw_path_qs):
             return await _judge(session, url, subject, stage, over_tls=True)
         if not any(first <= status <= last for first, last in check.expected):
@@ -260,16 +264,16 @@ async def _judge(
             return ProbeResult(
                 False, f"status {status}, but the body does not contain {check.body!r}"[:REASON_MAX]
             )
-        response.close()  # Unread: the rest is of no interest.
+        response.close()  # The rest of the body is not needed.
         return ProbeResult(True, f"status {status}{_way(response)}"[:REASON_MAX])
 
 
 def _sends_to_tls(response: aiohttp.ClientResponse, path: str) -> bool:
     """
-    Whether it is sent to the same page by https.
+    Return whether the response redirects to the same path over HTTPS.
 
-    Django and Rails answer everything so that did not come by TLS, before they look whether there
-    is such a page, or a database: it would be healthy whatever is wrong with it.
+    Django and Rails redirect every plain HTTP request in this way, before they touch the page or
+    the database. Such a backend would otherwise pass its check however broken it is.
     """
     location = response.headers.get("Location", "")
     return (
@@ -280,7 +284,7 @@ def _sends_to_tls(response: aiohttp.ClientResponse, path: str) -> bool:
 
 
 def _way(response: aiohttp.ClientResponse) -> str:
-    """Say where it sends us, without what differs each time."""
+    """Describe the redirect target, without the query string, which may vary."""
     where = response.headers.get("Location", "").partition("?")[0]
     return f"{ELSEWHERE}{where}" if where else ""
 
@@ -296,7 +300,7 @@ def _host_hint(subject: Subject, status: int) -> str:
 
 
 async def _holds(response: aiohttp.ClientResponse, wanted: bytes) -> bool:
-    """Look for an expression in the first bytes of a body, and read no further than needed."""
+    """Search the start of the body for the regex `wanted`, reading no more than needed."""
     body = b""
     while len(body) < BODY_BYTES_MAX:
         piece = await response.content.read(BODY_BYTES_MAX - len(body))
@@ -346,7 +350,7 @@ async def _ask_in_http2(subject: Subject, stage: _Stage) -> ProbeResult:
 
 
 class _OneSubject(aiohttp.BaseConnector):
-    """Connects to one subject alone: a unix socket, or one that wants a PROXY header first."""
+    """A connector for one endpoint that is a Unix socket or needs a PROXY protocol header."""
 
     def __init__(self, subject: Subject) -> None:
         super().__init__(force_close=True)
@@ -356,7 +360,7 @@ class _OneSubject(aiohttp.BaseConnector):
         self,
         req: aiohttp.ClientRequest,
         traces: object,
-        timeout: object,  # noqa: ASYNC109  # As inherited.
+        timeout: object,  # noqa: ASYNC109  # Inherited signature.
     ) -> ResponseHandler:
         subject = self._subject
         sock = await _open(subject)
@@ -379,7 +383,7 @@ async def _connect(subject: Subject) -> ProbeResult:
 
 
 async def _open(subject: Subject) -> socket.socket:
-    """Connect, and say what comes before all else."""
+    """Connect to the endpoint, and send the PROXY protocol header if there is one."""
     loop = asyncio.get_running_loop()
     where: str | tuple[str, int]
     if subject.address.startswith("unix:"):
@@ -394,11 +398,11 @@ async def _open(subject: Subject) -> socket.socket:
         await loop.sock_connect(sock, where)
         greeting = subject.greeting
         if greeting == UNKNOWN and family != socket.AF_UNIX:
-            # Not every server takes that word (gunicorn does not), so this one says who asks.
+            # Some servers, such as gunicorn, reject PROXY UNKNOWN, so send the real addresses.
             ends = Ends(sock.getsockname()[:2], sock.getpeername()[:2])
             greeting = write_proxy_header("v1", ends)
         await loop.sock_sendall(sock, greeting)
-        stack.pop_all()  # It is the caller's now.
+        stack.pop_all()  # The caller now owns the socket.
     return sock
 
 
@@ -414,7 +418,7 @@ def _is_own_lack(error: OSError, subject: Subject) -> bool:
 
 
 def _words(error: Exception) -> str:
-    """What the system said, as short as it says it, and what may help where TLS fails."""
+    """Describe a connection error briefly, with a hint for TLS failures."""
     if isinstance(error, ssl.SSLCertVerificationError):
         words = f"certificate verification failed: {error.verify_message.rstrip('.')}"
         return words + _CERTIFICATE_CURES.get(error.verify_code, "")

@@ -1,10 +1,11 @@
 """
-Asks backends how they are: one prober an instance, whatever the number of workers.
+Schedules active health checks: one prober per instance, regardless of the number of workers.
 
-Each endpoint of a checked upstream has a task of its own, which probes, counts, and waits. Those
-of one address take turns while it answers, and at most `PROBES_MAX` are under way in all. Only
-verdicts go on to workers; the last check and its reason are for people. Both outlive a reload, as
-long as what is checked stays the same, and, through the edition, a controller.
+Each checked endpoint has a task that probes it, records the result and sleeps. Probes of the same
+address run one at a time as long as it responds promptly, and at most `PROBES_MAX` probes run in
+total. Workers receive only the health status (`verdict`); the last result and its reason are for
+operators. Both survive a reload if the check is unchanged, and survive a controller restart through
+the config snapshot.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ from lb.registry import UpstreamEntry
 
 log = logging.getLogger(__name__)
 
-PROBES_MAX = 256  # Under way at once, over all upstreams.
-TURN_SECONDS = 0.1  # That an address which does not answer keeps other upstreams from asking it.
-RESTORED_WITHIN = 1.0  # Seconds in which verdicts of before are looked at again.
-AFTER_A_BUG = 5.0  # Seconds until an endpoint is probed again whose task failed.
-TOLD_MAX = 20  # Backends whose recovery has a line of its own, within
-TOLD_WITHIN = 1.0  # seconds; then the rest is counted.
-LACKING_AGAIN = 60.0  # Seconds until it is said again that we have nothing left to ask with.
-FIRST_VERDICTS_WITHIN = 10.0  # Seconds; readiness does not wait for them longer.
+PROBES_MAX = 256  # Maximum concurrent probes, over all upstreams.
+TURN_SECONDS = 0.1  # How long an unresponsive address delays other upstreams' probes of it.
+RESTORED_WITHIN = 1.0  # Endpoints with a known status are probed again within this many seconds.
+AFTER_A_BUG = 5.0  # Seconds until a crashed probe task is restarted.
+TOLD_MAX = 20  # Maximum recoveries logged individually per `TOLD_WITHIN`.
+TOLD_WITHIN = 1.0  # Seconds. Further recoveries in this time are logged as a count.
+LACKING_AGAIN = 60.0  # Minimum seconds between warnings about exhausted local resources.
+FIRST_VERDICTS_WITHIN = 10.0  # Maximum seconds that readiness waits for the first results.
 
 Key = tuple[str, str]  # Upstream, `Endpoint.id`.
 
@@ -49,10 +50,14 @@ Key = tuple[str, str]  # Upstream, `Endpoint.id`.
 @dataclass(frozen=True, slots=True)
 class Check:
     """
-    One endpoint as the prober sees it; `last_check`: `{"at", "ok", "reason", "ms"}` or None.
+    The health check state of one endpoint.
 
-    `passed` and `failed` count its probes since it came under watch; `since` is when the verdict
-    became what it is, `down_s` how long it was unhealthy before that.
+    Attributes:
+        last_check: `{"at", "ok", "reason", "ms"}`, or None before the first probe.
+        passed: Successful probes since the prober started checking the endpoint.
+        failed: Failed probes in the same period.
+        since: When the health status last changed, in Unix time.
+        down_s: The seconds that the endpoint was unhealthy before that change.
     """
 
     verdict: Health
@@ -65,17 +70,17 @@ class Check:
 
 @dataclass(slots=True)
 class _Watch:
-    """One endpoint under watch."""
+    """The prober's mutable state for one endpoint."""
 
     subject: Subject
     checkup: Checkup
-    turn: asyncio.Lock  # Shared by all that probe this address.
+    turn: asyncio.Lock  # Shared by all watches of this address.
     last: dict[str, Any] | None = None
     passed: int = 0
     failed: int = 0
     in_service: bool = True
     task: asyncio.Task[None] | None = field(default=None, repr=False)
-    plain: dict[str, Any] | None = field(default=None, repr=False)  # Until the next probe.
+    plain: dict[str, Any] | None = field(default=None, repr=False)  # Cached until the next probe.
 
     def note_service(self, in_service: bool) -> None:
         self.in_service = in_service
@@ -84,7 +89,7 @@ class _Watch:
             self.plain = None
 
     def to_plain(self) -> dict[str, Any]:
-        if self.plain is None:  # Asked for with each edition, of thousands.
+        if self.plain is None:  # Needed for thousands of endpoints in every config snapshot.
             self.plain = {
                 "checkup": self.checkup.to_plain(),
                 "last": self.last,
@@ -98,18 +103,18 @@ Context = Callable[[Config, str], ssl.SSLContext]
 
 class Subjects:
     """
-    What is to be probed: every endpoint of every upstream that has an active check.
+    Lists the endpoints to probe: those of every upstream with an active health check.
 
-    A write changes one upstream of thousands, and only what is there of that one is made anew.
+    The result is cached per upstream, because a write typically changes one upstream of thousands.
     """
 
     def __init__(self, context: Context | None = None) -> None:
-        self._context = context  # What an upstream's https:// backends are spoken to by.
+        self._context = context  # Returns the TLS context for an upstream's https:// backends.
         self._made_of: tuple[object, ...] = ()
         self._known: dict[str, tuple[UpstreamEntry | None, list[Subject]]] = {}
 
     def of(self, sources: Sources) -> list[Subject]:
-        """Return them; its certificates are another object once `context` gives others."""
+        """Return all subjects. `sources.certificates` must change whenever TLS contexts do."""
         config, registry = sources.config, sources.registry
         made_of = (config, sources.resolved, sources.certificates, sources.admins)
         if len(self._made_of) != len(made_of) or any(map(is_not, self._made_of, made_of)):
@@ -131,7 +136,7 @@ def _subjects_in(
     entry: UpstreamEntry | None,
     context: Context | None,
 ) -> Collection[Subject]:
-    """Return those of one upstream."""
+    """Return the subjects of one upstream."""
     found: dict[str, Subject] = {}
     config = sources.config
     upstream = config.upstream[name]
@@ -143,14 +148,14 @@ def _subjects_in(
     way = upstream.proxy_protocol
     greeting = b"" if way == "off" else write_proxy_header(way, None)
     for row in backends_of(name, upstream, entry):
-        # Draining and disabled ones too: who is enabled again has a verdict at once.
+        # Include draining and disabled backends, so their health is known when they are re-enabled.
         host = found_by(row.address)
         in_service = row.state == State.ACTIVE and row.weight > 0
         tls = None
         if context is not None and check.tls and row.address.startswith(HTTPS):
             tls = context(config, name)
         for address in dialled(row, sources.resolved, sources.admins):
-            asked = upstream.host_header  # As requests have it.
+            asked = upstream.host_header  # The same Host header as for proxied requests.
             if asked in ("preserve", "backend"):
                 asked = authority_of(address, host)
             expected = ""
@@ -168,13 +173,13 @@ def _subjects_in(
 
 
 def _passed_itself(last: Mapping[str, Any] | None) -> bool:
-    """Whether a check had passed by an answer that led nowhere else."""
+    """Return whether the last probe passed with a response that was not a redirect."""
     return last is not None and last["ok"] and ELSEWHERE not in last["reason"]
 
 
 def _silence(error: TimeoutError, seconds: float) -> str:
-    """Say what did not come in time: a connection that is dropped on its way, or an answer."""
-    # Its cause would be the same, but Debian 12's Python names none.
+    """Describe a timeout, distinguishing a missing connection from a missing response."""
+    # `__cause__` would be the same exception, but Debian 12's Python does not set it.
     if UNCONNECTED in getattr(error.__context__, "__notes__", ()):
         return f"no connection within {seconds:g}s: check for a firewall or an overloaded backend"
     return f"no response within {seconds:g}s"
@@ -182,11 +187,12 @@ def _silence(error: TimeoutError, seconds: float) -> str:
 
 class Prober:
     """
-    Keeps a verdict for every subject that `update` names.
+    Maintains the health status of every subject passed to `update`.
 
-    `ask` makes a probe. `on_verdict` is called, without arguments, when `verdicts` has become
-    another mapping.
-    `wall` gives the seconds since 1970 that people read.
+    Args:
+        ask: Runs one probe.
+        on_verdict: Called when `verdicts` has changed.
+        wall: Returns Unix time, for timestamps shown to operators.
     """
 
     def __init__(
@@ -208,18 +214,18 @@ class Prober:
         self._leaving: set[asyncio.Task[None]] = set()
         self._restored: dict[Key, dict[str, Any]] = {}
         self._verdicts: dict[str, dict[str, Health]] = {}
-        self._newer: dict[str, dict[str, Health]] = {}  # Than `_verdicts`: put in when asked.
+        self._newer: dict[str, dict[str, Health]] = {}  # Updates not yet merged into `_verdicts`.
         self._ready_by = self._loop.time() + FIRST_VERDICTS_WITHIN
-        self._recovered = 0  # Since `TOLD_WITHIN` began.
-        self._lacking_at = float("-inf")  # When that was last said.
+        self._recovered = 0  # Recoveries in the current `TOLD_WITHIN` window.
+        self._lacking_at = float("-inf")  # When `_tell_lacking` last logged.
 
-    # What others ask
+    # Queries
 
     @property
     def verdicts(self) -> Verdicts:
-        """Of every endpoint under watch. Another object whenever one of them changed."""
+        """The health status of every checked endpoint. A new object after each change."""
         if self._newer:
-            # Once for all that came since: thousands do when an instance starts.
+            # Merge pending updates in one pass: thousands arrive when an instance starts.
             changed = {
                 upstream: {**self._verdicts.get(upstream, {}), **newer}
                 for upstream, newer in self._newer.items()
@@ -229,7 +235,7 @@ class Prober:
         return self._verdicts
 
     def check(self, upstream: str, endpoint: str) -> Check | None:
-        """What is known of an endpoint, by its id; None where it is not probed."""
+        """Return the state of an endpoint, given its ID, or None if it is not checked."""
         watch = self._watches.get((upstream, endpoint))
         if watch is None:
             return None
@@ -238,23 +244,23 @@ class Prober:
         return Check(checkup.state, watch.last, *counts, checkup.changed_at, checkup.down_s)
 
     def undecided(self) -> int:
-        """How many endpoints wait for their first verdict; 0 once that has taken too long."""
+        """Count the endpoints without a first status; 0 after `FIRST_VERDICTS_WITHIN`."""
         if self._loop.time() >= self._ready_by:
             return 0
-        # A copy, as threads of the admin ask as well.
+        # Iterate over a copy, because admin API threads also call this.
         return sum(not watch.checkup.decided for watch in tuple(self._watches.values()))
 
     def to_plain(self) -> dict[str, Any]:
-        """What the next controller should know, as JSON can hold it."""
+        """Return the state for the next controller, as JSON data."""
         plain: dict[str, dict[str, Any]] = {}
         for (upstream, address), watch in self._watches.items():
             plain.setdefault(upstream, {})[address] = watch.to_plain()
         return plain
 
-    # What changes
+    # Updates
 
     def restore(self, plain: Mapping[str, Mapping[str, Any]]) -> None:
-        """Take over what a prober before us knew, for endpoints that turn up soon."""
+        """Restore the previous prober's state, for endpoints that `update` adds soon after."""
         self._restored = {
             (upstream, address): dict(each)
             for upstream, endpoints in plain.items()
@@ -262,7 +268,7 @@ class Prober:
         }
 
     def update(self, subjects: Iterable[Subject]) -> None:
-        """Watch these and no others; an endpoint whose check stays the same keeps its verdict."""
+        """Check exactly these subjects. An endpoint with an unchanged check retains its status."""
         wanted = {(each.upstream, each.endpoint): each for each in subjects}
         for key in self._watches.keys() - wanted.keys():
             self._stop(self._watches.pop(key))
@@ -274,7 +280,7 @@ class Prober:
                 self._change(key, watch, subject)
             self._watches[key].note_service(subject.in_service)
         if self._loop.time() >= self._ready_by:
-            self._restored = {}  # Whoever is not back by now begins anew.
+            self._restored = {}  # Endpoints that appear later start without a status.
         self._show()
 
     async def close(self) -> None:
@@ -284,7 +290,7 @@ class Prober:
         self._watches = {}
         await asyncio.gather(*self._leaving, return_exceptions=True)
 
-    # Within
+    # Internals
 
     def _start(self, key: Key, subject: Subject) -> None:
         check = subject.check
@@ -298,7 +304,7 @@ class Prober:
         self._begin(key, watch)
 
     def _change(self, key: Key, watch: _Watch, subject: Subject) -> None:
-        """Go on with another check; what was found holds if it is still about the same."""
+        """Switch to new check settings, retaining the health status if `target` is unchanged."""
         self._stop(watch)
         check = subject.check
         if watch.subject.target == subject.target:
@@ -311,7 +317,7 @@ class Prober:
         self._begin(key, after)
 
     def _begin(self, key: Key, watch: _Watch) -> None:
-        """Probe at once where nothing is known; many that are known need not all be first."""
+        """Start probing: immediately if the status is unknown, otherwise after a random delay."""
         self._watches[key] = watch
         self._run(watch, self._rng.uniform(0.0, RESTORED_WITHIN) if watch.checkup.decided else 0.0)
 
@@ -377,7 +383,8 @@ class Prober:
             "ms": round(took * 1000, 1),
         }
         if answer.lacking:
-            # At the height of traffic, when no local port is left, all would be taken out in turn.
+            # Do not count this: if local ports run out at peak load, every backend would be marked
+            # down.
             self._tell_lacking(subject, answer.reason)
             return
         if answer.ok:
@@ -399,7 +406,7 @@ class Prober:
             )
 
     def _warn_of_way(self, subject: Subject, reason: str) -> None:
-        """A page that asks for a login, or for patience, is all that some checks see of a fault."""
+        """Warn that a check now redirects: a login or waiting page may be a fault's only sign."""
         log.warning(
             "%s/%s still passes its health check, but the response changed: %s; to treat this as "
             'a failure, set health.expect = "200-299"',
@@ -408,7 +415,7 @@ class Prober:
         )
 
     def _tell(self, subject: Subject, state: Health, reason: str) -> None:
-        """Log a verdict; of many that are healthy at once, as at a start, how many more."""
+        """Log a status change. Bursts of recoveries, as at startup, are summarised as a count."""
         if state is Health.HEALTHY:
             self._recovered += 1
             if self._recovered == 1:

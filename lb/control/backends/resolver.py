@@ -1,10 +1,10 @@
 """
-Turns the names of backends into addresses, again and again.
+Resolves backend hostnames and services to addresses, and keeps them up to date.
 
-Each name is looked up when it first appears, and again when its time to live is over, within
-bounds; a service of Kubernetes is followed, and says by itself when it has changed. A lookup that
-fails changes nothing: the last good answer stays. Whoever knows best may say that a name is no
-more; only when that has lasted is it believed, since DNS that is being mended says so too.
+Each name is looked up when it first appears and again when its TTL expires, with the TTL clamped to
+[`TTL_MIN`, `TTL_MAX`]. Kubernetes services are watched rather than polled. After a failed lookup,
+the last good addresses stay in use. A report that a name does not exist is trusted only once it has
+persisted, because DNS servers under repair return the same error.
 """
 
 from __future__ import annotations
@@ -41,21 +41,23 @@ from lb.registry import Registry
 log = logging.getLogger(__name__)
 
 TTL_MIN = 1.0
-FIRST_S = 60.0  # From a start, for which somebody who has never had an address keeps us unready.
-RETRY = 5.0  # Seconds from a failure to the next question.
-GONE_ANSWERS = 3  # That there is no such name, in a row,
-GONE_AFTER = 3 * TTL_MAX  # and for so many seconds, before it is believed.
-LOOKUPS_MAX = 64  # Under way at once.
-ADDRESSES_MAX = 1_000  # Of one name; more are left out, and status says so.
-NAMED_MAX = 5  # Of those that are left out.
-PAUSE_COSTS = 3.0  # As many times longer than telling of answers took: thousands come at a start.
+FIRST_S = 60.0  # Maximum seconds after startup that a never-resolved name delays readiness.
+RETRY = 5.0  # Minimum seconds from a failed lookup to the next attempt.
+GONE_ANSWERS = 3  # Addresses are discarded after this many consecutive "no such name" results,
+GONE_AFTER = 3 * TTL_MAX  # if those span at least this many seconds.
+LOOKUPS_MAX = 64  # Maximum concurrent lookups.
+ADDRESSES_MAX = 1_000  # Per name. Further addresses are ignored and reported in the status.
+NAMED_MAX = 5  # Maximum ignored addresses listed in that report.
+# Pause between notifications, as a multiple of the last one's duration. Thousands of results arrive
+# at startup.
+PAUSE_COSTS = 3.0
 
-Lookup = Callable[[str], Awaitable[DnsAnswer]]  # A host's name, or `srv://` and a service's.
-Follow = Callable[[str], AsyncGenerator[DnsAnswer]]  # `kubernetes://` and a service's.
+Lookup = Callable[[str], Awaitable[DnsAnswer]]  # Takes a hostname or a `srv://` address.
+Follow = Callable[[str], AsyncGenerator[DnsAnswer]]  # Takes a `kubernetes://` address.
 
 
 def names_of(config: Config, registry: Registry) -> set[str]:
-    """The addresses of backends that must be resolved."""
+    """Return the backend addresses that need to be resolved."""
     found: set[str] = set()
     for name, upstream in config.upstream.items():
         found.update(filter(is_name, addresses_of(upstream, registry.upstreams.get(name))))
@@ -64,9 +66,9 @@ def names_of(config: Config, registry: Registry) -> set[str]:
 
 class Resolver:
     """
-    Keeps `resolved` up to date for the addresses that `watch` names.
+    Keeps `resolved` up to date for the addresses passed to `watch`.
 
-    `on_change` is called, without arguments, when `resolved` has become another mapping.
+    `on_change` is called whenever `resolved` is replaced by a new mapping.
     """
 
     def __init__(
@@ -88,61 +90,61 @@ class Resolver:
         self._held: frozenset[str] = frozenset()
         self._answers: dict[str, tuple[str, ...]] = {}
         self._restored: dict[str, tuple[str, ...]] = {}
-        # By host: restored addresses of an IP version for which DNS has not answered since.
+        # By host: restored addresses of an IP version for which DNS has not responded since.
         self._unconfirmed: dict[str, tuple[str, ...]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         self._untried: set[str] = set()
         self._all_tried = asyncio.Event()
         self._telling: asyncio.TimerHandle | None = None
-        self._tell_at = 0.0  # Not before then.
+        self._tell_at = 0.0  # Earliest time of the next notification (loop clock).
         self._resolved: dict[str, tuple[str, ...]] = {}
         self._weights: dict[str, Mapping[str, float]] = {}
-        # How often in a row there was no such name, and since when.
+        # By host: the number of consecutive "no such name" results, and the time of the first.
         self._gone: dict[str, tuple[int, float]] = {}
-        self._unused: dict[str, str] = {}  # By host: which addresses are left out.
+        self._unused: dict[str, str] = {}  # By host: a message listing the ignored addresses.
         self.errors: dict[str, str] = {}  # By host: why the last lookup failed.
 
     @property
     def resolved(self) -> Resolved:
-        """Endpoints by address. Another object whenever one of them changed."""
+        """The endpoints of each backend address. A new object after each change."""
         return self._resolved
 
     @property
     def weights(self) -> Weights:
-        """By address, what a service's records say of each endpoint; see `DnsAnswer`."""
+        """The SRV weights of each address's endpoints. See `DnsAnswer`."""
         return self._weights
 
     def trouble(self, address: str) -> str | None:
-        """Say why a backend's name has no addresses, or old ones, or not all of them."""
+        """Return why a backend's addresses are missing, stale or incomplete, or None."""
         if not is_name(address):
             return None
         host = _host(address)
         return self.errors.get(host) or self._unused.get(host)
 
     def unanswered(self) -> str:
-        """Name one that nobody has told us of yet; for so long as a first start may wait for it."""
+        """Return a name whose lookups have all failed, or "". Always "" after `FIRST_S`."""
         if self._loop.time() - self._began >= FIRST_S:
             return ""
         silent = self.errors.keys() - self._answers.keys() - self._gone.keys()
         return min(silent, default="")
 
     def to_plain(self) -> dict[str, list[str]]:
-        """What the next controller should know, as JSON can hold it: the last good answers."""
+        """Return the last good addresses for the next controller, as JSON data."""
         return {host: list(answer) for host, answer in self._answers.items()}
 
     def restore(self, plain: Mapping[str, Sequence[str]]) -> None:
-        """Start from what a resolver before us knew: a dead DNS server is no reason to forget."""
+        """Restore the previous resolver's addresses, so that they survive a DNS outage."""
         self._restored = {host: tuple(answer) for host, answer in plain.items()}
 
     def watch(self, addresses: Iterable[str]) -> None:
-        """Resolve these and no others."""
+        """Resolve exactly these addresses."""
         self._wanted = frozenset(addresses)
         self._follow()
 
     @contextmanager
     def holding(self, addresses: Iterable[str]) -> Iterator[None]:
-        """Resolve these as well, for as long: backends to come are to have addresses at once."""
+        """Also resolve these addresses within the block, so new backends are usable right away."""
         assert not self._held, "one reload at a time"
         self._held = frozenset(filter(is_name, addresses))
         self._follow()
@@ -153,7 +155,7 @@ class Resolver:
             self._follow()
 
     async def first_answers(self, seconds: float) -> bool:
-        """Wait until each name was looked up once, well or not; False when time ran out."""
+        """Wait until every name's first lookup has succeeded or failed. False on timeout."""
         try:
             async with asyncio.timeout(seconds):
                 await self._all_tried.wait()
@@ -162,7 +164,7 @@ class Resolver:
         return True
 
     async def close(self) -> None:
-        """Ask no more. A lookup under way ends by itself, and nobody waits for it."""
+        """Stop resolving. In-flight DNS queries are not awaited."""
         if self._telling is not None:
             self._telling.cancel()
         for host in list(self._tasks):
@@ -186,7 +188,7 @@ class Resolver:
         task.add_done_callback(lambda task: self._ended(host, task))
 
     def _ended(self, host: str, task: asyncio.Task[None]) -> None:
-        """Go on after what nobody foresaw: a name that nobody asks for any more looks well."""
+        """Report a crashed lookup task and restart it, or the stale name would look healthy."""
         if task.cancelled() or self._tasks.get(host) is not task:
             return
         bug = task.exception()
@@ -199,7 +201,7 @@ class Resolver:
         self._loop.call_later(self._retry, self._begin_again, host, task)
 
     def _begin_again(self, host: str, ended: asyncio.Task[None]) -> None:
-        if self._tasks.get(host) is ended:  # Else it is of no interest by now.
+        if self._tasks.get(host) is ended:  # Otherwise the name was removed in the meantime.
             self._begin(host)
 
     def _forget(self, host: str) -> None:
@@ -225,7 +227,7 @@ class Resolver:
             except LookupFailedError as error:
                 self._note_failure(host, error)
                 self._show_tried(host)
-            # By chance: a fleet is not to ask in step once its server is back.
+            # Add jitter, so that instances do not retry in lockstep when the server recovers.
             await asyncio.sleep(self._retry * self._rng.uniform(1.0, 2.0))
 
     def _answers_of(self, host: str) -> AsyncGenerator[DnsAnswer]:
@@ -255,11 +257,11 @@ class Resolver:
         self._note_unused(host, (*found.without, *unused))
         if found.weights != self._weights.get(host, {}):
             self._weights = {**self._weights, host: found.weights}
-            self._resolved = {}  # So that all is told anew.
+            self._resolved = {}  # Force `_show` to notify, even if the addresses are unchanged.
         self._gone.pop(host, None)
 
     def _show_tried(self, host: str) -> None:
-        """Tell of an answer, or that there is none, with all others that come meanwhile."""
+        """Schedule a notification for a finished lookup, batched with others that finish soon."""
         self._untried.discard(host)
         if self._telling is None:
             at = max(self._tell_at, self._loop.time())
@@ -323,7 +325,7 @@ class Resolver:
 
 
 def _host(address: str) -> str:
-    """What to ask for: a host, or the whole address of a service."""
+    """Return the name to look up: the hostname, or the whole address of a service."""
     if not is_name(address):
         raise OperatorError(f"{address} is not a hostname", "only hostnames can be resolved")
     if _is_service(address):
@@ -332,22 +334,23 @@ def _host(address: str) -> str:
 
 
 def _is_service(address: str) -> bool:
-    """Whether a name stands for endpoints with ports of their own."""
+    """Return whether an address is a service, whose endpoints have their own ports."""
     return address.startswith((SRV, KUBERNETES))
 
 
 def _is_followed(host: str) -> bool:
-    """Whether the source says by itself what has changed."""
+    """Return whether the source pushes changes, so that it need not be polled."""
     return host.startswith(KUBERNETES)
 
 
 def _tidy(host: str, answer: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """
-    Bring answers into one order and form, so that the same answer looks the same.
+    Normalise and sort addresses, so that equivalent results compare equal.
 
-    Returns those that are used, and those that are too many.
+    Returns the addresses to use, and those beyond `ADDRESSES_MAX`.
     """
-    # One with a scope (fe80::1%eth0) is of one link only, and no connection of ours is.
+    # Skip scoped addresses (fe80::1%eth0): they are valid on one link only, which Accord does not
+    # support.
     found = {_parts(text, ported=_is_service(host)) for text in answer if "%" not in text}
     ordered = sorted(found, key=lambda each: (each[0].version, int(each[0]), each[1]))
     written = tuple(in_brackets(str(ip)) + port for ip, port in ordered)
