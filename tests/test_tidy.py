@@ -242,7 +242,7 @@ def layer_of(module: str) -> str:
 def layer_in_control(module: str) -> str:
     """Return the same for a module of `lb.control`, by the list of its own."""
     folder = module.split(".")[2:3]
-    return folder[0] if folder and folder[0] in layers("layers of control") else "controller"
+    return folder[0] if folder and folder[0] in layers("control-layers") else "controller"
 
 
 def test_every_module_has_its_place_in_the_list() -> None:
@@ -266,7 +266,7 @@ def test_a_module_imports_only_what_stands_to_its_right() -> None:
 
 
 def test_the_parts_of_the_controller_have_layers_too() -> None:
-    order = layers("layers of control")
+    order = layers("control-layers")
     wrong = []
     for source in sources("lb/control"):
         for imported in imports_of(source):
