@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from lb.frozen import dataclass
+from lb.frozen import dataclass, replace
 from lb.registry.plain import Plain, from_plain, to_plain
 from lb.registry.values import encode
 
@@ -27,7 +27,7 @@ class RecordedAnswer:
     The result recorded under an idempotency key, with the digest of its command.
 
     `backend` is the JSON of the backend in the reply. It is empty if the reply had no backend or
-    the JSON was too long.
+    the JSON was too long. `detail` and `hint` are only for display; see `state_hash`.
     """
 
     digest: str
@@ -66,6 +66,8 @@ class _Row:
         text = self.texts.get(place)
         if text is None:
             key, answer = self.items[place]
+            if answer.detail or answer.hint:
+                answer = replace(answer, detail="", hint="")
             text = self.texts[place] = f"{encode(key)}:{encode(to_plain(answer))}"
         return text
 
@@ -102,7 +104,7 @@ class Answers(Mapping[str, RecordedAnswer]):
 
     def pieces(self) -> Iterator[str]:
         """
-        Yield the JSON of `to_plain` in chunks, with sorted keys, for the state hash.
+        Yield the JSON of `to_plain` in chunks, with sorted keys and no messages, for `state_hash`.
 
         The hash is computed every thousand revisions, when about 90% of the results are unchanged,
         so their JSON is cached.

@@ -85,12 +85,20 @@ def registry_from_plain(plain: Plain) -> Registry:
 
 def state_hash(registry: Registry) -> str:
     """
-    Return a hash of the whole state, equal on all members that applied the same commands.
+    Return a hash of the state, equal on all members that applied the same commands.
+
+    Messages that the state machine generates are excluded: the detail and hint of a recorded
+    refusal, and the reason why a rollout ended. Their wording depends on the version that applied
+    the command, so a member that loaded an older snapshot would otherwise appear to diverge from
+    one that replayed the log. The refusal code and the rollout stage are hashed, as is text that
+    comes from a command, such as a note or a vote. Exclude any new generated message too, and never
+    base a decision in `apply` on one.
 
     The JSON form is hashed in chunks, because serialising it in one call would block the process's
     other threads for the duration.
     """
-    plain = to_plain(replace(registry, answers=Answers()))
+    rollouts = tuple(replace(each, why="") for each in registry.rollouts)
+    plain = to_plain(replace(registry, answers=Answers(), rollouts=rollouts))
     if registry.answers:
         plain["answers"] = registry.answers
     return digest_of_pieces(_pieces(plain, PIECE_LEVELS))

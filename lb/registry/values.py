@@ -334,7 +334,7 @@ class Rollout:
         over: The ID of the rollout that this one replaced, or 0 for the instances' own files.
         since: The write that activated it.
         ended: The write that ended it.
-        why: The reason why it ended.
+        why: The reason why it ended. It is only for display; see `state_hash`.
     """
 
     id: int

@@ -17,9 +17,12 @@ from lb.registry import (
     Said,
     SyncFile,
     UpstreamEntry,
+    apply,
     command_from_plain,
     command_to_plain,
+    registry_from_plain,
     state_hash,
+    to_plain,
 )
 from lb.registry.answers import Answers
 from lb.registry.check import EDITS_MAX, LABELS_MAX, NOTE_LENGTH_MAX
@@ -147,6 +150,34 @@ def test_the_state_hash_sees_everything() -> None:
     ]
 
     assert len({state_hash(each) for each in (registry, *others)}) == 6
+
+
+def with_recorded_refusal(**changes: str) -> Registry:
+    """Return a registry loaded from a snapshot in which a recorded refusal was changed."""
+    registry, _ = apply(with_backends(A), patch(B, Fields(weight=2), idempotency_key="k1"))
+    plain = to_plain(registry)
+    [answer] = plain["answers"].values()
+    assert {"code", "detail", "hint"} <= set(answer)
+    answer.update(changes)
+    return registry_from_plain(plain)
+
+
+def test_the_state_hash_covers_the_code_of_a_refusal_but_not_its_wording() -> None:
+    replayed = state_hash(with_recorded_refusal())
+
+    assert state_hash(with_recorded_refusal(detail="old detail", hint="old hint")) == replayed
+    assert state_hash(with_recorded_refusal(hint="")) == replayed
+    assert state_hash(with_recorded_refusal(code=Code.TOO_MANY.value)) != replayed
+
+
+def test_a_retry_returns_the_recorded_wording_after_the_state_was_hashed() -> None:
+    registry = with_recorded_refusal(detail="old detail", hint="old hint")
+    state_hash(registry)
+
+    _, reply = apply(registry, patch(B, Fields(weight=2), idempotency_key="k1"))
+
+    assert reply.refusal is not None
+    assert (reply.refusal.detail, reply.refusal.hint) == ("old detail", "old hint")
 
 
 def test_an_unknown_command_is_never_skipped() -> None:

@@ -27,6 +27,7 @@ from lb.registry import (
     Stage,
     VoteOnRollout,
     apply,
+    state_hash,
 )
 from lb.registry.rollouts import VOTE_SECONDS_MAX
 from lb.registry.values import ROLLOUTS_MAX
@@ -316,3 +317,14 @@ def assert_kept(registry: Registry, rollout: Rollout) -> None:
     assert rollout.config
     before = [each for each in registry.rollouts if each.id == rollout.over]
     assert all(each.stage is not Stage.ABORTED for each in before)
+
+
+def test_the_state_hash_covers_the_stage_of_a_rollout_but_not_the_wording_of_its_reason() -> None:
+    registry = play(with_backends(A), "offer a b late-vote")
+    [rollout] = registry.rollouts
+    assert rollout.why
+
+    reworded = replace(registry, rollouts=(replace(rollout, why="old wording"),))
+    reverted = replace(registry, rollouts=(replace(rollout, stage=Stage.REVERTED),))
+
+    assert state_hash(reworded) == state_hash(registry) != state_hash(reverted)
