@@ -191,7 +191,7 @@ class Group(GroupOperations):
         await self._note("renew-lock", name, token)
         lock = self._kept.registry.locks.get(name)
         if lock is None or lock.token != token:
-            raise RefusedError("lock-lost", f"token {token} does not hold {name}")
+            raise RefusedError("lock-lost", f"fencing token {token} is not valid for lock {name}")
         return {}
 
     async def ask_all(

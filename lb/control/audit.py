@@ -152,7 +152,7 @@ def asker(by: By) -> str:
 
 
 def _whom(by: By) -> str:
-    who = by.token or ("local operator" if by.source == "api" else by.source)
+    who = by.token or {"api": "local operator", "group": "the cluster"}.get(by.source, by.source)
     note = f": {by.note[:NOTE_MAX]}" if by.note else ""
     way = f" ({by.source})" if by.token or by.source == "api" else ""
     return f"{who}{f' on {by.member}' if by.member else ''}{way}{note}"

@@ -58,8 +58,12 @@ def check_block(client: str, lasts: float) -> Refusal | None:
 def _check(standing: dict[str, Block], client: str, lasts: float) -> Refusal | None:
     if not lasts and client not in standing:
         return Refusal(
-            Code.NOT_FOUND, f"there is no block of {client} itself", "see `lb client list`"
+            Code.NOT_FOUND,
+            f"no block exists for exactly {client}",
+            "run `lb client list` to see the blocked addresses and networks",
         )
     if len(standing) >= BLOCKS_MAX and client not in standing:
-        return Refusal(Code.TOO_MANY, f"{BLOCKS_MAX:,} clients are blocked already")
+        return Refusal(
+            Code.TOO_MANY, f"the limit of {BLOCKS_MAX:,} blocked clients has been reached"
+        )
     return None

@@ -132,7 +132,7 @@ def check_said(said: Iterable[Said]) -> Refusal | None:
             return _invalid(f"{backend.key} is listed twice")
         seen.add(backend.key)
     if len(seen) > BACKENDS_MAX:
-        return Refusal(Code.TOO_MANY, f"an upstream has at most {BACKENDS_MAX} backends")
+        return Refusal(Code.TOO_MANY, f"an upstream can have at most {BACKENDS_MAX} backends")
     return None
 
 
@@ -279,7 +279,7 @@ def _check_labels(labels: Mapping[str, str | None]) -> Refusal | None:
 
 def _check_edits(edits: tuple[tuple[str, Fields | None], ...]) -> Refusal | None:
     if len(edits) > EDITS_MAX:
-        return Refusal(Code.TOO_MANY, f"one PATCH changes at most {EDITS_MAX} backends")
+        return Refusal(Code.TOO_MANY, f"one PATCH request can change at most {EDITS_MAX} backends")
     if len({key for key, _ in edits}) < len(edits):
         return _invalid("a backend is listed twice")
     for key, fields in edits:

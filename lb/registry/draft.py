@@ -172,14 +172,15 @@ def require_room(registry: Registry, drafts: Collection[Draft], gone: Collection
     for draft in drafts:
         if draft.size > BACKENDS_MAX:
             raise JudgedError(
-                Code.TOO_MANY, f"{draft.name} would have more than {BACKENDS_MAX} backends"
+                Code.TOO_MANY,
+                f"upstream {draft.name} would exceed the limit of {BACKENDS_MAX} backends",
             )
     new = sum(draft.new for draft in drafts)
     if new and len(registry.upstreams) + new - len(gone) > UPSTREAMS_MAX:
         raise JudgedError(
             Code.TOO_MANY,
-            f"the registry already has {len(registry.upstreams)} upstreams",
-            "`lb upstream remove` those that no config names any more",
+            f"the registry would exceed the limit of {UPSTREAMS_MAX} upstreams",
+            "use `lb upstream remove` to remove upstreams that are no longer in any config file",
         )
 
 
@@ -193,7 +194,9 @@ def require_enough(draft: Draft, active_min: float) -> None:
     """
     if not draft.loses_any():
         return
-    hint = "add or enable others first, or repeat with force"
+    hint = (
+        "add or enable other backends first, or retry with --force (?force=true in the admin API)"
+    )
     if not any(draft.active()):
         raise JudgedError(
             Code.WOULD_EMPTY, f"{draft.name} would be left without an active backend", hint
@@ -205,7 +208,7 @@ def require_enough(draft: Draft, active_min: float) -> None:
     if left * SHARE_UNITS < units * of:
         raise JudgedError(
             Code.WOULD_EMPTY,
-            f"{draft.name} would be left with {left} active of {of} backends, "
-            f"fewer than active_min = {active_min:.4g}",
+            f"{draft.name} would be left with {left} of {of} backends active, "
+            f"which is below active_min = {active_min:.4g}",
             hint,
         )

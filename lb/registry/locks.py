@@ -128,8 +128,8 @@ def take_again(registry: Registry, command: TakeLock, refusal: Refusal | None) -
     if refusal is None:
         refusal = Refusal(
             Code.LOCK_LOST,
-            f"this request had {command.lock}, or waited for it, and that has ended",
-            "ask anew, with a new idempotency key",
+            f"this request no longer holds lock {command.lock} and is no longer waiting for it",
+            "to acquire the lock again, send a new request with a new idempotency key",
         )
     return Reply(Outcome.REFUSED, registry.revision, refusal, locks=told, repeated=True)
 
@@ -141,14 +141,18 @@ def _take(registry: Registry, command: TakeLock) -> tuple[Registry, Reply]:
         return _refuse(registry, refusal)
     if lock is None:
         if len(registry.locks) >= LOCKS_MAX:
-            refusal = Refusal(Code.TOO_MANY, f"{LOCKS_MAX} locks are held already")
+            refusal = Refusal(
+                Code.TOO_MANY, f"the limit of {LOCKS_MAX} held locks has been reached"
+            )
             return _refuse(registry, refusal)
         lock = Lock(asker, registry.revision + 1, command.at)
         return _settle(registry, {name: lock}, Outcome.CREATED)
     if not command.wait:
         return _refuse(registry, held(name, lock), {name: lock})
     if len(lock.waiting) >= WAITING_MAX:
-        refusal = Refusal(Code.TOO_MANY, f"{WAITING_MAX} wait for {name} already")
+        refusal = Refusal(
+            Code.TOO_MANY, f"the queue for lock {name} is full ({WAITING_MAX} waiting requests)"
+        )
         return _refuse(registry, refusal, {name: lock})
     lock = replace(lock, waiting=(*lock.waiting, replace(asker, wait=float(command.wait))))
     return _settle(registry, {name: lock}, Outcome.QUEUED)
@@ -157,7 +161,7 @@ def _take(registry: Registry, command: TakeLock) -> tuple[Registry, Reply]:
 def _release(registry: Registry, command: ReleaseLock) -> tuple[Registry, Reply]:
     name, lock = command.lock, registry.locks.get(command.lock)
     if command.force and lock is None:
-        return _refuse(registry, Refusal(Code.NOT_FOUND, f"nobody holds {_shown(name)}"))
+        return _refuse(registry, Refusal(Code.NOT_FOUND, f"lock {_shown(name)} is not held"))
     if not command.force and (lock is None or lock.token != command.token):
         return _refuse(registry, lost(name, command.token, lock), {name: lock})
     assert lock is not None
@@ -218,18 +222,18 @@ def held(name: str, lock: Lock) -> Refusal:
     """Build the refusal for a lock that another owner holds."""
     return Refusal(
         Code.LOCK_HELD,
-        f"{name} is held by {lock.holder.owner}, with token {lock.token}",
-        "wait in line for it with ?wait=30s, or lb lock run --wait",
+        f"lock {name} is held by {lock.holder.owner} with fencing token {lock.token}",
+        "to wait for the lock, use `lb lock run --wait 30s`, or ?wait=30s in the admin API",
     )
 
 
 def lost(name: str, token: int, lock: Lock | None) -> Refusal:
     """Build the refusal for a fencing token that does not hold the lock."""
-    now = f"{lock.holder.owner} holds it, with token {lock.token}" if lock else "nobody holds it"
+    now = f"held by {lock.holder.owner} with fencing token {lock.token}" if lock else "free"
     return Refusal(
         Code.LOCK_LOST,
-        f"token {token} does not hold {_shown(name)}: {now}",
-        "stop what you do under it; take the lock anew",
+        f"fencing token {token} is not valid for lock {_shown(name)}, which is {now}",
+        "stop the work that the lock protects, and acquire the lock again before you continue",
     )
 
 

@@ -157,7 +157,9 @@ def _put(draft: Draft, command: PutBackend, stamp: Changed) -> None:
     key, fields = command.key, command.fields
     before = draft.get(key)
     if command.if_none_match and before is not None:
-        raise JudgedError(Code.PRECONDITION_FAILED, f"{key} is already in {command.upstream}")
+        raise JudgedError(
+            Code.PRECONDITION_FAILED, f"backend {key} already exists in upstream {command.upstream}"
+        )
     _require_match(command, draft.before, key)
     address = fields.address or (before.address if before else key)
     _require_address(key, address)
@@ -206,7 +208,7 @@ def _edit(
     merged = {**before.labels, **(fields.labels or {})}
     labels = {name: value for name, value in merged.items() if value is not None}
     if len(labels) > LABELS_MAX:
-        raise JudgedError(Code.TOO_MANY, f"a backend has at most {LABELS_MAX} labels")
+        raise JudgedError(Code.TOO_MANY, f"a backend can have at most {LABELS_MAX} labels")
     entry = replace(
         before,
         address=address,
@@ -227,7 +229,9 @@ def _renew(draft: Draft, key: str) -> None:
     before = _present(draft, key)
     if before.ttl is None:
         raise JudgedError(
-            Code.NOT_FOUND, f"{key} has no lease to renew", 'register it again, with a "ttl"'
+            Code.NOT_FOUND,
+            f"backend {key} has no lease to renew",
+            'register the backend again with a "ttl"',
         )
     draft.put(key, _leased(draft, before, before.ttl))
     draft.about = key
@@ -238,8 +242,8 @@ def _present(draft: Draft, key: str) -> BackendEntry:
     if entry is None:
         raise JudgedError(
             Code.NOT_FOUND,
-            f"{draft.name} has no backend {key}",
-            f"`lb backend list {draft.name}` shows those it has",
+            f"upstream {draft.name} has no backend {key}",
+            f"run `lb backend list {draft.name}` to list its backends",
         )
     return entry
 
@@ -388,7 +392,9 @@ def _require_match(command: Command, upstream: UpstreamEntry, key: str | None) -
     if command.if_match == "*":
         if key is None or entry is not None:
             return
-        raise JudgedError(Code.PRECONDITION_FAILED, f"{command.upstream} has no backend {key}")
+        raise JudgedError(
+            Code.PRECONDITION_FAILED, f"upstream {command.upstream} has no backend {key}"
+        )
     if upstream.revision in command.if_match:
         return
     if entry is not None and entry.revision in command.if_match:
@@ -398,8 +404,8 @@ def _require_match(command: Command, upstream: UpstreamEntry, key: str | None) -
     )
     raise JudgedError(
         Code.PRECONDITION_FAILED,
-        f"{what} is not as it was: its revision is {at}",
-        "read it again, then decide again",
+        f"{what} does not match the expected revision; its current revision is {at}",
+        "read its current state, and retry with the new revision if the change is still needed",
     )
 
 
@@ -419,7 +425,7 @@ def _set_election(registry: Registry, command: SetElection) -> tuple[Registry, R
 def _move_member(registry: Registry, command: MoveMember) -> tuple[Registry, Reply]:
     before = registry.members.get(command.member)
     if before is None:
-        raise JudgedError(Code.NOT_FOUND, "that is no member of the group")
+        raise JudgedError(Code.NOT_FOUND, "the member does not belong to this cluster")
     if before.address == command.address:
         return registry, Reply(Outcome.UNCHANGED, registry.revision)
     revision = registry.revision + 1
@@ -436,8 +442,9 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
     if command.named_by:
         raise JudgedError(
             Code.UPSTREAM_IN_USE,
-            f"{command.upstream} is named by the config of {', '.join(command.named_by)}",
-            "take it out of their files and reload them first",
+            f"upstream {command.upstream} is still used by the config of "
+            f"{', '.join(command.named_by)}",
+            "remove the upstream from the config file of each listed instance, and reload first",
         )
     _require_match(command, upstream, None)
     upstreams = {n: entry for n, entry in registry.upstreams.items() if n != command.upstream}
@@ -452,8 +459,8 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
 def _unknown_upstream(command: Command) -> JudgedError:
     return JudgedError(
         Code.NOT_FOUND,
-        f"the registry has no upstream {command.upstream}",
-        "add it to the file and reload: upstreams come from there",
+        f"upstream {command.upstream} does not exist in the registry",
+        "to create an upstream, add it to the config file and run `lb reload`",
     )
 
 
@@ -461,8 +468,8 @@ def _answer_again(registry: Registry, command: Command, answer: RecordedAnswer) 
     if answer.digest != digest_of_command(command):
         reused = Refusal(
             Code.KEY_REUSED,
-            f"the idempotency key {command.idempotency_key} was used for another write",
-            "take a new key for a new write",
+            f"the idempotency key {command.idempotency_key} was already used for another request",
+            "use a new idempotency key for each new request",
         )
         return Reply(Outcome.REFUSED, registry.revision, refusal=reused)
     refusal = Refusal(Code(answer.code), answer.detail, answer.hint) if answer.code else None

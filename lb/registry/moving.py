@@ -39,6 +39,7 @@ def refuse_moved(registry: Registry) -> Reply:
     refusal = Refusal(
         Code.MOVED,
         f"the registry has moved to {registry.moved}",
-        "name that in cluster.store of each instance and `lb reload`, or `lb store migrate --undo`",
+        "set cluster.store to the new location on each instance and run `lb reload`, or cancel the "
+        "migration with `lb store migrate --undo`",
     )
     return Reply(Outcome.REFUSED, registry.revision, refusal)

@@ -64,7 +64,7 @@ def check_purge(command: PurgeCache) -> Refusal | None:
         hint = 'specify a tag, host, path or route; to purge everything, use the path "/"'
         return Refusal(Code.INVALID, "the request does not specify what to purge", hint)
     if len(tags) > TAGS_MAX:
-        return Refusal(Code.TOO_MANY, f"one purge names at most {TAGS_MAX} tags")
+        return Refusal(Code.TOO_MANY, f"one purge can specify at most {TAGS_MAX} tags")
     if not all(_TAG.fullmatch(tag) and len(tag) <= TAG_LENGTH_MAX for tag in tags):
         return Refusal(Code.INVALID, f"a tag must have 1 to {TAG_LENGTH_MAX} ASCII characters")
     if path and not (_PATH.fullmatch(path) and len(path) <= PATH_LENGTH_MAX):

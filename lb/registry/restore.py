@@ -154,7 +154,7 @@ def _read(plain: Any, level: int) -> Registry:
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise _bad(f"a field is missing or has the wrong type ({error!r})") from error
     if len(content.upstreams) > UPSTREAMS_MAX:
-        raise JudgedError(Code.TOO_MANY, f"a registry has at most {UPSTREAMS_MAX} upstreams")
+        raise JudgedError(Code.TOO_MANY, f"the registry can have at most {UPSTREAMS_MAX} upstreams")
     return content
 
 
@@ -168,7 +168,9 @@ def _check_others(content: Registry) -> None:
     if problem := next(filter(None, (*splits, *blocks)), None):
         raise _bad(problem.detail)
     if len(content.splits) > SPLITS_MAX or len(content.blocks) > BLOCKS_MAX:
-        raise JudgedError(Code.TOO_MANY, "it has more splits or blocks than a registry may have")
+        raise JudgedError(
+            Code.TOO_MANY, "the backup exceeds the limit on traffic splits or client blocks"
+        )
 
 
 def _check_view(name: str, view: View) -> None:

@@ -36,6 +36,7 @@ from lb.registry.values import (
     Vote,
     said_by_key,
 )
+from lb.renames import public_name
 
 VOTE_SECONDS_MAX = 20.0  # Deadline for all votes.
 CONFIG_BYTES_MAX = 1024 * 1024  # The same as the limit for a config file.
@@ -132,15 +133,15 @@ def _offer(registry: Registry, command: OfferRollout, stamp: Changed) -> Rollout
     if going is not None:
         raise JudgedError(
             Code.ROLLOUT_UNDER_WAY,
-            f"{name_of(going)} is being voted on",
-            "wait for its end; `lb rollout status` shows it",
+            f"{name_of(going)} is still being validated by the instances",
+            "wait for that rollout to finish; run `lb rollout status` to see its progress",
         )
     before = registry.in_force
     if before is not None and before.stage is Stage.UNCONFIRMED:
         raise JudgedError(
             Code.ROLLOUT_UNDER_WAY,
-            f"{name_of(before)} waits to be confirmed",
-            "`lb rollout confirm` or `lb rollout rollback` first",
+            f"{name_of(before)} is waiting for confirmation",
+            "run `lb rollout confirm` or `lb rollout rollback` first",
         )
     return Rollout(
         id=stamp.revision,
@@ -189,7 +190,8 @@ def _commit(registry: Registry, rollout: Rollout, stamp: Changed) -> tuple[Regis
     if others := [name for name, vote in rollout.votes.items() if vote and vote.digest != digest]:
         raise JudgedError(
             Code.INVALID,
-            f"its backends are others on {', '.join(others)} than on {rollout.offered.by.member}",
+            f"the config produces different backends on {', '.join(others)} than on "
+            f"{rollout.offered.by.member}",
         )
     drafts = []
     for name, said in says.upstreams.items():
@@ -214,7 +216,9 @@ def _commit(registry: Registry, rollout: Rollout, stamp: Changed) -> tuple[Regis
         undo={draft.name: undo for draft in drafts if (undo := _undo_of(draft))},
     )
     if before is not None:
-        registry = _put(registry, _over(before, Stage.REPLACED, stamp, f"by rollout {rollout.id}"))
+        registry = _put(
+            registry, _over(before, Stage.REPLACED, stamp, f"superseded by rollout {rollout.id}")
+        )
     return _noted(registry, rollout, stamp, drafts)
 
 
@@ -238,17 +242,19 @@ def _end(registry: Registry, command: EndRollout, stamp: Changed) -> tuple[Regis
             return _unchanged(registry)
         case "rollback", Stage.VOTING:
             return _noted(
-                registry, _over(rollout, Stage.ABORTED, stamp, "it was called off"), stamp
+                registry, _over(rollout, Stage.ABORTED, stamp, "cancelled by an operator"), stamp
             )
         case "rollback", Stage.UNCONFIRMED | Stage.IN_FORCE:
-            return _revert(registry, rollout, stamp, "it was rolled back")
+            return _revert(registry, rollout, stamp, "rolled back by an operator")
         case "release", Stage.IN_FORCE:
             return _noted(registry, _over(rollout, Stage.RELEASED, stamp, ""), stamp)
         case _:
+            action = {"rollback": "roll back", "release": "detach"}.get(command.how, command.how)
+            state = public_name(rollout.stage)
             raise JudgedError(
                 Code.ROLLOUT_OVER,
-                f"{name_of(rollout)} is {rollout.stage.value}: there is nothing to {command.how}",
-                "`lb rollout status` shows what is in force",
+                f"cannot {action} {name_of(rollout)} because its state is {state}",
+                "run `lb rollout status` to see which config is active",
             )
 
 
@@ -260,11 +266,11 @@ def _expire(
     if command.term != term or rollout is None or rollout.stage is not command.stage:
         return _unchanged(registry)
     if rollout.stage is Stage.UNCONFIRMED:
-        why = f"it was not confirmed within {rollout.confirm_within:g} s"
+        why = f"the rollout was not confirmed within {rollout.confirm_within:g} s"
         return _revert(registry, rollout, stamp, why)
     if rollout.stage is not Stage.VOTING:
         return _unchanged(registry)
-    why = f"no vote within {VOTE_SECONDS_MAX:g} s from {', '.join(rollout.awaited)}"
+    why = f"{', '.join(rollout.awaited)} did not validate the config within {VOTE_SECONDS_MAX:g} s"
     return _noted(registry, _over(rollout, Stage.ABORTED, stamp, why), stamp)
 
 
@@ -281,8 +287,8 @@ def _revert(
     if rollout.over and (before is None or not before.config):
         raise JudgedError(
             Code.ROLLOUT_OVER,
-            f"what was in force before {name_of(rollout)} is not kept any more",
-            "roll out the config that you want",
+            f"cannot roll back {name_of(rollout)} because the previous config is no longer stored",
+            "start a new rollout with the config that you want to restore",
         )
     drafts = [
         _undone(registry, name, undo, stamp)
@@ -406,7 +412,7 @@ def _known(registry: Registry, id_: int) -> Rollout:
     raise JudgedError(
         Code.NOT_FOUND,
         f"rollout {id_} does not exist",
-        "`lb rollout history` shows those there were",
+        "run `lb rollout history` to list recent rollouts",
     )
 
 

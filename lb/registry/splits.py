@@ -34,7 +34,9 @@ def set_split(registry: Registry, command: SetSplit) -> tuple[Registry, Reply]:
     if refusal := _check_match(command, before) or check_shares(route, command.shares):
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     if before is None and len(registry.splits) >= SPLITS_MAX:
-        refusal = Refusal(Code.TOO_MANY, f"{SPLITS_MAX} routes are split already")
+        refusal = Refusal(
+            Code.TOO_MANY, f"the limit of {SPLITS_MAX} traffic splits has been reached"
+        )
         return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
     if command.shares == (before.shares if before else ()):
         etag = before.changed.revision if before else 0
@@ -53,8 +55,9 @@ def _check_match(command: SetSplit, before: Split | None) -> Refusal | None:
         return None
     return Refusal(
         Code.PRECONDITION_FAILED,
-        f"route {command.route[:SHOWN_LENGTH_MAX]} is not shared out as it was",
-        "read it again, then decide again",
+        f"the traffic split of route {command.route[:SHOWN_LENGTH_MAX]} does not match the "
+        "expected revision",
+        "read the current split, and retry with the new revision if the change is still needed",
     )
 
 

@@ -110,7 +110,7 @@ def test_a_command_ends_when_its_lock_is_broken(office: Office) -> None:
     result = run("run", NAME, "--ttl", "20s", "--", "sh", "-c", breaks)
 
     assert result.exit_code == 128 + 15
-    assert "does not hold nightly" in result.stderr
+    assert "is not valid for lock nightly" in result.stderr
 
 
 @pytest.mark.parametrize(("signal", "times"), [("INT", 0), ("TERM", 1)])

@@ -196,7 +196,7 @@ def test_rollouts_have_their_words() -> None:
     rollout = f"audit: rollout {of['rollout']} (x.toml) is"
     assert lines["offer-rollout"].startswith(f"{rollout} voting, 0 of 1 have voted; ")
     assert lines["vote-on-rollout"].startswith(f"{rollout} active; web d:1 added; ")
-    assert lines["end-rollout"].startswith(f"{rollout} reverted: it was rolled back; ")
+    assert lines["end-rollout"].startswith(f"{rollout} reverted: rolled back by an operator; ")
 
 
 def test_members_come_and_go_by_somebody() -> None:
@@ -224,7 +224,7 @@ def test_a_level_is_raised() -> None:
 
     line = line_of(Applied(1, 1, registry, True, command, _reply()))
 
-    assert line == "audit: cluster feature level set to 1; revision 0, by group"
+    assert line == "audit: cluster feature level set to 1; revision 0, by the cluster"
 
 
 def _reply() -> Any:

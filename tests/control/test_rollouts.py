@@ -80,7 +80,7 @@ async def offer_too_much(folder: Path) -> None:
 
     await asyncio.wait_for(reloader.letting_go.wait(), PATIENCE)
     [rollout] = group.registry.rollouts
-    assert rollout.why == f"a: an upstream has at most {BACKENDS_MAX} backends"
+    assert rollout.why == f"a: an upstream can have at most {BACKENDS_MAX} backends"
 
     running.cancel()
     await asyncio.wait({running}, timeout=PATIENCE)

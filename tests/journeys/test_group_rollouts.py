@@ -217,7 +217,7 @@ def test_the_leader_dies_before_it_is_confirmed(three: Group, config: str) -> No
     leader.launch()
     three.formed()
     # It may have died before it went by the new one, and so the old one alone says nothing.
-    why = "it was not confirmed within 2 s"
+    why = "the rollout was not confirmed within 2 s"
     until(lambda: rollouts(leader)["rollouts"][0]["reason"] == why, lambda: f"it\n{three.log()}")
     until(lambda: leader.routes(3) == {"old"}, lambda: f"the old one\n{three.log()}")
 

@@ -59,7 +59,7 @@ def test_one_has_it_and_the_other_is_told_who() -> None:
 
     assert reply.refusal is not None
     assert reply.refusal.code is Code.LOCK_HELD
-    assert "held by host-a, with token 8" in reply.refusal.detail
+    assert "held by host-a with fencing token 8" in reply.refusal.detail
     assert after.locks == registry.locks
 
 
@@ -83,7 +83,7 @@ def test_an_old_token_releases_nothing() -> None:
 
     assert reply.refusal is not None
     assert reply.refusal.code is Code.LOCK_LOST
-    assert "host-b holds it, with token 9" in reply.refusal.detail
+    assert "held by host-b with fencing token 9" in reply.refusal.detail
     assert refused(done(registry, release(9)), release(9)) is Code.LOCK_LOST
 
 

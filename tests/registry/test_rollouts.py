@@ -119,21 +119,25 @@ def play(registry: Registry, script: str, what: Membership | None = None) -> Reg
         ("offer a a a", Stage.VOTING, ""),  # Told again, it is still one vote.
         ("offer a -a b c", Stage.IN_FORCE, ""),  # What is decided on is the first word.
         ("offer d! a b c", Stage.IN_FORCE, ""),  # Nobody asked them.
-        ("offer a b late-vote", Stage.ABORTED, "no vote within 20 s from c"),
-        ("offer a b late-vote c", Stage.ABORTED, "no vote within 20 s from c"),
+        ("offer a b late-vote", Stage.ABORTED, "c did not validate the config within 20 s"),
+        ("offer a b late-vote c", Stage.ABORTED, "c did not validate the config within 20 s"),
         ("offer a b c late-vote", Stage.IN_FORCE, ""),  # The last vote was in time after all.
         ("offer offer! a b c", Stage.IN_FORCE, ""),
-        ("offer rollback a b c", Stage.ABORTED, "it was called off"),
+        ("offer rollback a b c", Stage.ABORTED, "cancelled by an operator"),
         ("offer confirm!", Stage.VOTING, ""),
         ("trial a b c", Stage.UNCONFIRMED, ""),
         ("trial a b c late-vote", Stage.UNCONFIRMED, ""),  # That was about another time.
         ("trial a b c offer!", Stage.UNCONFIRMED, ""),
         ("trial a b c release!", Stage.UNCONFIRMED, ""),
         ("trial a b c confirm confirm unconfirmed", Stage.IN_FORCE, ""),
-        ("trial a b c unconfirmed", Stage.REVERTED, "it was not confirmed within 60 s"),
-        ("trial a b c unconfirmed confirm!", Stage.REVERTED, "it was not confirmed within 60 s"),
-        ("offer a b c rollback", Stage.REVERTED, "it was rolled back"),
-        ("offer a b c rollback rollback!", Stage.REVERTED, "it was rolled back"),
+        ("trial a b c unconfirmed", Stage.REVERTED, "the rollout was not confirmed within 60 s"),
+        (
+            "trial a b c unconfirmed confirm!",
+            Stage.REVERTED,
+            "the rollout was not confirmed within 60 s",
+        ),
+        ("offer a b c rollback", Stage.REVERTED, "rolled back by an operator"),
+        ("offer a b c rollback rollback!", Stage.REVERTED, "rolled back by an operator"),
         ("offer a b c release", Stage.RELEASED, ""),
         ("offer a b c release rollback!", Stage.RELEASED, ""),
     ],
@@ -173,13 +177,13 @@ def test_what_would_empty_an_upstream_aborts_all_of_it() -> None:
 
 def test_a_share_that_must_stay_active_is_the_new_configs() -> None:
     registry = play(with_backends(A, B, C), "offer a b c", says(A, active_min={"app": 0.9}))
-    assert "fewer than active_min = 0.9" in registry.rollouts[-1].why
+    assert "below active_min = 0.9" in registry.rollouts[-1].why
 
 
 def test_an_instance_that_reads_other_backends_is_named() -> None:
     registry = play(with_backends(A), "offer a b")
     registry, _ = apply(registry, vote(registry, "c", digest=says(C).digest()))
-    assert registry.rollouts[-1].why == "its backends are others on c than on a"
+    assert registry.rollouts[-1].why == "the config produces different backends on c than on a"
 
 
 def test_whoever_offers_says_what_is_in_it() -> None:

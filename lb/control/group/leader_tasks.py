@@ -17,7 +17,7 @@ from lb.control.group.feature_level import STEP_BACK_SECONDS, common_level
 from lb.control.group.journal_replica import AnyReplica
 from lb.control.group.replica import ELECTION_SECONDS
 from lb.control.group.state_machine import Applied
-from lb.control.group.store import PROPOSAL_ERRORS, NoQuorum, RefusedError
+from lb.control.group.store import PROPOSAL_ERRORS, NoQuorum, RefusedError, describe_disk
 from lb.control.group.tasks import RestartingTasks
 from lb.raft.members import VOTERS_MAX, MemberChange
 from lb.raft.messages import NOBODY
@@ -428,7 +428,7 @@ class LeaderTasks:
         """Transfer leadership to a voter with a healthy disk. Keep it if there is none."""
         successor = self.successor(with_room=True)
         if successor is not None and self._replica.status().transferee == NOBODY:
-            trouble = self._replica.disk_trouble
+            trouble = describe_disk(self._replica.disk_trouble)
             log.error(
                 "the leader's disk %s: transferring leadership to %s", trouble, successor.name
             )

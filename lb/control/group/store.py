@@ -14,8 +14,14 @@ from lb.registry import Command, Registry, Reply
 
 OnChange = Callable[[Registry], None]
 
-# The values that members report for a disk that hangs or has no free space.
+# The values that members report for a disk that hangs or has no free space. They are part of the
+# peer protocol and must not change; `describe_disk` provides the wording for operators.
 DISK_SILENT, DISK_FULL = "does not answer", "is full"
+
+
+def describe_disk(trouble: str) -> str:
+    """Return the words that follow "the disk" in a message about a reported disk state."""
+    return "is not responding" if trouble == DISK_SILENT else trouble
 
 
 class NoQuorum(OperatorError):  # noqa: N818  # Named after the familiar term.

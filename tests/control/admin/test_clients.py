@@ -43,7 +43,8 @@ def test_a_client_is_blocked_and_let_in_again(office: Office) -> None:
     assert run(office, "unblock", "203.0.113.7").exit_code == 0
     assert blocked(office) == {}
     result = run(office, "unblock", "203.0.113.7")
-    assert (result.exit_code, "no block of 203.0.113.7" in result.stderr) == (1, True)
+    assert result.exit_code == 1
+    assert "no block exists for exactly 203.0.113.7" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ def test_a_config_is_offered_shown_and_taken_back(office: Office) -> None:
     assert office.ask("POST", f"{path}/confirm").plain["state"] == "active"
     assert office.ask("POST", f"{path}/rollback").plain["state"] == "reverted"
     shown = office.ask("GET", "/v1/rollouts").plain
-    assert (shown["active"], shown["rollouts"][0]["reason"]) == (None, "it was rolled back")
+    assert (shown["active"], shown["rollouts"][0]["reason"]) == (None, "rolled back by an operator")
 
 
 def test_what_is_the_instances_own_is_not_passed_on(office: Office) -> None:
