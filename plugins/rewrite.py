@@ -52,7 +52,7 @@ class Rewrite(Plugin["Rewrite.Config"]):
                 pattern = re.compile(self.match or "")
                 pattern.sub(self.to or "", "")
             except (re.error, IndexError) as error:
-                raise ValueError(f"not a regular expression: {error}") from None
+                raise ValueError(f"`match` is not a regular expression: {error}") from None
             if self.to is not None and self.to[:1] not in ("/", "\\"):
                 raise ValueError(f'`to` must start with a slash; write "/{self.to}"')
             if self.host is not None and not re.fullmatch(r"[A-Za-z0-9._~:\[\]-]+", self.host):

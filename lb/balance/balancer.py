@@ -43,10 +43,10 @@ class Balancer(Generic[C]):
     __slots__ = ("_backups",)
 
     counts: ClassVar[bool] = False
-    """Whether `on_request_start` and `on_request_end` must be told of each request."""
+    """Set to True to have `on_request_start` and `on_request_end` called for each request."""
 
     observes: ClassVar[bool] = False
-    """Whether `observe` must be told of each request's time."""
+    """Set to True to have `observe` called with the measured latency of each request."""
 
     def __init__(
         self,
@@ -105,5 +105,5 @@ def edges_by_weight(candidates: Sequence[C]) -> list[float]:
     """Return the cumulative weights, normalised to end at 1, for weighted draws by bisection."""
     total = sum(candidate.weight for candidate in candidates)
     edges = [reached / total for reached in accumulate(one.weight for one in candidates)]
-    assert not edges or edges[-1] == 1.0, "the last part ends where the draws do"
+    assert not edges or edges[-1] == 1.0, "the last interval must cover the largest random value"
     return edges

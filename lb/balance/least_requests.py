@@ -97,7 +97,7 @@ class LeastRequests(Balancer[C]):
                 self._backups.on_request_start(candidate)
             return
         due = self._first_by_turn()
-        assert due is not None, "there is at least the one that was taken"
+        assert due is not None, "at least one endpoint must have been selected"
         if due is not standing:
             due.turn = max(due.turn, standing.turn - TURNS_SAVED_MAX * due.turn_step)
         standing.turn += standing.turn_step

@@ -101,7 +101,7 @@ class RoundRobin(Balancer[C]):
         """Skip the turns of tried candidates, which preserves the others' relative shares."""
         for _ in range(PASSES_MAX):
             candidate = self.pick()
-            assert candidate is not None, "the first pick has shown that there are some"
+            assert candidate is not None, "at least one endpoint must be available"
             if candidate not in tried:
                 return candidate
         self._other_at = (self._other_at + 1) % len(self._candidates)

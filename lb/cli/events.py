@@ -109,7 +109,7 @@ def _until_it_ends(instance: Admin, place: Cursor) -> str:
         if error.status != 503:
             raise
         return error.message
-    raise AssertionError("a stream ends by saying so")
+    raise AssertionError("the event stream must end with an exception")
 
 
 def _show(instance: Admin, first: int) -> None:
@@ -126,7 +126,7 @@ def _show(instance: Admin, first: int) -> None:
                 return
     except StreamEndedError as error:
         raise UnreachableError(
-            f"the stream ended before revision {newest}: {error}",
+            f"the event stream ended before revision {newest}: {error}",
             f"to continue, use --from {place.next}",
         ) from None
 

@@ -30,8 +30,11 @@ class GroupCommands(LazyGroup):
             "group:ok_to_stop",
             "Check whether the cluster keeps its quorum if this instance stops.",
         ),
-        "backup": ("group_files:backup", "Back up the registry to a file."),
-        "restore": ("group_files:restore", "Restore the registry from a backup file."),
+        "backup": ("group_files:backup", "Back up backends and other runtime state to a file."),
+        "restore": (
+            "group_files:restore",
+            "Restore backends and other runtime state from a backup file.",
+        ),
         "cert": ("group_cert:cert", "Create a TLS certificate for a cluster member."),
         "bootstrap": (
             "group:found",

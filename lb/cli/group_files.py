@@ -24,7 +24,7 @@ UNTOLD = ("changed", "revision", "lease")  # Fields that a restore does not brin
 @output_option
 @click.argument("file")
 def backup(file: str) -> None:
-    """Back up the registry to a file.
+    """Back up backends and other runtime state to a file.
 
     The registry is the replicated record of backends and their state. This command saves this
     instance's copy, so it works without a quorum. It requires an API token or the admin Unix
@@ -60,7 +60,7 @@ def backup(file: str) -> None:
 @note_option
 @click.argument("file")
 def restore(file: str, dry_run: bool, yes: bool) -> None:
-    """Restore the registry from a backup file.
+    """Restore backends and other runtime state from a backup file.
 
     Restores upstreams, backends, traffic splits and blocked clients in a single new revision.
     Rollouts are restored only if the cluster has none. Cluster membership and locks are not

@@ -106,7 +106,8 @@ wait_option = query(
     "--wait",
     type=click.Choice(["all"]),
     help=(
-        "Wait until all live cluster members have applied the change, and report any that have not."
+        "With `--wait all` ('all' is the only value), wait until all live cluster members have"
+        " applied the change, and report any that have not."
     ),
 )
 for_option = query(
@@ -358,7 +359,10 @@ def set_(upstream: str, address: str, moved: str | None, **words: Any) -> None:
     """
     body = _said(words) | ({"address": moved} if moved else {})
     if not body:
-        raise UsageError("nothing to set", "add --weight, --backup, --address, --ttl or --label")
+        raise UsageError(
+            "nothing to set: no backend setting was given",
+            "add --weight, --backup, --address, --ttl or --label",
+        )
     tell(write("PATCH", _path(upstream, address), body), f"changed {address}")
 
 
@@ -419,6 +423,9 @@ def enable(upstream: str, address: str) -> None:
 @click.argument("address", shell_complete=backend_names)
 def disable(upstream: str, address: str) -> None:
     """Stop sending any requests to a backend, without removing it.
+
+    The proxy treats disabled and drained backends alike: neither gets new requests, and
+    in-flight requests have the same time to finish. The state only records the operator's intent.
 
     ADDRESS is the backend's name or address. To undo this, use `lb backend enable`.
 

@@ -93,7 +93,7 @@ def list_(path: str | None) -> None:
     for sort in ("plugin", "balancer", "health_check"):
         for name in known.names(sort):
             code = known.code(sort, name)
-            assert code is not None, "it was named"
+            assert code is not None, "the plugin must have been found by name"
             own = "entry" not in code and code["file"] not in known.read
             rows.append(
                 {

@@ -50,7 +50,7 @@ def set_(route: str, shares: tuple[str, ...]) -> None:
         name, equals, share = text.partition("=")
         if not equals or not name or name in said:
             raise UsageError(
-                f'"{text}" is not a valid share',
+                f'"{text}" is not a valid share of the traffic',
                 "list each upstream once with its percentage, such as api=99%",
             )
         said[name] = share

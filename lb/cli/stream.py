@@ -55,7 +55,7 @@ def _line(response: HTTPResponse) -> str:
     try:
         raw = response.readline(LINE_BYTES_MAX)
     except TimeoutError:
-        raise StreamEndedError("timed out waiting for data") from None
+        raise StreamEndedError("timed out waiting for data from the admin API") from None
     except (OSError, HTTPException, ValueError) as error:
         raise StreamEndedError(str(error) or type(error).__name__) from None
     if not raw.endswith(b"\n"):
@@ -67,5 +67,5 @@ def _object(data: str) -> dict[str, Any]:
     try:
         plain = json.loads(data)
     except ValueError:
-        raise StreamEndedError("an event is not valid JSON") from None
+        raise StreamEndedError("an event from the admin API is not valid JSON") from None
     return plain if isinstance(plain, dict) else {"data": plain}

@@ -38,7 +38,7 @@ def read_pages(config: Config, *, rolled_out: bool = False) -> PagesRead:
             try:
                 page = read_file(file, PAGE_BYTES_MAX)
                 if len(page) > PAGE_BYTES_MAX:
-                    raise ValueError(f"larger than {PAGE_BYTES_MAX // 1024} KiB")
+                    raise ValueError(f"the error page is larger than {PAGE_BYTES_MAX // 1024} KiB")
                 pages[status] = {"digest": digest_of(page), "text": page.decode()}
                 read.files[file] = page
             except (OSError, ValueError) as error:

@@ -392,19 +392,25 @@ def read(file: str, *, own: bool = False) -> PluginFile:
             file, SOURCE_BYTES_MAX, None if own else partial(_refuse_if_open, file, "file")
         )
         if len(source) > SOURCE_BYTES_MAX:
-            raise PluginError(f"larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file)
+            raise PluginError(
+                f"the plugin file is larger than {SOURCE_BYTES_MAX // 1024} KiB", file=file
+            )
         source.decode()
         tree = ast.parse(source, file)
     except OSError as error:
-        raise PluginError(f"cannot be read: {error.strerror}", file=file) from None
+        raise PluginError(f"the plugin file cannot be read: {error.strerror}", file=file) from None
     except UnicodeDecodeError:
-        raise PluginError("invalid UTF-8", "save it as UTF-8", file) from None
+        raise PluginError(
+            "the plugin file contains invalid UTF-8", "save it as UTF-8", file
+        ) from None
     except (SyntaxError, ValueError) as error:
         line = getattr(error, "lineno", None) or 0
         said = getattr(error, "msg", None) or str(error)
         raise PluginError(f"invalid Python: {said}", file=file, line=line) from None
     except (RecursionError, MemoryError):
-        raise PluginError("the code is nested too deeply", "reduce the nesting", file) from None
+        raise PluginError(
+            "the code is nested too deeply for Python to parse", "reduce the nesting", file
+        ) from None
     names = list(_names_in(tree))
     plugins = [each for each in names if each[0] == "plugin"]
     _refuse_names(tree, names, file)
@@ -465,7 +471,8 @@ def _refuse_names(tree: ast.Module, names: list[tuple[str, str, int]], file: str
         # A class that others derive from may go without; alone in its file it is the plugin.
         if isinstance(node, ast.ClassDef) and "Plugin" in map(_base_name, node.bases):
             raise PluginError(
-                f"plugin {node.name} has no name",
+                f"the class of plugin {node.name} has no name attribute, so a config cannot refer"
+                " to it",
                 'add name = "..." to the class',
                 file,
                 node.lineno,

@@ -60,7 +60,7 @@ class ConfigErrors(OperatorError):  # noqa: N818 - it is all of them, not one
     def __init__(self, problems: Iterable[Problem], count: int = 0) -> None:
         """`count` is how many there are, where not all of them are in `problems`."""
         found = tuple(problems)
-        assert found, "an error without a problem says nothing"
+        assert found, "a config error must list at least one problem"
         self.problems = found[:PROBLEMS_MAX]
         self.count = max(count, len(found))
         super().__init__(render(self.problems, self.count))

@@ -247,7 +247,7 @@ class Drain(Section):
     def _in_order(self) -> Drain:
         if self.force < self.soft:
             raise wrong(
-                "force must not be shorter than soft",
+                "drain.force must not be shorter than drain.soft",
                 "increase force or decrease soft",
                 at=("force",),
             )
@@ -300,7 +300,7 @@ class Buffer(Section):
     def _fits(self) -> Buffer:
         if self.disk and not (self.request or self.response):
             raise wrong(
-                "disk has no effect without request or response",
+                "disk has no effect without request or response, which enable buffering",
                 'add response = "256KiB"',
                 at=("disk",),
             )
@@ -342,7 +342,7 @@ class UpstreamTls(Section):
                 raise wrong(
                     f"{shown(self.server_name)} is not a host", error.hint, at=("server_name",)
                 ) from None
-            assert host, "an address has one"
+            assert host, "a valid address must have a host"
         if self.ca and not self.verify:
             raise wrong("ca has no effect when verify is false", "remove one of them", at=("ca",))
         return self

@@ -187,7 +187,7 @@ class CertificateStore:
         self._prepared.pop(key, None)  # Drop the older version that a dry run may have left.
         if held.error is not None:
             log.info("%s: the file on disk is valid again", key[0])
-        assert found.value is not None, "it was read"
+        assert found.value is not None, "the certificate must have been loaded"
         if held.value is not None and found.value.digest == held.value.digest:
             return held.error is not None
         log.info("%s changed on disk and was reloaded", key[0])

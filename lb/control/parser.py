@@ -92,7 +92,7 @@ class Parser:
             await self._listen(process)
         try:
             if not (at_start and self._owed):
-                assert process.stdin is not None, "a pipe to it"
+                assert process.stdin is not None, "the parser process must have a pipe"
                 ask(
                     process.stdin, self._path, offered=offered, at_start=at_start, known=self._known
                 )

@@ -210,7 +210,7 @@ class Rollouts:
         self._problem = None
         try:
             loaded = (await self._make_ready(rollout.name, rollout.config)).loaded
-            assert loaded.rollout is not None, "it was read with what was offered"
+            assert loaded.rollout is not None, "the config must have been parsed from the rollout"
             in_place = replace(loaded.rollout, id=rollout.id)
             await self._keep(replace(rolled, instead_of=in_place.instead_of))
             reply = await self._reloader.take(replace(loaded, rollout=in_place))
@@ -341,7 +341,8 @@ class Rollouts:
 
         if not await self._group.until(decided, DECIDE_SECONDS_MAX):
             raise UnknownOutcome(
-                f"rollout {id_} is still waiting for votes",
+                f"config rollout {id_} is still waiting for votes: not every instance has"
+                " reported whether it can load the new config",
                 "run `lb rollout status` to see the result",
             )
         return self._find(id_)

@@ -621,7 +621,7 @@ def _response_call(fields: ResponseFields, value: bytes, _: set[bytes]) -> None:
 
 
 def _keep(fields: Any, value: bytes, _: set[bytes]) -> None:
-    raise AssertionError("told apart by identity, never called")
+    raise AssertionError("this marker is compared by identity and must not be called")
 
 
 def _drop(fields: Any, value: bytes, _: set[bytes]) -> None:

@@ -144,14 +144,14 @@ class Connection(Sender):
                 high, low, kind, flags, number = FRAME.unpack_from(data, at)
                 end = at + 9 + (high << 16 | low)
                 if end - at > 9 + FRAME_BYTES_MAX:
-                    raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "the frame is too large")
+                    raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "the HTTP/2 frame is too large")
                 if end > len(data):
                     break
                 self._take(kind, flags, number & WINDOW_MAX, data[at + 9 : end])
                 at = end
                 count += 1
                 if len(self._out) > UNWRITTEN_MAX:
-                    raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too many unread frames")
+                    raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too many unread HTTP/2 frames")
         except BreachError as breach:
             self._fail(breach.code, breach.why)
             return count
@@ -197,7 +197,9 @@ class Connection(Sender):
         """Put up with what serves nothing, as long as it is not too much."""
         self._odd += 1
         if self._odd > ODD_MAX:
-            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that make no progress")
+            raise BreachError(
+                ErrorCode.ENHANCE_YOUR_CALM, "too many HTTP/2 frames that make no progress"
+            )
 
     def _take_data(self, flags: int, number: int, payload: bytes) -> None:
         self.room -= len(payload)
@@ -342,7 +344,7 @@ class Connection(Sender):
     def _take_late_head(self, number: int) -> None:
         """Take one that may have been sent before the other end heard of a reset."""
         if self._is_idle(number) or (number not in self._gone and len(self._gone) < GONE_MAX):
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "stream ID out of order")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
         if not self._gone.get(number, True):
             raise BreachError(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
         self._mind_odd()
@@ -439,7 +441,9 @@ class Connection(Sender):
             self._events.append(SettingsAcknowledged())
             return
         if len(payload) > 6 * SETTINGS_MAX:
-            raise BreachError(ErrorCode.ENHANCE_YOUR_CALM, "too many SETTINGS")
+            raise BreachError(
+                ErrorCode.ENHANCE_YOUR_CALM, "too many SETTINGS parameters in an HTTP/2 frame"
+            )
         said = list(struct.iter_unpack("!HI", payload))
         for key, value in said:
             if key == Setting.HEADER_TABLE_SIZE:  # Also one that lasts no longer than to the next.
@@ -483,10 +487,10 @@ class Connection(Sender):
     def _take_rare(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         if len(payload) != _SIZES.get(kind, len(payload)):
             if kind != PRIORITY:
-                raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid frame length")
+                raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
             self._turn_away_or_refuse(number, ErrorCode.FRAME_SIZE_ERROR)
         elif (kind in (PRIORITY, RESET)) is not (number != 0) or kind == PUSH:
-            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the frame type is not allowed here")
+            raise BreachError(ErrorCode.PROTOCOL_ERROR, "the HTTP/2 frame type is not allowed here")
         elif kind == PING:
             if not flags & ACK:
                 self._events.append(PingReceived())
@@ -519,7 +523,7 @@ class Connection(Sender):
 
     def _take_goodbye(self, payload: bytes) -> None:
         if len(payload) < 8:
-            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid frame length")
+            raise BreachError(ErrorCode.FRAME_SIZE_ERROR, "invalid HTTP/2 frame length")
         self._mind_odd()
         last, code = struct.unpack_from("!II", payload)
         self._leaves = True

@@ -230,7 +230,9 @@ class Channel:
             if not data:
                 self._end()
                 return
-            assert not flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC), "senders keep the bounds"
+            assert not flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC), (
+                "the sender must respect the size limits"
+            )
             self._on_message(json.loads(data), fds)
 
     def _end(self) -> None:

@@ -56,7 +56,7 @@ def create(places: int = PLACES_MAX) -> int:
 
     `places` is the number of slots. It must be a power of two, and at least eight.
     """
-    assert places >= _IN_BUCKET, "one bucket is the least"
+    assert places >= _IN_BUCKET, "a table must have at least one bucket"
     assert places & (places - 1) == 0, "a digest's low bits choose the bucket"
     descriptor = memory_file("lb-tables")
     os.ftruncate(descriptor, _FIRST + places * _PLACE.size)

@@ -350,7 +350,9 @@ class Response(ResponseState):
         before = self._source.status
         if not isinstance(value, int):
             raise TypeError(f"a status must be an integer, not {type(value).__name__}")
-        if not 200 <= value <= 599 or (value in BODILESS) != (before in BODILESS):
+        if not 200 <= value <= 599:
+            raise ValueError(f"status {before} cannot be changed to {value}: use 200 to 599")
+        if (value in BODILESS) != (before in BODILESS):
             raise ValueError(
                 f"status {before} cannot be changed to {value}, because only one of them"
                 " allows a body"
@@ -421,14 +423,19 @@ def reply(
     Raises ValueError if the status, a header or the outcome is invalid.
     """
     if not isinstance(status, int) or not 200 <= status <= 599:
-        raise ValueError(f"{status} is not a valid status for a reply")
+        raise ValueError(f"{status} is not a valid status for a reply; use 200 to 599")
     if outcome not in ("", "ok", "denied", "rate_limited", "resource_limited"):
-        raise ValueError(f"{outcome!r} is not one of ok, denied, rate_limited, resource_limited")
+        raise ValueError(
+            f"the outcome {outcome!r} is not one of ok, denied, rate_limited, resource_limited"
+        )
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     fields = []
     for name, value in pairs:
         if not can_be_field(name, value) or name.lower() in FRAMING_OF_RESPONSES:
-            raise ValueError(f"{name}: {value!r} is not allowed in a reply")
+            raise ValueError(
+                f"{name}: {value!r} is not allowed in a reply from a plugin: the header is"
+                " malformed, or Accord sets it itself"
+            )
         fields.append((name, value))
     if body is None and status < 400:
         body = ""

@@ -354,7 +354,7 @@ class Exchange(RunningExchange):
 
     def request_passed(self, octets: int, untaken: bytes, *, whole: bool) -> None:
         body, backend = self._body, self._backend
-        assert body is not None, "it has a body"
+        assert body is not None, "the request must have a body"
         assert backend is not None, "see bare_backend"
         self.bytes_in += octets
         body.passed(octets, whole=whole)
@@ -531,7 +531,7 @@ class Exchange(RunningExchange):
 
     def _send(self, connection: Backend, now: float) -> None:
         upstream, endpoint = self._upstream, self._endpoint
-        assert endpoint is not None, "a connection leads to one"
+        assert endpoint is not None, "a backend connection must have an endpoint"
         self._backend = connection
         self._step = _SENT
         self._written = True
@@ -705,7 +705,7 @@ class Exchange(RunningExchange):
     # Protocol upgrade: after a requested 101 response, bytes are tunnelled in both directions.
 
     def switched(self, head: ResponseHead, payload: bytes, now: float) -> None:
-        assert self._backend is not None, "somebody answered"
+        assert self._backend is not None, "a response must have been received"
         self._step = _RESPONDING
         self.status = self.verdict = head.status
         self.first_byte_s = now - self._try_started
@@ -745,7 +745,7 @@ class Exchange(RunningExchange):
 
     def fail_try(self, failure: Failure, detail: str) -> None:
         endpoint = self._endpoint
-        assert endpoint is not None, "a try has an endpoint"
+        assert endpoint is not None, "an attempt must have an endpoint"
         now = monotonic()
         if self.left:  # The client's half-close caused this, so the backend is not at fault.
             self.status = self.status or 499
@@ -848,8 +848,8 @@ class Exchange(RunningExchange):
         the request's If-Range. The latter is retried as a request for the whole resource.
         """
         upstream, endpoint, backend = self._upstream, self._endpoint, self._backend
-        assert endpoint is not None, "somebody answered"
-        assert backend is not None, "somebody answered"
+        assert endpoint is not None, "a response must have been received"
+        assert backend is not None, "a response must have been received"
         outgoing = self._outgoing
         parts = self.verdict == 206 and is_of_another(outgoing.fields.kept, head.fields.kept)
         if not parts and self.verdict not in upstream.passed_over:
@@ -1002,7 +1002,7 @@ class Exchange(RunningExchange):
 
     def keep_login(self, connection: Backend, now: float) -> None:
         upstream, endpoint, client = self._upstream, self._endpoint, self._client
-        assert endpoint is not None, "a connection leads to one"
+        assert endpoint is not None, "a backend connection must have an endpoint"
         if client.logins is None:
             client.logins = Logins()
         client.logins.keep(upstream, endpoint, connection, now)

@@ -314,22 +314,30 @@ class Worker:
             case "commit":
                 self._install(self._assembly.commit(frame.fields["number"]))
             case "cut":
-                assert self._server is not None, "a stream comes after the welcome"
+                assert self._server is not None, (
+                    "the controller must send its welcome message first"
+                )
                 self._server.config.cut(**frame.fields)
             case "exchanges" | "clients":
-                assert self._server is not None, "a stream comes after the welcome"
+                assert self._server is not None, (
+                    "the controller must send its welcome message first"
+                )
                 assert self._stream is not None, "the request arrived over a controller link"
                 config, id_ = self._server.config, frame.fields.get("id")
                 told = config.clients() if id_ is None else config.exchanges(id_)
                 self._stream.send("told", told, number=frame.fields["number"])
             case "kept":
-                assert self._server is not None, "a stream comes after the welcome"
+                assert self._server is not None, (
+                    "the controller must send its welcome message first"
+                )
                 assert self._stream is not None, "the request arrived over a controller link"
                 number = frame.fields.pop("number")
                 kept = self._server.config.cache.told(self._slot, self._loop.time(), **frame.fields)
                 self._stream.send("told", kept, number=number)
             case "purge":
-                assert self._server is not None, "a stream comes after the welcome"
+                assert self._server is not None, (
+                    "the controller must send its welcome message first"
+                )
                 assert self._stream is not None, "the request arrived over a controller link"
                 scopes = frame.fields["scopes"]
                 self._server.config.purges.add(Scope(*each) for each in scopes)

@@ -87,7 +87,10 @@ class Calls:
     def check_room(self) -> None:
         """Raise `Dropped` if the limit on pending calls has been reached."""
         if len(self._forwarded) + len(self._pending) + len(self._reads) >= self._calls_max:
-            raise Dropped("too many calls are waiting for a response", "try again in a moment")
+            raise Dropped(
+                "too many calls are waiting for a response from the Raft leader",
+                "try again in a moment",
+            )
 
     def answered(self, name: bytes, is_read: bool) -> bytes | None:
         """Remove the forwarded call with ID `name` and return its ctx, or None if it is unknown."""

@@ -123,10 +123,13 @@ class Leadership:
         if self.transferee:
             raise Deferred("a leadership transfer is in progress", "try again in a moment")
         if self._ledger.id not in self._ledger.members.in_force.members:
-            raise Deferred("this leader is being removed", "try again in a moment")
+            raise Deferred("this leader is being removed from the cluster", "try again in a moment")
         room = self._config.uncommitted_bytes_max - self._uncommitted_bytes
         if self._uncommitted and entry_bytes > room:
-            raise Dropped("too many writes are waiting to be committed", "try again in a moment")
+            raise Dropped(
+                "too many writes are waiting to be committed to the Raft log",
+                "try again in a moment",
+            )
         return self._append(EntryKind.NORMAL, data)
 
     def propose_conf(self, change: ConfChange) -> int:

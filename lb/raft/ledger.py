@@ -30,23 +30,23 @@ class PassedOver(Enum):
     """The reason why a message or a driver call was ignored."""
 
     NOT_FOR_US = "addressed to another member"
-    FROM_OURSELVES = "says that it is from this member"
-    NOT_A_MEMBER = "from somebody who is no member"
+    FROM_OURSELVES = "the sender claims to be this member"
+    NOT_A_MEMBER = "the sender is not a cluster member"
     STALE_TERM = "of an earlier term"
-    STALE_ANSWER = "an answer to something older, or given before"
+    STALE_ANSWER = "a stale or duplicate response"
     WRONG_ROLE = "for a role that this member does not have"
     SECOND_LEADER = "from a second leader of our term"
-    IN_LEASE = "a vote was asked while the leader is well"
-    MALFORMED = "makes no sense"
-    BEYOND_LOG = "speaks of entries that this log does not have"
-    FORGOTTEN = "speaks of entries that this member has acknowledged, and does not have"
+    IN_LEASE = "a vote request while the leader is active"
+    MALFORMED = "the message is malformed"
+    BEYOND_LOG = "refers to entries beyond the end of this log"
+    FORGOTTEN = "refers to entries that this member acknowledged but has lost"
     CONTRADICTS = "from a leader that has other entries where this member's are committed"
     RESTORING = "a snapshot is being written to the disk"
     OLDER_SNAPSHOT = "of a snapshot that a newer one has overtaken"
-    UNKNOWN_CALL = "an answer that nobody waits for"
+    UNKNOWN_CALL = "a response to an unknown call"
     NOT_PROMOTABLE = "asks a member to campaign that has no vote"
     NO_SUCH_TARGET = "leadership can't be handed to that member"
-    TOO_MUCH_WAITING = "too many answers wait for the disk"
+    TOO_MUCH_WAITING = "too many responses are waiting for a disk write"
 
 
 class Ledger:
@@ -107,7 +107,7 @@ class Ledger:
 
     def give_vote(self, to: int) -> None:
         """Record our vote. A member votes for at most one candidate per term."""
-        assert self.vote in (NOBODY, to), "one vote a term"
+        assert self.vote in (NOBODY, to), "a member votes only once per term"
         self.vote = to
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -149,7 +149,7 @@ class Ledger:
         log = self.log
         assert log.first - 1 <= self.commit <= log.last, "commit is in the log"
         assert log.stable <= log.last
-        assert log.last_term <= self.term, "no entry is of a term to come"
+        assert log.last_term <= self.term, "no entry can have a future term"
         assert self.outbox.sure.term <= self.term, "the disk is never ahead"
         assert self.members.changed_at <= log.last, "the current members must match the log"
         assert log.snapshot_index <= self.commit

@@ -99,14 +99,14 @@ class Log:
         """
         place = index - self._tail_first
         if place >= len(self._tail):
-            raise Unavailable(f"entry {index} does not exist yet")
+            raise Unavailable(f"Raft log entry {index} does not exist yet")
         if place >= 0:
             return self._tail[place].term
         if self.restoring is None:
             return self._view.term(index)
         if index == self.restoring.meta.index:
             return self.restoring.meta.term
-        raise Compacted(f"entry {index} is in a snapshot")
+        raise Compacted(f"Raft log entry {index} is in a snapshot and no longer in the log")
 
     def matches(self, index: int, term: int) -> bool:
         """Whether the log has this entry. If so, all earlier ones match too (Log Matching)."""
@@ -134,7 +134,7 @@ class Log:
         if place >= 0:
             return within(self._tail[place : hi - self._tail_first], max_bytes)
         if self.restoring is not None:
-            raise Compacted(f"entry {lo} is in a snapshot")
+            raise Compacted(f"Raft log entry {lo} is in a snapshot and no longer in the log")
         below = self._view.entries(lo, min(hi, self._tail_first), max_bytes)
         if lo + len(below) < self._tail_first or hi <= self._tail_first:
             return below
@@ -225,7 +225,9 @@ class MemoryLog:
         self._base_index, self._base_term = base or (meta.index, meta.term)
         self._entries: list[Entry] = []
         self.append(entries)
-        assert self._base_index <= meta.index <= self.last, "the log leads on from the snapshot"
+        assert self._base_index <= meta.index <= self.last, (
+            "the log must continue from the snapshot"
+        )
 
     @property
     def first(self) -> int:
@@ -293,7 +295,7 @@ class MemoryLog:
 
     def compact(self, index: int) -> None:
         """Discard entries up to `index`, which the snapshot must cover. See `Node.compact`."""
-        assert index <= self._snapshot.meta.index, "nothing is forgotten but what is in a snapshot"
+        assert index <= self._snapshot.meta.index, "only entries in a snapshot can be compacted"
         if index > self._base_index:
             term = self.term(index)
             del self._entries[: index - self._base_index]
@@ -301,9 +303,9 @@ class MemoryLog:
 
     def _place(self, index: int) -> int:
         if index <= self._base_index:
-            raise Compacted(f"entry {index} is in a snapshot")
+            raise Compacted(f"Raft log entry {index} is in a snapshot and no longer in the log")
         if index > self.last:
-            raise Unavailable(f"entry {index} does not exist yet")
+            raise Unavailable(f"Raft log entry {index} does not exist yet")
         return index - self._base_index - 1
 
 

@@ -53,7 +53,7 @@ def decode_change(data: bytes) -> ConfChange:
         raise BadChangeError("the membership change has an invalid length")
     form, what, member = _HEAD.unpack_from(data)
     if form != _FORM or what not in set(MemberChange) or member == NOBODY:
-        raise BadChangeError("the entry is not a membership change")
+        raise BadChangeError("the Raft log entry is not a membership change")
     return ConfChange(MemberChange(what), member, data[_HEAD.size :])
 
 
@@ -106,7 +106,7 @@ class Members:
         for changed_at, conf in reversed(self._steps):
             if changed_at <= index:
                 return conf
-        raise AssertionError(f"asked for members as of {index}, which is forgotten")
+        raise AssertionError(f"the membership at Raft log entry {index} was compacted")
 
     def may_campaign(self, member: int, commit: int) -> bool:
         """
@@ -143,7 +143,7 @@ class Members:
         """Undo the changes at or after `index`, where the log was truncated."""
         while len(self._steps) > 1 and self._steps[-1][0] >= index:
             self._steps.pop()
-        assert self._steps[-1][0] < index, "what was committed is never cut off"
+        assert self._steps[-1][0] < index, "a committed entry must not be truncated"
 
     def restart(self, index: int, conf: ConfState) -> None:
         """Reset the history to the configuration of a snapshot."""

@@ -228,7 +228,8 @@ class Node:
         """
         if len(data) > self.config.max_entry_bytes:
             raise Dropped(
-                f"an entry must not exceed {self.config.max_entry_bytes} bytes",
+                "the change is too large: a Raft log entry must not exceed"
+                f" {self.config.max_entry_bytes} bytes",
                 "split the change into smaller writes",
             )
         self._calls.check_room()
@@ -269,7 +270,10 @@ class Node:
         self._calls.check_room()
         if self._leading is not None:
             if not self._leading.reads.ask(Read(self.id, ctx)):
-                raise Dropped("too many reads are waiting for a response", "try again in a moment")
+                raise Dropped(
+                    "too many reads are waiting for a response from the Raft leader",
+                    "try again in a moment",
+                )
         else:
             name = self._forward(ctx, is_read=True)
             self.ledger.send(MessageType.READ_INDEX, self.leader, ctx=name)
@@ -484,13 +488,13 @@ class Node:
     def become_pre_candidate(self) -> None:
         """Enter the pre-vote phase, which changes neither the term nor the vote."""
         assert self._leading is None
-        self._lose_leader("the leader was not heard")
+        self._lose_leader("the leader stopped responding")
         self._enter(Role.PRE_CANDIDATE, NOBODY)
 
     def become_candidate(self) -> None:
         """Enter a new term and vote for ourselves. The vote counts once it is durable."""
         assert self._leading is None
-        self._lose_leader("the leader was not heard")
+        self._lose_leader("the leader stopped responding")
         voters = self.conf.voters
         self.ledger.adopt(election.next_term(self.config.election, self.term, self.id, voters))
         self.ledger.give_vote(self.id)
@@ -498,7 +502,7 @@ class Node:
 
     def become_leader(self) -> None:
         """Become leader and append a no-op entry for the new term."""
-        assert self.role is Role.CANDIDATE, "only who was voted for leads"
+        assert self.role is Role.CANDIDATE, "only an elected candidate can become the leader"
         self._enter(Role.LEADER, self.id)
         self._following.forget_pieces()
         self._leading = Leadership(self.ledger, self.config, self._calls)
@@ -620,7 +624,7 @@ class Node:
         assert (self._leading is not None) is (self.role is Role.LEADER)
         if self._leading is not None:
             assert self.leader == self.id
-            assert self.vote == self.id, "who leads has voted for itself"
+            assert self.vote == self.id, "a leader must have voted for itself"
             self._leading.check()
         elif self.role in CANDIDATES:
             assert self.leader == NOBODY

@@ -32,4 +32,6 @@ class Config:
 
     def __post_init__(self) -> None:
         assert self.id > 0, "member ID 0 is reserved"
-        assert 0 < self.heartbeat_ticks < self.election_ticks, "leaders must be heard in time"
+        assert 0 < self.heartbeat_ticks < self.election_ticks, (
+            "the heartbeat interval must be below the election timeout"
+        )

@@ -211,7 +211,7 @@ class Upgrading:
             )
             return
         instance = self._instance
-        assert instance.edition is not None, "we serve by one"
+        assert instance.edition is not None, "serving requires a config snapshot"
         child.channel.send(
             "begin",
             [instance.edition],

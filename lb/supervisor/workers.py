@@ -152,7 +152,7 @@ class Workers:
     def pass_edition(self) -> None:
         """Send the latest config snapshot, during an upgrade when no controller does so."""
         edition = self._instance.edition
-        assert edition is not None, "they serve by one"
+        assert edition is not None, "serving requires a config snapshot"
         for worker in self._instance.workers():
             if worker.welcomed:
                 worker.channel.send("edition", [edition])

@@ -59,25 +59,29 @@ BAD = {
     ),
     "invalid UTF-8": (
         b"# \xe4\n" + GOOD.encode(),
-        "p/a.py: error: invalid UTF-8; save it as UTF-8\n",
+        "p/a.py: error: the plugin file contains invalid UTF-8; save it as UTF-8\n",
     ),
-    "too large": (GOOD + "#" * (512 * 1024), "p/a.py: error: larger than 512 KiB\n"),
+    "too large": (
+        GOOD + "#" * (512 * 1024),
+        "p/a.py: error: the plugin file is larger than 512 KiB\n",
+    ),
     "too large, and cut in a text": (
         GOOD + 'x = """' + "#" * (512 * 1024) + '"""',
-        "p/a.py: error: larger than 512 KiB\n",
+        "p/a.py: error: the plugin file is larger than 512 KiB\n",
     ),
     "the code is nested too deeply": (
         GOOD + "x = " + "not " * 20_000 + "1",
-        "p/a.py: error: the code is nested too deeply; reduce the nesting\n",
+        "p/a.py: error: the code is nested too deeply for Python to parse; reduce the nesting\n",
     ),
     "no name": (
         GOOD.replace('name = "a"', "pass"),
-        "p/a.py:6:1: error: plugin A has no name\n    6 | class A(Plugin):\n      |"
+        "p/a.py:6:1: error: the class of plugin A has no name attribute\n    6 | class"
+        " A(Plugin):\n      |"
         ' ^^^^^^^^^^^^^^^^ add name = "..." to the class\n',
     ),
     "a name that is computed": (
         GOOD.replace('"a"', '"a".lower()').replace("(Plugin)", "(Plugin[None])"),
-        "p/a.py:6:1: error: plugin A has no name\n",
+        "p/a.py:6:1: error: the class of plugin A has no name attribute\n",
     ),
     "a name that nobody could write": (
         GOOD.replace('"a"', '"a plugin"'),
@@ -225,7 +229,7 @@ def test_a_file_that_cannot_be_read(folder: Folder, kind: str) -> None:
         path.symlink_to("nowhere")
     text = said(folder)
     wrong = {"folder": "Is a directory", "nowhere": "No such file or directory"}.get(kind)
-    assert wrong is None or f"p/a.py: error: cannot be read: {wrong}" in text
+    assert wrong is None or f"p/a.py: error: the plugin file cannot be read: {wrong}" in text
 
 
 def test_too_many_files(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -72,7 +72,10 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             ' { address = "b:1", name = "x" }]',
             ['2:46 "x" is listed twice'],
         ),
-        ('[upstream.a]\ndrain = { soft = "10m" }', ["2:9 force must not be shorter than soft"]),
+        (
+            '[upstream.a]\ndrain = { soft = "10m" }',
+            ["2:9 drain.force must not be shorter than drain.soft"],
+        ),
         (
             '[upstream.a]\nprotocol = "h2"\ntls = { server_name = "host" }',
             [
@@ -80,7 +83,10 @@ TWO = "[upstream.a]\n[upstream.b]\n"
                 " for different hosts share a connection"
             ],
         ),
-        ("[upstream.a]\ndrain.force = '1s'", ["2:15 force must not be shorter than soft"]),
+        (
+            "[upstream.a]\ndrain.force = '1s'",
+            ["2:15 drain.force must not be shorter than drain.soft"],
+        ),
         (
             '[route.a]\nheader = { X-A = "1", x-a = "2" }\nupstream = "a"\n' + TWO,
             ['2:29 "x-a" is listed twice'],

@@ -29,7 +29,9 @@ def test_a_page_goes_with_the_config_and_is_shown_by_its_name(folder: Folder) ->
 def test_what_is_no_page(folder: Folder) -> None:
     assert folder.messages(LISTENER) == [f"4:23 {folder.path}/down.html: No such file or directory"]
     folder.write("x" * (PAGE_BYTES_MAX + 1), "down.html")
-    assert folder.messages(LISTENER) == [f"4:23 {folder.path}/down.html: larger than 64 KiB"]
+    assert folder.messages(LISTENER) == [
+        f"4:23 {folder.path}/down.html: the error page is larger than 64 KiB"
+    ]
     assert folder.messages(LISTENER.replace("502", "200")) == [
         '4:17 "200" is not an error status code'
     ]

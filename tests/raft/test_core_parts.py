@@ -146,7 +146,7 @@ def test_what_is_in_a_snapshot_is_gone_but_for_its_end() -> None:
         log.term(1)
     with pytest.raises(Compacted):
         log.entries(2, 4, 1000)
-    with pytest.raises(AssertionError, match="nothing is forgotten"):
+    with pytest.raises(AssertionError, match="only entries in a snapshot can be compacted"):
         view.compact(4)
 
 

@@ -132,7 +132,7 @@ MUTANTS = (
         (
             (
                 "lb.raft.ledger:Ledger.give_vote",
-                'assert self.vote in (NOBODY, to), "one vote a term"',
+                'assert self.vote in (NOBODY, to), "a member votes only once per term"',
                 "",
             ),
         ),

@@ -70,7 +70,9 @@ class Access:
                 return await handler(request)
             caller = request[CALLER] = self._caller(request)
             connection = request.protocol
-            assert isinstance(connection, AdminConnection), "it came in by our door"
+            assert isinstance(connection, AdminConnection), (
+                "the request must come from an admin connection"
+            )
             with connection.at_work():
                 if not allows(caller.role, need):
                     raise _not_covered(caller, need)

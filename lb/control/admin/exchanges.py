@@ -67,7 +67,7 @@ class Exchanges:
             case {"id": str(id_)} if id_:
                 found = await self._instance.ask_workers("exchanges", id=id_)
             case _:
-                raise ApiProblem("bad-request", "the exchange call requires an id")
+                raise ApiProblem("bad-request", "looking up an in-flight request requires an id")
         if not found:
             return {}
         exchange = max(found, key=lambda each: str(each["ts"]))

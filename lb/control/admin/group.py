@@ -134,7 +134,11 @@ class GroupActions:
         body = only(await read_object(request), "to", "password")
         to, password = body.get("to"), body.get("password", "")
         if not isinstance(to, str):
-            raise ApiProblem("bad-request", '"to" must be the URL of a store, or "members"')
+            raise ApiProblem(
+                "bad-request",
+                '"to" must be the URL of a store to migrate the cluster state to, or "members"'
+                " to keep that state on the cluster members themselves",
+            )
         if not isinstance(password, str):
             raise ApiProblem(
                 "bad-request",

@@ -145,7 +145,7 @@ class Locks:
         lock = reply.locks[command.lock]
         if reply.outcome is Outcome.QUEUED:
             return await self._wait(request, command)
-        assert lock is not None, "it was just taken"
+        assert lock is not None, "the lock was just acquired"
         if reply.repeated or self._clock() > began + command.ttl * FRESH_SHARE:
             await self._instance.group.renew_lock(command.lock, lock.token)
         return lock
@@ -213,7 +213,7 @@ class Locks:
     def _is_over(self, request: web.Request) -> bool:
         """Return whether the client has disconnected or this instance is shutting down."""
         visit = request.protocol
-        assert isinstance(visit, AdminConnection), "all come in by our own door"
+        assert isinstance(visit, AdminConnection), "the request must come from an admin connection"
         return visit.lost.done() or self._stopping
 
     async def _comes(self, request: web.Request, command: TakeLock) -> bool:
@@ -229,7 +229,7 @@ class Locks:
                 "try again later",
             )
         visit = request.protocol
-        assert isinstance(visit, AdminConnection), "all come in by our own door"
+        assert isinstance(visit, AdminConnection), "the request must come from an admin connection"
         comes = asyncio.get_running_loop().create_future()
         waits = self._waits.setdefault(command.lock, {})
         waits[comes] = command.request

@@ -57,10 +57,10 @@ class Server:
         self._door: AdminListener | None = None
 
     async def start(self, sock: socket.socket) -> None:
-        assert self._runner is None, "one socket a server"
+        assert self._runner is None, "a server listens on only one socket"
         self._runner = web.AppRunner(self._app, shutdown_timeout=STOP_SECONDS_MAX)
         await self._runner.setup()
-        assert self._runner.server is not None, "it has been set up"
+        assert self._runner.server is not None, "the server must be set up first"
         self._door = AdminListener(self._runner.server, self._tls)
         await self._door.open(sock)
 

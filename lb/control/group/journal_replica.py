@@ -252,7 +252,7 @@ class JournalReplica:
 
     async def propose(self, command: Command, term: int = 0) -> Reply:
         applied = await self._append(Item(ItemKind.COMMAND, encode_command(command), term))
-        assert applied.reply is not None, "what was proposed here is a command"
+        assert applied.reply is not None, "a local proposal must be a command"
         return applied.reply
 
     async def change(self, what: MemberChange, member: int, context: bytes = b"") -> Applied:
@@ -301,7 +301,8 @@ class JournalReplica:
         require_fits(item.size, self._queue.room, "store")
         if self._calls >= WAITING_MAX:
             raise NotStored(
-                f"too many writes are queued (limit {WAITING_MAX})", "try again in a moment"
+                f"too many writes are queued for the external store (limit {WAITING_MAX})",
+                "try again in a moment",
             )
         if not self.running:
             raise self._no_answer()

@@ -54,7 +54,7 @@ def on_leader(method: Call[P]) -> Call[P]:
 
     @wraps(method)
     async def anywhere(self: LeaderCalls, /, *given: P.args, **named: P.kwargs) -> Plain:
-        assert not named, "only positions are told to the leader"
+        assert not named, "only a log position can be sent to the leader"
         group = self._group
         if group.member().leads:
             return await method(self, *given, **named)

@@ -191,7 +191,7 @@ class LeaderTasks:
         try:
             yield
         except PROPOSAL_ERRORS as error:
-            log.debug("operation postponed: %s", error.message)
+            log.debug("cluster leader operation postponed: %s", error.message)
 
     def _watch_term(self) -> None:
         """Run the lease timers only while this member leads and has applied all earlier terms."""

@@ -89,7 +89,7 @@ async def _copy(group: Group, journal: Journal, version: int, by: By) -> dict[st
     try:
         if not await journal.save(await asyncio.to_thread(copied.encode), 0, version):
             raise StoreError(
-                "another cluster has just started using that location",
+                "another cluster has just started using that location in the store",
                 "choose a different path in the store",
             )
     except AccordError:

@@ -283,7 +283,7 @@ class Replica:
             self.node.propose(data, ctx)
 
         applied = await self._decide(attempt, repeatable=command.idempotency_key is not None)
-        assert applied.reply is not None, "what was proposed here is a command"
+        assert applied.reply is not None, "a local proposal must be a command"
         return applied.reply
 
     async def change(self, what: MemberChange, member: int, context: bytes = b"") -> Applied:

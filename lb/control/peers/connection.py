@@ -208,7 +208,7 @@ class PeerConnection(asyncio.Protocol):
     @property
     def peer(self) -> Claim:
         """The identity that the peer presented. It is verified once the connection is open."""
-        assert self._side.peer is not None, "asked before the greetings were exchanged"
+        assert self._side.peer is not None, "the peer handshake must be complete"
         return self._side.peer
 
     @property
@@ -253,7 +253,7 @@ class PeerConnection(asyncio.Protocol):
 
     def send(self, data: bytes) -> bool:
         """Send a consensus message. Return False if not open or if the send buffer is full."""
-        assert len(data) <= BODY_BYTES_MAX, "messages keep to a bound of their own"
+        assert len(data) <= BODY_BYTES_MAX, "a Raft message must fit into a frame"
         if self.state is not State.OPEN or self.waiting + len(data) > QUEUE_BYTES_MAX:
             return False
         self._write(FrameKind.RAFT, data)
@@ -281,7 +281,7 @@ class PeerConnection(asyncio.Protocol):
         """
         body = orjson.dumps(params)
         name = method.encode()
-        assert len(name) <= METHOD_CHARS_MAX, "methods are named in the program"
+        assert len(name) <= METHOD_CHARS_MAX, "the method name must fit into the frame header"
         if len(body) > BODY_BYTES_MAX - _CALL.size - METHOD_CHARS_MAX:
             raise OurError(f"the {method} call is too large ({len(body)} bytes)")
         if self.state is not State.OPEN:
@@ -430,7 +430,7 @@ class PeerConnection(asyncio.Protocol):
 
     def _call(self, body: bytes) -> None:
         if len(body) < _CALL.size:
-            raise BadFrameError("truncated call")
+            raise BadFrameError("truncated call from a cluster member")
         number, size = _CALL.unpack_from(body)
         name = body[_CALL.size : _CALL.size + size]
         params = _mapping(body[_CALL.size + size :])
@@ -451,7 +451,7 @@ class PeerConnection(asyncio.Protocol):
     def _waiting_for(self, body: bytes) -> asyncio.Future[Plain] | None:
         """Remove and return the future for a response, or None if the response is too late."""
         if len(body) < _NUMBER.size:
-            raise BadFrameError("truncated response")
+            raise BadFrameError("truncated response from a cluster member")
         answer = self._calls.pop(_NUMBER.unpack_from(body)[0], None)
         return None if answer is None or answer.done() else answer
 
@@ -483,7 +483,7 @@ def _mapping(text: bytes) -> Plain:
     try:
         plain = orjson.loads(text)
     except orjson.JSONDecodeError:
-        raise BadFrameError("a call or response is not valid JSON") from None
+        raise BadFrameError("a cluster member's call or response is not valid JSON") from None
     if not isinstance(plain, dict):
-        raise BadFrameError("a call or response is not a JSON object")
+        raise BadFrameError("a cluster member's call or response is not a JSON object")
     return plain

@@ -310,7 +310,9 @@ class Storage:
         before = self._hard
         if persist.snapshot is not None:
             meta = persist.snapshot
-            assert self._files.exists(f"{self.path}/{snapshot_name(meta)}"), "put before named"
+            assert self._files.exists(f"{self.path}/{snapshot_name(meta)}"), (
+                "a snapshot must be stored before the log refers to it"
+            )
             assert meta.index > self._mark.index, "a snapshot never goes back"
             self.last_index = meta.index
             for kept in self._segments:
@@ -330,7 +332,7 @@ class Storage:
 
     def _take_entry(self, entry: Entry) -> None:
         assert entry.index <= self.last_index + 1, "a log has no gaps"
-        assert entry.index > self._hard.commit, "what was committed is never written over"
+        assert entry.index > self._hard.commit, "a committed entry must not be overwritten"
         self.last_index = entry.index
 
     def _append(self, records: Sequence[Record]) -> None:

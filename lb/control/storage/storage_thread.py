@@ -190,7 +190,7 @@ class StorageThread:
         assert not self._closing, "nothing is submitted after close"
 
     def _enqueue(self, work: Work) -> None:
-        assert self.queued < QUEUED_MAX, "the core bounds what it hands out"
+        assert self.queued < QUEUED_MAX, "the Raft core must limit its pending writes"
         self._queue.put(work)
 
     def _enqueue_snapshot(self, work: Callable[[], None]) -> None:

@@ -437,7 +437,9 @@ class Replay:
                 self._take_hard(record)
             case Mark(meta=meta, restart=restart):
                 if self.mark is not None and meta.index < self.mark.index:
-                    raise ValueError(f"snapshot {meta.index} after {self.mark.index}")
+                    raise ValueError(
+                        f"the log is out of order: snapshot {meta.index} after {self.mark.index}"
+                    )
                 self.mark = meta
                 if restart:
                     self.entries.clear()
@@ -446,14 +448,14 @@ class Replay:
 
     def _take_hard(self, hard: HardState) -> None:
         if self.hard is not None and hard.term < self.hard.term:
-            raise ValueError(f"term {hard.term} after {self.hard.term}")
+            raise ValueError(f"the log is out of order: term {hard.term} after {self.hard.term}")
         self.hard = hard
 
     def _take_entry(self, entry: Entry, index: int) -> None:
         if self.entries:
             first = self.entries[0].index
             if index > first + len(self.entries):
-                raise ValueError(f"entry {index} after {self.entries[-1].index}")
+                raise ValueError(f"the log has a gap: entry {index} after {self.entries[-1].index}")
             # An entry truncates any existing entries at or after its index.
             del self.entries[max(0, index - first) :]
         self.entries.append(entry)
@@ -465,7 +467,9 @@ class Replay:
         mark, last = self.mark, self.mark.index
         if self.entries:
             if self.entries[0].index > mark.index + 1:
-                raise ValueError(f"entries {mark.index + 1} to {self.entries[0].index - 1} missing")
+                raise ValueError(
+                    f"the log has entries {mark.index + 1} to {self.entries[0].index - 1} missing"
+                )
             last = max(last, self.entries[-1].index)
         if self.hard.commit > last:
             raise ValueError(

@@ -179,7 +179,7 @@ class EtcdJournal:
         return None
 
     async def save(self, data: bytes, position: int, replaces: int) -> bool:
-        assert len(data) <= SNAPSHOT_BYTES_MAX, "a registry has bounds"
+        assert len(data) <= SNAPSHOT_BYTES_MAX, "the registry must be within its size limit"
         name = f"{position:020}-{secrets.token_hex(8)}"
         chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
         for number, chunk in enumerate(chunks):
@@ -251,7 +251,7 @@ class EtcdJournal:
             if not (self._user and is_old and again):
                 raise self._error(code, said)
             self._token = ""
-        raise AssertionError("the second time is the last")
+        raise AssertionError("the second attempt must return or raise")
 
     async def _log_in(self) -> None:
         asked = {"name": self._user, "password": self._password}

@@ -162,7 +162,7 @@ class BufferedResponse(ResponseStage):
 
     def send_data(self, payload: Octets) -> None:
         store = self._store
-        assert store is not None, "else it has left"
+        assert store is not None, "the buffer must still be attached"
         if not store.left and not self._client.clogged:
             self.after.send_data(payload)
             return

@@ -199,7 +199,7 @@ def test_a_snapshot_that_was_sent_replaces_the_log() -> None:
 def test_a_snapshot_is_put_before_it_is_named() -> None:
     storage = new_log(fake_disk())
 
-    with pytest.raises(AssertionError, match="put before named"):
+    with pytest.raises(AssertionError, match="must be stored before the log refers to it"):
         storage.write([persist(hard=(3, 0, 50), snapshot=SnapMeta(50, 3, CONF))])
 
 
