@@ -471,8 +471,7 @@ def _refuse_names(tree: ast.Module, names: list[tuple[str, str, int]], file: str
         # A class that others derive from may go without; alone in its file it is the plugin.
         if isinstance(node, ast.ClassDef) and "Plugin" in map(_base_name, node.bases):
             raise PluginError(
-                f"the class of plugin {node.name} has no name attribute, so a config cannot refer"
-                " to it",
+                f"the class of plugin {node.name} does not set `name` to a string literal",
                 'add name = "..." to the class',
                 file,
                 node.lineno,

@@ -75,13 +75,14 @@ BAD = {
     ),
     "no name": (
         GOOD.replace('name = "a"', "pass"),
-        "p/a.py:6:1: error: the class of plugin A has no name attribute\n    6 | class"
+        "p/a.py:6:1: error: the class of plugin A does not set `name` to a string literal\n    6"
+        " | class"
         " A(Plugin):\n      |"
         ' ^^^^^^^^^^^^^^^^ add name = "..." to the class\n',
     ),
     "a name that is computed": (
         GOOD.replace('"a"', '"a".lower()').replace("(Plugin)", "(Plugin[None])"),
-        "p/a.py:6:1: error: the class of plugin A has no name attribute\n",
+        "p/a.py:6:1: error: the class of plugin A does not set `name` to a string literal\n",
     ),
     "a name that nobody could write": (
         GOOD.replace('"a"', '"a plugin"'),
