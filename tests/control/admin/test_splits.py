@@ -82,7 +82,7 @@ def test_a_split_is_changed_only_as_it_was_read(office: Office) -> None:
 @pytest.mark.parametrize(
     ("words", "status", "says"),
     [
-        (["set", "images", "app=50%", "images=49%"], 2, "these shares make 99%"),
+        (["set", "images", "app=50%", "images=49%"], 2, "the percentages add up to 99%"),
         (["set", "images", "app=100"], 2, "is not a percentage"),
         (["set", "images", "app"], 2, "is not a valid share"),
         (["set", "images", "nowhere=100%"], 2, "there is no upstream nowhere"),
