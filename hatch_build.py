@@ -1,10 +1,9 @@
 """
-Compiles what every request, and every write of a group, passes through, as a wheel is built where
-there is a C compiler.
+A Hatch build hook that compiles the request path and the cluster's write path with mypyc.
 
-The source stays plain Python, and runs as well without: mypyc makes C of it by its types, in less
-than a minute. Where there is no compiler, or not Python's headers, the wheel is a pure one.
-`ACCORD_COMPILE=0` compiles nothing, `1` compiles or fails; an editable install is always pure.
+The source remains plain Python and also runs uncompiled. Compiling takes less than a minute.
+Without a C compiler or Python's headers, a pure Python wheel is built. `ACCORD_COMPILE=0` disables
+compiling, and `1` makes a failure to compile an error. An editable install is never compiled.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from typing import Any, Final
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-# Only a mypy that was tried: what a newer one finds wrong in our types would cost a compiled wheel.
+# Only tested mypy versions: a new type error in a later one would prevent compiling.
 COMPILERS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
-FOLDERS: Final = ("lb/balance", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")  # And below.
-# And what of others each request passes.
+FOLDERS: Final = ("lb/balance", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")  # recursively
+# Other modules on the path of every request.
 ALSO: Final = ("lb/ipc/shared_table.py", "lb/plugin/state.py")
 _SELDOM: Final = "runs once a connection, a tick or an edition, or for few requests"
 LEFT_OUT: Final = {
@@ -56,15 +55,15 @@ LEFT_OUT: Final = {
     "lb/proxy/sockets/tls.py": "asyncio's own classes are above its, and OpenSSL does the work",
     "lb/proxy/worker.py": "`python -m` starts source only",
 }
-# What a write of the group passes on every member. A library of its own, since it keeps its
-# asserts: a member that finds itself in a state that can't be must stop.
+# The modules that every member runs for a cluster write. They form a separate library that keeps
+# its asserts, because a member in an impossible state must stop.
 AGREEING: Final = (
     "lb/raft/*.py",
     "lb/control/group/driver.py",
     "lb/control/group/pending.py",
     "lb/control/peers/frames.py",
-    # Not what commands and the registry are made of: compiled, a field would refuse a value that
-    # is of the wrong type, or change it, where `check` has to refuse the command on all alike.
+    # The command and registry data types are not compiled. A compiled field would reject or coerce
+    # a value of the wrong type, whereas `check` must reject the command identically on all members.
     "lb/registry/draft.py",
     "lb/registry/machine.py",
     "lb/registry/wire.py",
@@ -72,19 +71,19 @@ AGREEING: Final = (
 
 
 def modules(root: Path) -> list[str]:
-    """Return what is compiled of the data path."""
+    """Return the data path modules to compile."""
     return found(root, [*(f"{folder}/**/*.py" for folder in FOLDERS), *ALSO])
 
 
 def found(root: Path, patterns: Iterable[str]) -> list[str]:
-    """Return the modules that patterns name, but for those left out."""
+    """Return the modules that match `patterns`, except those in `LEFT_OUT`."""
     paths = {path for pattern in patterns for path in root.glob(pattern)}
     names = {path.relative_to(root).as_posix() for path in paths if path.name != "__init__.py"}
     return sorted(names - set(LEFT_OUT))
 
 
 def asked() -> bool | None:
-    """Whether the operator wants a compiled wheel; None where nobody said so."""
+    """Return the value of ACCORD_COMPILE as a boolean, or None if it is unset."""
     word = os.environ.get("ACCORD_COMPILE", "")
     if word not in ("", "0", "1"):
         sys.exit(f"ACCORD_COMPILE is {word!r}: 0 compiles nothing, 1 what is worth it, or fails")
@@ -92,21 +91,21 @@ def asked() -> bool | None:
 
 
 def wanted() -> bool:
-    """Whether to compile: as was asked, else where there is what it takes."""
+    """Whether to compile: as ACCORD_COMPILE says, or else if a compiler is available."""
     answer = asked()
     return has_compiler() if answer is None else answer
 
 
 def has_compiler() -> bool:
-    """Whether a C compiler is here, and the headers of the Python that builds."""
+    """Whether a C compiler and this Python's headers are installed."""
     compiler = shlex.split(sysconfig.get_config_var("CC") or "")
     headers = Path(sysconfig.get_path("include"), "Python.h")
     return bool(compiler) and shutil.which(compiler[0]) is not None and headers.exists()
 
 
 def compile_into(folder: Path, root: Path) -> list[Path]:
-    """Compile the modules below `root`; return the libraries, at their places in `folder`."""
-    # What the data path asserts has been proved by the tests, or by mypy.
+    """Compile the project at `root` into `folder`, and return the shared libraries."""
+    # The tests or mypy already establish what the data path asserts.
     compile_library(folder, root, "compiled", modules(root), strip_asserts=True)
     compile_library(folder, root, "agreeing", found(root, AGREEING), strip_asserts=False)
     return list((folder / "made").rglob("*.so"))
@@ -115,8 +114,8 @@ def compile_into(folder: Path, root: Path) -> list[Path]:
 def compile_library(
     folder: Path, root: Path, name: str, names: list[str], *, strip_asserts: bool
 ) -> None:
-    """Compile modules that call each other directly, and all others as Python does."""
-    from mypyc.build import mypycify  # noqa: PLC0415  Needed, and there, only here.
+    """Compile `names` as one mypyc group, within which calls bypass the interpreter."""
+    from mypyc.build import mypycify  # noqa: PLC0415  # Installed only when compiling.
     from setuptools import Distribution  # noqa: PLC0415
     from setuptools.command.build_ext import build_ext  # noqa: PLC0415
 
@@ -130,15 +129,15 @@ def compile_library(
         debug_level="0",
         strip_asserts=strip_asserts,
         opt_level="1",
-        multi_file=True,  # Half the work for the C compiler, and the result is as fast.
+        multi_file=True,  # Halves the C compiler's work at no cost in speed.
     )
     for extension in extensions:
         extension.include_dirs.append(str(source / "lb"))
-        extension.extra_compile_args.append("-Wno-error")  # Another compiler warns of other things.
-        extension.extra_compile_args.append("-fno-plt")  # A jump less for each call into Python.
+        extension.extra_compile_args.append("-Wno-error")  # Warnings vary by compiler.
+        extension.extra_compile_args.append("-fno-plt")  # Saves a jump per call into Python.
 
     class OnAllCores(build_ext):
-        """Compiles the files of one library beside each other."""
+        """Compiles the C files of one library in parallel."""
 
         def build_extensions(self) -> None:
             one_by_one = self.compiler.compile
@@ -159,11 +158,11 @@ def compile_library(
 
 
 class CompiledWheel(BuildHookInterface[Any]):
-    """Adds the compiled modules to a wheel, beside their source."""
+    """Adds the compiled modules to a wheel, next to their source."""
 
     def dependencies(self) -> list[str]:
-        # And what we run with: of a value whose library it does not see, mypyc knows no type, and
-        # makes slower code. That was a tenth of a request.
+        # Include the runtime dependencies: without their types, mypyc generates slower code, which
+        # cost a tenth of the time per request.
         return [*COMPILERS, *self.metadata.core.dependencies] if wanted() else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
@@ -173,7 +172,7 @@ class CompiledWheel(BuildHookInterface[Any]):
         folder = Path(self._folder.name)
         try:
             compiled = compile_into(folder, Path(self.root))
-        except (Exception, SystemExit) as error:  # Of a compiler, anything; mypyc exits.
+        except (Exception, SystemExit) as error:  # Compilers can raise anything; mypyc exits.
             if asked():
                 raise
             self.app.display_warning(f"Nothing is compiled, so Accord will be slower: {error}")

@@ -1,7 +1,7 @@
 """
-Prints the bill of materials, in CycloneDX's form: what a fix of others may be needed in.
+Prints a software bill of materials (SBOM) in CycloneDX format.
 
-It lists what the Python that runs it has installed, and what is named as `conda/openssl@3.5.2`.
+It lists the packages installed in the running Python, plus arguments such as `conda/openssl@3.5.2`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from importlib.metadata import distributions
 
 
 def component(named: str) -> dict[str, str]:
-    """Return one part, by its package URL without the scheme."""
+    """Return the component for a package URL that lacks its `pkg:` scheme."""
     name, _, version = named.rpartition("/")[2].partition("@")
     return {"type": "library", "name": name, "version": version, "purl": f"pkg:{named}"}
 

@@ -1,4 +1,4 @@
-"""A folder with all that Accord needs but the libraries of C and C++, and an image made of it."""
+"""Builds the standalone bundle, which needs only the C and C++ runtimes, and a container image."""
 
 from __future__ import annotations
 
@@ -24,12 +24,13 @@ from steps import (
 )
 
 PYTHON = "3.13"
-MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}  # As Linux and as images call them.
+MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}  # uname -> OCI architecture
 HOME = "opt/accord-lb"
-GLIBC = "2_28"  # The oldest that all has wheels for; else they would be for this machine's.
-# Of Debian, for the image. Without the last one, checksums of the log are made in plain Python.
+# The oldest glibc with wheels for all dependencies, rather than the build machine's.
+GLIBC = "2_28"
+# Debian packages for the image. Without the last, log checksums are computed in pure Python.
 LIBRARIES = ("libc6", "libgcc-s1", "libstdc++6")
-# What Python brings that no daemon needs: two thirds of it.
+# Parts of the Python distribution that the daemon does not need: two thirds of its size.
 UNUSED = (
     *(
         "bin/[!p]*",
@@ -67,7 +68,7 @@ main()
 
 
 def folder(wheel: Path) -> Path:
-    """Lay out the folder with a wheel of ours in it; return it."""
+    """Assemble the bundle with `wheel` installed, and return its directory."""
     top = WORK / f"accord-lb-{version()}"
     shutil.rmtree(top, ignore_errors=True)
     python = top / "python"
@@ -84,12 +85,12 @@ def folder(wheel: Path) -> Path:
     install(program, "--no-deps", wheel)
     of_conda = [json.loads(path.read_text()) for path in (python / "conda-meta").glob("*.json")]
     remove(python, UNUSED)
-    # Those of scripts, which are gone, tell of the folder that all is made in.
+    # Drop the RECORD entries of the removed scripts, which depend on the build directory.
     run("sed", "-i", r"\|^\.\./|d", *python.glob("lib/python*/site-packages/*.dist-info/RECORD"))
-    # What only debuggers read is two thirds of some libraries.
+    # Debug symbols are two thirds of some libraries.
     libraries = [each for each in python.rglob("*.so*") if each.is_file() and is_elf(each)]
     run("strip", "--strip-unneeded", *libraries, program.resolve())
-    # Bytecode of what it imports itself would be one that holds for its file's date only.
+    # Otherwise the modules that compileall imports would get timestamp-based bytecode.
     how = ("-q", "-j", "0", "-s", top, "--invalidation-mode", "unchecked-hash")
     run(program, "-m", "compileall", *how, python, environ={"PYTHONDONTWRITEBYTECODE": "1"})
     write_bill(top, [f"conda/{each['name']}@{each['version']}" for each in of_conda])
@@ -100,13 +101,13 @@ def folder(wheel: Path) -> Path:
 
 
 def is_elf(path: Path) -> bool:
-    """Whether this is a library, and not a text that names one to a linker."""
+    """Whether a file is an ELF binary rather than a linker script."""
     with path.open("rb") as file:
         return file.read(4) == b"\x7fELF"
 
 
 def write_bill(top: Path, more: list[str]) -> None:
-    """Write a folder's bill of materials, with more in it than it had, and than Python knows."""
+    """Write the bundle's SBOM: its existing components, its Python packages and `more`."""
     path = top / "sbom.cdx.json"
     had = json.loads(path.read_text())["components"] if path.exists() else []
     named = [*(each["purl"].removeprefix("pkg:") for each in had), *more]
@@ -115,9 +116,10 @@ def write_bill(top: Path, more: list[str]) -> None:
 
 def image(laid_out: Path) -> Path:
     """
-    Write an image that podman, docker and skopeo load, without any of them; return its file.
+    Write a container image without using a container engine, and return its path.
 
-    In it: Debian's libraries of C and C++, the folder, and a user for the service; no shell.
+    Podman, Docker and Skopeo can load it. It contains Debian's C and C++ runtimes, the bundle and a
+    service user, but no shell.
     """
     root = WORK / "image"
     shutil.rmtree(root, ignore_errors=True)
@@ -152,7 +154,7 @@ def image(laid_out: Path) -> Path:
 
 
 def written(layer: bytes, path: Path) -> Path:
-    """Write an image of one layer: by OCI's rules, and as `docker load` has long read it."""
+    """Write a single-layer image in both the OCI layout and the `docker load` format."""
     config = {
         "architecture": MACHINES[os.uname().machine],
         "os": "linux",

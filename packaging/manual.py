@@ -1,6 +1,7 @@
-"""Writes lb(1) from the commands' own help, so that the two never differ.
+"""
+Generates the lb(1) man page from the commands' help, so that the two never differ.
 
-python packaging/manual.py >lb.1
+    python packaging/manual.py >lb.1
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def main() -> None:
 def commands(
     group: click.Group, context: click.Context
 ) -> Iterator[tuple[click.Command, click.Context]]:
-    """Yield each command that does something, groups' own after another."""
+    """Yield each visible leaf command with its context, depth first."""
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         assert command is not None, f"{name} is listed"
@@ -47,7 +48,7 @@ def commands(
 
 
 def described(command: click.Command, context: click.Context) -> Iterator[str]:
-    """Yield a command's section: how it is written, what it does, its options."""
+    """Yield the lines of a command's section: usage, description and options."""
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     yield f'.SS "{escape(usage)}"'
     yield from paragraphs(command.help or "")
@@ -58,7 +59,7 @@ def described(command: click.Command, context: click.Context) -> Iterator[str]:
 
 
 def paragraphs(text: str) -> Iterator[str]:
-    """Yield help as click has it: a paragraph that begins with \\b keeps its lines."""
+    r"""Convert click help to troff. A paragraph that begins with \b is not refilled."""
     for number, paragraph in enumerate(re.split(r"\n\s*\n", text.strip())):
         if number:
             yield ".PP"
@@ -70,7 +71,7 @@ def paragraphs(text: str) -> Iterator[str]:
 
 
 def escape(text: str) -> str:
-    """Write text so that nothing in it is a request of troff's."""
+    """Escape text so that troff does not interpret any of it."""
     plain = text.replace("\\", "\\e").replace("-", "\\-").replace('"', "\\(dq")
     return f"\\&{plain}" if plain.lstrip()[:1] in {".", "'"} else plain
 

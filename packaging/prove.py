@@ -1,8 +1,9 @@
 """
-Shows that an installed `lb` works: `python packaging/prove.py /path/to/lb …`.
+Smoke test for an installed `lb`: `python packaging/prove.py /path/to/lb …`.
 
-A backend of its own, `lb run` before it, ten requests, a reload that adds a route, a stop. The
-command gets a PATH without a compiler, and an environment that leads to nothing of the checkout.
+It starts a backend and `lb run`, sends ten requests, reloads to add a route, and stops `lb`. The
+command runs with no compiler on its PATH and nothing in its environment that refers to the
+checkout.
 """
 
 from __future__ import annotations
@@ -43,23 +44,23 @@ respond = { status = 204 }
 
 
 class Backend(BaseHTTPRequestHandler):
-    """Says hello to everybody."""
+    """A backend that returns "hello" for every GET request."""
 
     protocol_version = "HTTP/1.1"
 
     def do_GET(self) -> None:
-        """Answer."""
+        """Send the response."""
         self.send_response(200)
         self.send_header("Content-Length", "5")
         self.end_headers()
         self.wfile.write(b"hello")
 
     def log_message(self, *args: object) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 def prove(command: Sequence[str]) -> str:
-    """Use the `lb` that `command` starts; return its version, or fail with what it said."""
+    """Test the `lb` that `command` starts. Return its version, or fail with its output."""
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         bare = Path(folder, "bin")
@@ -115,14 +116,14 @@ def prove(command: Sequence[str]) -> str:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports of this machine that nobody uses just now."""
+    """Return `count` loopback ports that are currently free."""
     with ExitStack() as stack:
         socks = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return [sock.getsockname()[1] for sock in socks]
 
 
 def status_of(port: int, path: str) -> int:
-    """Ask once, over a connection of its own."""
+    """Send one GET request on a new connection, and return the status."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=READY_SECONDS_MAX)
     try:
         connection.request("GET", path)
@@ -134,7 +135,7 @@ def status_of(port: int, path: str) -> int:
 def wait_for(
     port: int, path: str, status: int, running: subprocess.Popen[bytes], log: Path
 ) -> None:
-    """Wait until a path is answered by a status."""
+    """Wait until `path` returns `status`. Exit with the log on a timeout or if `lb` exits."""
     end = time.monotonic() + READY_SECONDS_MAX
     while time.monotonic() < end and running.poll() is None:
         with suppress(OSError):

@@ -1,9 +1,9 @@
 """
-Makes the files of a release, and uses each before it counts: `make release`.
+Builds the release artifacts and smoke-tests each one. `make release` runs this script.
 
-Compiled wheels are made for each interpreter that RELEASE_PYTHONS names by its path, else for
-those of conda-forge, if micromamba is here, else for this one. RELEASE_KEY names the key of ssh's
-that signs.
+Compiled wheels are built for the interpreter paths in RELEASE_PYTHONS. If that is unset, they are
+built for conda-forge's interpreters if micromamba is installed, or else for this one. RELEASE_KEY
+names the SSH key that signs the checksums.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from prove import prove
 from steps import OUT, ROOT, WORK, digest, install, packed, run
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-OF_DEBIAN = {"3.11": "12", "3.13": "13"}  # By the Python that each release of Debian has.
-# conda's own would write a path of the machine that builds into each library.
+OF_DEBIAN = {"3.11": "12", "3.13": "13"}  # Python version -> the Debian release that ships it
+# conda's linker command would embed a path of the build machine in each library.
 LINKER = "gcc -pthread -shared"
 OURS = "{}.{}".format(*sys.version_info)
-# What a whole release has, and what it takes to make that.
+# The artifacts of a complete release, and what each one needs to be built.
 NEEDS = {
     **{f"*-cp{each.replace('.', '')}-*.whl": f"Python {each}" for each in PYTHONS},
     **{f"*+deb{release}_*.deb": f"Python {each}" for each, release in OF_DEBIAN.items()},
@@ -33,7 +33,7 @@ NEEDS = {
 
 
 def main() -> None:
-    """Make all that can be made here, and say what can't."""
+    """Build every artifact that this machine can, and report the missing ones."""
     shutil.rmtree(OUT, ignore_errors=True)
     OUT.mkdir(parents=True)
     pythons = found_pythons()
@@ -97,7 +97,7 @@ def found_pythons() -> dict[str, Path]:
 
 
 def environment(name: str, python: Path, *requirements: str | Path) -> Path:
-    """Make an environment with nothing in it but what is asked for; return its Python."""
+    """Create a virtual environment with only `requirements`, and return its Python."""
     folder = WORK / name
     shutil.rmtree(folder, ignore_errors=True)
     run(python, "-m", "venv", "--without-pip", folder)
@@ -106,19 +106,19 @@ def environment(name: str, python: Path, *requirements: str | Path) -> Path:
 
 
 def pinned(name: str) -> list[str]:
-    """Return the versions that were tested, without digests: uvx and pipx take the newest else."""
+    """Return the tested versions without hashes. uvx and pipx would otherwise use the newest."""
     lines = (ROOT / "requirements" / name).read_text().splitlines()
     return [line.rstrip(" \\") for line in lines if re.match("[a-z]", line)]
 
 
 def builders() -> list[str]:
-    """Return what builds a wheel, in the versions of the tests; mypyc reads what we run with."""
+    """Return the pinned build requirements, including the runtime ones that mypyc reads."""
     compilers = [line for line in pinned("dev.txt") if re.match("(mypy|setuptools)=", line)]
     return [*compilers, *pinned("run.txt")]
 
 
 def build(kind: str, python: Path, *, compiled: bool) -> Path:
-    """Build a wheel, or the sdist; return it."""
+    """Build a wheel or the sdist, and return its path."""
     before = {*OUT.iterdir()}
     environ = {"ACCORD_COMPILE": str(int(compiled)), "LDSHARED": LINKER}
     run(python, "-m", "hatchling", "build", "-t", kind, "-d", OUT, environ=environ)
@@ -127,13 +127,13 @@ def build(kind: str, python: Path, *, compiled: bool) -> Path:
 
 
 def prove_wheel(python: Path, wheel: Path) -> str:
-    """Install a wheel as a stranger does, with the versions that were tested, and use it."""
+    """Install a wheel in a clean environment with the tested versions, and smoke-test it."""
     made = environment("proof", python, "--constraint", OUT / "requirements.txt", wheel)
     return prove([str(made.parent / "lb")])
 
 
 def prove_compiled(python: Path, wheel: Path, *, tests: bool) -> str:
-    """Use a compiled wheel, and with `tests` run those of what is compiled against that file."""
+    """Smoke-test a compiled wheel. With `tests`, also run `make test-compiled` against it."""
     said = prove_wheel(python, wheel)
     if "(compiled)" not in said:
         sys.exit(f"{wheel.name} is not compiled: {said}")
@@ -144,7 +144,7 @@ def prove_compiled(python: Path, wheel: Path, *, tests: bool) -> str:
 
 
 def prove_source(python: Path, source: Path) -> str:
-    """Make a wheel of what the sdist holds, and use that."""
+    """Build a wheel from the sdist, and smoke-test it."""
     unpacked = unpack(source)
     words = ("-m", "hatchling", "build", "-t", "wheel", "-d", "made")
     run(WORK / "pure/bin/python", *words, cwd=unpacked, environ={"ACCORD_COMPILE": "0"})
@@ -153,7 +153,7 @@ def prove_source(python: Path, source: Path) -> str:
 
 
 def debian(python: Path, wheel: Path, release: str) -> Path:
-    """Make the package for a release of Debian."""
+    """Build the package for a Debian release, and return its path."""
     words = ("packaging/debian/build.sh", sys.prefix, OUT)
     environ = {"WHEEL": str(wheel), "PYTHON": str(python), "RELEASE": release}
     said = run(*words, environ=environ)
@@ -161,7 +161,7 @@ def debian(python: Path, wheel: Path, release: str) -> Path:
 
 
 def prove_debian(package: Path) -> str:
-    """Install a package into a small Debian of its release, and use it there."""
+    """Install a package in a minimal chroot of its Debian release, and smoke-test it there."""
     [release] = re.findall(r"deb(\d+)_", package.name)
     suite = {"12": "bookworm", "13": "trixie"}[release]
     root = WORK / suite
@@ -173,12 +173,12 @@ def prove_debian(package: Path) -> str:
 
 
 def prove_folder(archive: Path) -> str:
-    """Unpack the folder where it was not made, and use it."""
+    """Unpack the bundle outside its build directory, and smoke-test it."""
     return prove([str(unpack(archive) / "lb")])
 
 
 def unpack(archive: Path) -> Path:
-    """Return the one folder that an archive holds, laid out anew."""
+    """Extract an archive to a fresh location, and return its single top-level directory."""
     elsewhere = WORK / "elsewhere"
     run("rm", "-rf", elsewhere)
     elsewhere.mkdir()
@@ -188,9 +188,9 @@ def unpack(archive: Path) -> Path:
 
 
 def prove_within(root: Path, python: str) -> str:
-    """Use the `lb` of a system that lies in a folder, as its only programs would."""
+    """Smoke-test the `lb` in the root file system `root`, using chroot."""
     shutil.copy(ROOT / "packaging/prove.py", root / "prove.py")
-    for name in ("dev", "proc"):  # What a container's engine gives.
+    for name in ("dev", "proc"):  # A container engine would provide these.
         (root / name).mkdir(exist_ok=True)
     words = (
         'mount -t proc proc "$0/proc" && mount --rbind /dev "$0/dev"'

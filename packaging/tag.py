@@ -1,4 +1,4 @@
-"""Gives this commit its version, if all that a version needs is there: `make tag`."""
+"""Tags this commit with its version if the release checks pass. `make tag` runs this script."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from steps import ROOT, version
 
 
 def missing() -> list[str]:
-    """Return what is to be done first."""
+    """Return the steps that must be completed before tagging."""
     found = []
     if git("status", "--porcelain"):
         found.append("there are changes that are not committed")
     if git("tag", "--list", f"v{version()}"):
         found.append(f"v{version()} is there: raise the version in lb/__init__.py")
-    final = re.sub(r"rc\d+$", "", version())  # A candidate is told of by the page of its version.
+    final = re.sub(r"rc\d+$", "", version())  # An rc uses its final version's changelog section.
     if f"\n## {final}\n" not in (ROOT / "CHANGELOG.md").read_text():
         found.append(f"CHANGELOG.md has no section {final}")
     if not (ROOT / f"tests/versions/{version()}.tar.xz").exists():
@@ -27,7 +27,7 @@ def missing() -> list[str]:
 
 
 def git(*words: str) -> str:
-    """Return what git prints."""
+    """Run git and return its stdout."""
     return subprocess.run(
         ["git", *words], cwd=ROOT, check=True, capture_output=True, text=True
     ).stdout

@@ -1,1 +1,1 @@
-"""The configuration file: its shape, its errors with positions, its differences."""
+"""The config file: schema, loading, validation with source positions, and diffs."""

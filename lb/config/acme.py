@@ -1,4 +1,4 @@
-"""Certificates that listeners show: from files, or ordered by ACME and kept in the data_dir."""
+"""Schema of `[acme]` and of listener certificates, which come from files or from an ACME CA."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from lb.config.uses import Carrier
 
 @dataclass(frozen=True, slots=True)
 class OrderedName(HostPattern):
-    """A host that an authority can ask over HTTP whether it is ours."""
+    """A host name that can be validated with the HTTP-01 challenge."""
 
     words = 'host name, such as "example.com"'
 
     def read(self, value: object) -> str:
-        """Take one name."""
+        """Parse a host name, rejecting wildcards and IP addresses."""
         name = HostPattern.read(self, value)
         if name.startswith("*."):
             raise wrong(
@@ -41,12 +41,12 @@ class OrderedName(HostPattern):
 
 @dataclass(frozen=True, slots=True)
 class DirectoryUrl(Kind):
-    """Where an authority begins."""
+    """The URL of an ACME directory (RFC 8555 7.1.1)."""
 
     words = 'URL, such as "https://acme-v02.api.letsencrypt.org/directory"'
 
     def read(self, value: object) -> str:
-        """Take one that is proved by TLS: who answers there decides whom we serve as."""
+        """Require https://, because this server issues the certificates that listeners present."""
         text = Text().read(value)
         if not text.startswith("https://"):
             raise wrong(
@@ -76,7 +76,7 @@ class Certificate(Carrier):
         " key. Each name gets its own certificate from the CA in [acme].",
         ["example.com", "www.example.com"],
     )
-    folder: str = internal("", "*folder")  # Where those are kept.
+    folder: str = internal("", "*folder")  # the directory that stores ACME certificates
 
     @model_validator(mode="after")
     def _comes_from_somewhere(self) -> Certificate:
@@ -94,12 +94,12 @@ class Certificate(Carrier):
         return self
 
     def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
-        """Show what is written, so that it can be written again."""
+        """Omit empty keys, so that the output is a valid config again."""
         for key in [key for key, value in shown.items() if not value]:
             del shown[key]
 
     def files(self) -> Iterator[tuple[str, str]]:
-        """Yield where each certificate lies, or is to, and where its key does."""
+        """Yield (certificate path, key path) pairs. ACME files may not exist yet."""
         if not self.acme:
             yield self.cert, self.key
         for name in self.acme:

@@ -1,4 +1,4 @@
-"""Addresses as people write them: judged here once, for the file, the command line and the API."""
+"""Parsing of listen and backend addresses, shared by the config file, CLI and admin API."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from dataclasses import dataclass
 
 from lb.http1.ip import unmapped
 
-# How others write that HTTP is spoken, without TLS and with it.
+# URL schemes that other tools use for plain and TLS backends. Used for error hints.
 _PLAIN_SCHEMES = frozenset({"http", "tcp", "h2c", "grpc", "ws"})
 _SECURE_SCHEMES = frozenset({"https", "h2", "grpcs", "wss", "tls", "ssl"})
 _LISTENED = re.compile(r"(?:[a-z]+://)?([^\s/]*?)(?:/(?:tcp|udp)?)?(?:\s.*|;)?", re.IGNORECASE)
-UNIX_PATH_MAX = 107  # What the kernel's sockaddr_un holds.
+UNIX_PATH_MAX = 107  # the size of sockaddr_un.sun_path, minus the NUL
 HOST_NAME_MAX = 253
 _KUBERNETES = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}(?::[a-z0-9-]{1,63})?")
 _LABEL = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?", re.IGNORECASE)
 
 
 class BadAddressError(ValueError):
-    """No address. `hint` says what to write instead, if that can be known."""
+    """An invalid address. `hint` suggests a correction, if one is known."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -29,10 +29,10 @@ class BadAddressError(ValueError):
 @dataclass(frozen=True, slots=True)
 class Address:
     """
-    `host` and `port`, or `path` of a unix socket. Empty host: all addresses.
+    A TCP address (`host`, `port`) or a Unix socket (`path`). An empty host means all interfaces.
 
-    `secure`: a backend that TLS is spoken with. `service`: how `host` is asked for endpoints with
-    ports of their own, `srv://` or `kubernetes://`.
+    `secure` marks a backend that uses TLS. `service` is `srv://` or `kubernetes://` if `host` names
+    a service whose endpoints, including their ports, are discovered.
     """
 
     host: str = ""
@@ -52,19 +52,19 @@ class Address:
 
     @property
     def is_local(self) -> bool:
-        """Whether only this machine can reach it: a unix socket or a loopback address."""
+        """Whether this is a Unix socket or a loopback address. Raises ValueError for a name."""
         if self.path:
             return True
         return bool(self.host) and ipaddress.ip_address(self.host).is_loopback
 
     @property
     def is_everywhere(self) -> bool:
-        """Whether it stands for every address of the machine."""
+        """Whether this is a wildcard address, which listens on all interfaces."""
         return not self.path and self.host in {"", "0.0.0.0", "::"}
 
 
 def listen_address(text: str) -> Address:
-    """Read where to accept: `0.0.0.0:80`, `[::1]:80`, `:80` (all addresses) or `unix:/path`."""
+    """Parse `0.0.0.0:80`, `[::1]:80`, `:80` or `unix:/path`. Raises BadAddressError."""
     if text.startswith("unix:"):
         return Address(path=_unix_path(text))
     _refuse_path(text)
@@ -76,7 +76,7 @@ def listen_address(text: str) -> Address:
             f'"{text}" is not an address', f'write ":{port}" to listen on all interfaces'
         )
     if host == "localhost":
-        # A name may resolve to several addresses, today others than tomorrow.
+        # A name may resolve to several addresses, and they may change.
         raise BadAddressError(
             "a listen address must use an IP address, not a host name", f'write "127.0.0.1:{port}"'
         )
@@ -92,8 +92,10 @@ def listen_address(text: str) -> Address:
 
 def backend_address(text: str) -> Address:
     """
-    Read where a backend is: `host:port`, `[ip6]:port`, `https://host:port`, `unix:/path`,
-    `srv://_http._tcp.name`, or `kubernetes://namespace/service:port`.
+    Parse a backend address. Raises BadAddressError.
+
+    The forms are `host:port`, `[ip6]:port`, `https://host:port`, `unix:/path`,
+    `srv://_http._tcp.name` and `kubernetes://namespace/service:port`.
     """
     if text.startswith("unix:"):
         return Address(path=_unix_path(text))
@@ -114,7 +116,7 @@ def backend_address(text: str) -> Address:
     try:
         return Address(host=str(unmapped(ipaddress.ip_address(host))), port=port, secure=secure)
     except ValueError:
-        pass  # Not an IP address: then it must be a name.
+        pass  # Not an IP address, so it must be a host name.
     if not is_host_name(host):
         raise BadAddressError(f'"{host}" is neither an IP address nor a host name')
     return Address(host=host.lower(), port=port, secure=secure)
@@ -162,7 +164,7 @@ def _service(text: str) -> str:
 
 
 def _kubernetes_service(text: str) -> str:
-    """Judge the form alone: what the cluster has is found out while we run."""
+    """Validate only the syntax. The service itself is looked up at run time."""
     found = _KUBERNETES.fullmatch(text.removeprefix("kubernetes://"))
     if found:
         return found[0]
@@ -173,7 +175,7 @@ def _kubernetes_service(text: str) -> str:
 
 
 def is_host_name(text: str) -> bool:
-    """Whether this could be a name in DNS; one that ends in a number is a broken IP address."""
+    """Whether `text` is a valid DNS name. A numeric last label is a malformed IP address."""
     labels = text.removesuffix(".").split(".")
     return (
         len(text) <= HOST_NAME_MAX
@@ -183,7 +185,7 @@ def is_host_name(text: str) -> bool:
 
 
 def _host_and_port(text: str, example: str, scheme: str = "") -> tuple[str, int]:
-    """Part them; `scheme` is what stood before, and has to stand in what a hint says to write."""
+    """Split `host:port`. The port `example` and the prefix `scheme` are used only in hints."""
     if text.startswith("["):
         host, mark, port = text[1:].partition("]:")
         if not mark or ":" not in host:

@@ -1,4 +1,4 @@
-"""The shape of `[admin]`: where operators come in, and what proves who they are."""
+"""Schema of `[admin]`: the admin API's address, TLS settings and tokens."""
 
 from __future__ import annotations
 

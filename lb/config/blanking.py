@@ -96,17 +96,17 @@ def _has_secret(marks: Iterable[object]) -> bool:
 
 
 def blanked(text: str) -> str:
-    """Put stars over every value of a TOML text, however broken it is; lengths stay."""
+    """Mask every value of a TOML text with stars, preserving lengths. It need not be valid."""
     return _Blanker(text).all()
 
 
 class _Blanker:
-    """Reads as TOML does; from where it can't, the rest of the line is blanked."""
+    """A lenient TOML tokeniser. At a syntax error it masks the rest of the line."""
 
     def __init__(self, text: str) -> None:
         self._text = text
         self._at = 0
-        self._open: list[str] = []  # Brackets of lists and tables.
+        self._open: list[str] = []  # brackets of unclosed arrays and inline tables
         self._pieces: list[str] = []
 
     def all(self) -> str:
@@ -121,7 +121,7 @@ class _Blanker:
         return "".join(self._pieces)
 
     def _begin_line(self) -> None:
-        """Begin anew where a list was never closed, as its error is told further down."""
+        """Resynchronise after an unclosed bracket, whose error is reported on a later line."""
         self._keep(_SPACE)
         if "{" in self._open or _KEY.match(self._text, self._at):
             self._open.clear()
@@ -131,7 +131,7 @@ class _Blanker:
             self._open.clear()
 
     def _step(self) -> bool:
-        """Go over one token; False if there is none that TOML could have here."""
+        """Consume one token. Return False if no valid TOML token starts here."""
         here = self._text[self._at : self._at + 1]
         if here in ("", "\n"):
             return True
@@ -186,7 +186,7 @@ class _Blanker:
 
 
 def _stars(text: str) -> str:
-    """Blank all but the names of variables."""
+    """Mask everything except whitespace and `${NAME}` references."""
     pieces, at = [], 0
     for found in NAMED.finditer(text):
         pieces += [_LETTER.sub("*", text[at : found.start()]), found[0]]

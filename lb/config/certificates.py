@@ -1,7 +1,7 @@
 """
-Certificates, keys and authorities as they are on disk: read, and judged before anyone uses them.
+Reads and validates the certificates, private keys and CA bundles that a config names.
 
-What is wrong with one is said in the words of whoever made it: which file, and what to do.
+Each error names the file and, where possible, how to fix it.
 """
 
 from __future__ import annotations
@@ -27,14 +27,19 @@ from lb.errors import OperatorError
 from lb.named_file import excuse, read_named
 from lb.pem import load_pair
 
-BYTES_MAX: Final = 1024 * 1024  # Of one file: the authorities of a whole system are a quarter.
-LOOK_AGAIN: Final = 0.25  # Seconds between two looks at a pair that does not match.
-# The second comes where one is RSA and the other is not.
+BYTES_MAX: Final = 1024 * 1024  # Per file. A system CA bundle is about a quarter of this.
+LOOK_AGAIN: Final = 0.25  # seconds between rereads of a mismatched certificate and key
+# OpenSSL reasons for a key mismatch. The second occurs if only one of the two is RSA.
 MISMATCHES: Final = frozenset({"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"})
 
 
 class BadCertificateError(OperatorError):
-    """Files that cannot be used. `key`: it is the key that is wrong; `match`: they do not fit."""
+    """
+    An unusable certificate, key or CA file.
+
+    `key` is true if the key file is at fault. `match` is false if the key does not match the
+    certificate.
+    """
 
     def __init__(self, message: str, hint: str = "", *, key: bool = False, match: bool = True):
         super().__init__(message, hint)
@@ -45,9 +50,9 @@ class BadCertificateError(OperatorError):
 @dataclass(frozen=True, slots=True)
 class Pair:
     """
-    A certificate and its key; times are seconds since 1970.
+    A certificate and its private key. `starts` and `ends` are Unix times in seconds.
 
-    `missing` is the authority whose own certificate should be in the file, and is not.
+    `missing` names the issuer whose intermediate certificate the file lacks, if any.
     """
 
     digest: str
@@ -60,14 +65,14 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """Certificates of authorities."""
+    """A bundle of CA certificates."""
 
     digest: str
     pem: bytes = field(repr=False)
 
 
 def read_pair(cert: str, key: str) -> Pair:
-    """Read a certificate and its key. BadCertificateError where they cannot be used."""
+    """Read a certificate chain and its private key. Raises BadCertificateError."""
     chain, secret = _read(cert, key), _read(key, key=True)
     if b"ENCRYPTED" in secret:
         raise BadCertificateError(
@@ -92,12 +97,12 @@ def read_pair(cert: str, key: str) -> Pair:
 
 
 def read_bundle(name: str) -> Bundle:
-    """Read the certificates of authorities. BadCertificateError where there are none."""
+    """Read a PEM file of CA certificates. Raises BadCertificateError."""
     content = _read(name)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         found = x509.load_pem_x509_certificates(content)
-        # In canonical form: the files that systems ship have comments in any encoding.
+        # Re-encode, because system bundles contain comments in arbitrary encodings.
         pem = "".join(ssl.DER_cert_to_PEM_cert(each.public_bytes(Encoding.DER)) for each in found)
         context.load_verify_locations(cadata=pem)
     except (ValueError, ssl.SSLError):
@@ -106,7 +111,7 @@ def read_bundle(name: str) -> Bundle:
 
 
 def pairs_of(config: Config) -> set[tuple[str, str]]:
-    """Name all certificates that a config shows to anyone, each with its key."""
+    """Return the (certificate, key) paths for listeners, admin API, cluster and upstreams."""
     shown = {
         files for each in config.listener.values() for pair in each.tls for files in pair.files()
     }
@@ -117,7 +122,7 @@ def pairs_of(config: Config) -> set[tuple[str, str]]:
 
 
 def group_tls(config: Config) -> GroupTls | None:
-    """Return what members know each other by, if it is certificates."""
+    """Return the cluster's mTLS settings, if any."""
     return config.cluster.tls if config.cluster else None
 
 
@@ -125,10 +130,14 @@ def check_certificates(
     config: Config, tree: Mapping[str, Any], patience: float, *, at_start: bool = False
 ) -> tuple[list[Finding], list[str]]:
     """
-    Say what is wrong with files that a config names, and what is only odd.
+    Validate the config's certificate files and return (errors, warnings).
 
-    `tree` is the config as it was written; `patience` is for pairs that do not match. `at_start`
-    what is wrong is only odd, but for the group's: nobody else's traffic is to wait for it.
+    Args:
+        config: The validated config.
+        tree: The config as written, used to locate errors.
+        patience: Seconds to keep rereading a mismatched certificate and key. This blocks.
+        at_start: Downgrade errors to warnings, except for `cluster.tls`, so that one bad file does
+            not keep unrelated traffic from being served.
     """
     if at_start:
         wrong = list(_errors(config, tree))
@@ -176,13 +185,13 @@ def _errors(config: Config, tree: Mapping[str, Any]) -> Iterator[tuple[Path, Bad
 
 
 def _judge(pair: Certificate) -> None:
-    """See whether a certificate can be shown; one that is ordered may be still to come."""
+    """Validate a listener certificate. ACME ones are skipped, as they may not exist yet."""
     if not pair.acme:
         read_pair(pair.cert, pair.key)
 
 
 def _others(config: Config) -> Iterator[tuple[Path, str, str, str, str | None]]:
-    """Yield the tables but listeners' with their certificate, its key, and their authorities."""
+    """Yield (table path, cert, key, name of the CA setting, CA file) outside listeners."""
     if tls := config.admin.tls:
         yield ("admin", "tls"), tls.cert, tls.key, "", None
         yield ("admin",), "", "", "client_ca", config.admin.client_ca
@@ -197,12 +206,12 @@ def _others(config: Config) -> Iterator[tuple[Path, str, str, str, str | None]]:
 
 
 def _oddities(config: Config) -> Iterator[str]:
-    now = time.time()  # noqa: TID251 - a certificate is judged by the day it is
+    now = time.time()  # noqa: TID251  # certificate validity is in wall-clock time
     for cert, key in sorted(pairs_of(config)):
         try:
             pair = read_pair(cert, key)
         except BadCertificateError:
-            continue  # That has been said.
+            continue  # Already reported by `_errors`.
         if pair.ends <= now:
             yield f"{cert} expired at {day_of(pair.ends)}, so clients will reject it: renew it"
         if pair.starts > now:
@@ -227,7 +236,7 @@ def _oddities(config: Config) -> Iterator[str]:
 
 
 def _read(name: str, *beside: str, key: bool = False) -> bytes:
-    """Return what a file holds; `beside` are others that are going to be read like it."""
+    """Return a file's content. `beside` are related files to include in a permissions hint."""
     try:
         content = read_named(name, BYTES_MAX)
     except OSError as error:
@@ -259,7 +268,7 @@ def _fit(pem: bytes, cert: str, key: str) -> None:
 
 
 def _names(leaf: x509.Certificate) -> tuple[str, ...]:
-    """Say whom a certificate is for; its common name counts only where it says no more."""
+    """Return the DNS subject alternative names, or the common name if there is no SAN."""
     try:
         extension = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
@@ -270,9 +279,9 @@ def _names(leaf: x509.Certificate) -> tuple[str, ...]:
 
 def _issuer_elsewhere(leaf: x509.Certificate) -> str:
     """
-    Name who signed it, if it says where on the web that one's certificate is, as public ones do.
+    Return the issuer's name if the certificate has an HTTP caIssuers URL, as public ones do.
 
-    A company's own root, as Windows makes them, names a directory: its clients know it already.
+    A Windows enterprise CA gives an LDAP URL instead, and its clients already trust it.
     """
     try:
         access = leaf.extensions.get_extension_for_class(x509.AuthorityInformationAccess).value
@@ -291,7 +300,7 @@ def _digest(content: bytes) -> str:
 
 
 def day_of(when: float) -> str:
-    """Write a time as people read a certificate's end."""
+    """Format a Unix time as a UTC date and time."""
     return datetime.fromtimestamp(when, UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 

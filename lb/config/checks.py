@@ -1,4 +1,4 @@
-"""What no single value can show: names that lead nowhere, addresses taken twice, dead routes."""
+"""Checks that span several values: undefined names, duplicate addresses, conflicting routes."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from lb.config.store import STORE_KEYS
 from lb.config.unguarded import plain_routes, unguarded
 from lb.http1 import routing
 
-NAMED_MAX: Final = 10  # Upstreams, or routes, that are warned of for the same reason.
+NAMED_MAX: Final = 10  # upstreams or routes listed for the same warning
 
-MATCHED: Final = ("listener", "host", "path", "method", "header")  # What tells routes apart.
+MATCHED: Final = ("listener", "host", "path", "method", "header")  # a route's match keys
 
 NOT_SERVED = (
     "this value is sent to clients, so a rollout must not use an environment variable in it",
@@ -29,9 +29,10 @@ NOT_SERVED = (
 @dataclass(frozen=True, slots=True)
 class Finding:
     """
-    Something wrong at a path of the tree: at its value, or at its key.
+    A config error at a key path, before its source position is looked up.
 
-    `secret`: the value is one, though the schema does not say so: it is a plugin's.
+    `at_key` points the error at the key rather than the value. `secret` marks a plugin's secret
+    setting, which the schema does not know about.
     """
 
     path: Path
@@ -43,10 +44,10 @@ class Finding:
 
 def check(config: Config, tree: Mapping[str, Any], *, sound: bool) -> list[Finding]:
     """
-    Check across tables that are right in themselves; `dangling` looks at the others too.
+    Check the relations between valid tables. See `dangling` for undefined names.
 
-    Some errors can only be told where all else is right: pass `sound`. `tree` is what was
-    written: what is wrong in itself is not in the config, and yet is not missing.
+    `sound` means that no other error was found, which some checks require. `tree` is the config as
+    written: an invalid value is absent from `config`, but must not be reported as missing.
     """
     findings = [*_addresses(config), *_admin(config, _table(tree, "admin"))]
     findings += [*_group(config, _table(tree, "cluster")), *_acme(config)]
@@ -57,7 +58,7 @@ def check(config: Config, tree: Mapping[str, Any], *, sound: bool) -> list[Findi
 
 
 def dangling(tree: Mapping[str, Any]) -> Iterator[Finding]:
-    """Find names of listeners and upstreams that do not exist, in a tree as it was written."""
+    """Find references to undefined listeners and upstreams in the unvalidated tree."""
     listeners, upstreams = _table(tree, "listener"), _table(tree, "upstream")
     for name in listeners:
         path: Path = ("listener", name, "upstream")
@@ -76,7 +77,7 @@ def dangling(tree: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def warnings(config: Config) -> tuple[str, ...]:
-    """Say what is allowed, yet probably not meant."""
+    """Return warnings about settings that are valid but probably unintended."""
     return (
         *_warnings(config),
         *_warnings_of_admin(config),
@@ -88,7 +89,7 @@ def warnings(config: Config) -> tuple[str, ...]:
 def _missing(
     path: Path, what: str, name: object, known: Mapping[str, Any], *, at_key: bool = False
 ) -> Iterator[Finding]:
-    # What is no valid name has been reported as that.
+    # An invalid name has already been reported as invalid.
     if isinstance(name, str) and NAME.fullmatch(name) and name not in known:
         hint = nearest(name, sorted(known)) or f"add [{what}.{name}]"
         yield Finding(path, f"unknown {what} {shown(name)}", hint, at_key)
@@ -105,7 +106,7 @@ def _addresses(config: Config) -> Iterator[Finding]:
         address = listen_address(text)
         several = [address]
         if address.is_everywhere and not address.host:
-            # ":80" is both of these, which are two and may stand side by side.
+            # ":80" binds both wildcard addresses, which may also be bound separately.
             several = [Address("0.0.0.0", address.port), Address("::", address.port)]
         other = next((taken[each] for each in several if each in taken), None)
         if other is not None:
@@ -181,7 +182,7 @@ def _acme(config: Config) -> Iterator[Finding]:
 
 
 def _stays_here(group: Group) -> bool:
-    """Whether all of a group is on this machine."""
+    """Whether the cluster's listen address and all member addresses are loopback."""
     others = (*group.members.values(), *group.join)
     return listen_address(group.listen).is_local and all(map(_is_loopback, others))
 
@@ -191,11 +192,11 @@ def _is_loopback(text: str) -> bool:
     try:
         return address.is_local
     except ValueError:
-        return address.host == "localhost"  # Any other name may be anywhere.
+        return address.host == "localhost"  # Any other name may resolve to any address.
 
 
 def _conflicts(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
-    """Find routes that match the same, but for those that lost a wrong `path` or the like."""
+    """Find routes that match the same requests, except those with an invalid match key."""
     lost = {
         name
         for name in written.keys() & config.route.keys()
@@ -213,7 +214,7 @@ def _conflicts(config: Config, written: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def _unreachable(config: Config) -> Iterator[Finding]:
-    """Find listeners that could not know where to send anything."""
+    """Find listeners for which no upstream can be chosen."""
     if config.route or len(config.upstream) < 2:
         return
     for name, listener in config.listener.items():
@@ -228,7 +229,7 @@ def _unreachable(config: Config) -> Iterator[Finding]:
 
 
 def _nothing(config: Config) -> Iterator[Finding]:
-    # A file that an editor has just emptied must not take everything away at a reload.
+    # Reloading a file that an editor has just truncated must not remove everything.
     if not config.listener and not config.route and not config.upstream:
         yield Finding(
             (), "the config defines no listener, route or upstream", "add a [listener.NAME]"
@@ -271,7 +272,7 @@ def _warnings(config: Config) -> Iterator[str]:
 
 
 def _unasked(listeners: Mapping[str, Listener]) -> Iterator[str]:
-    """Say that nobody would answer an authority, which first asks at port 80."""
+    """Warn if ACME is used without a plain listener on port 80 for HTTP-01 challenges."""
     plain = [each for each in listeners.values() if not each.tls]
     ports = {listen_address(text).port for listener in plain for text in listener.address}
     for name, listener in listeners.items():
@@ -284,7 +285,7 @@ def _unasked(listeners: Mapping[str, Listener]) -> Iterator[str]:
 
 
 def _of_each(names: list[str], what: str) -> Iterator[str]:
-    """Say something of each; of many, how many more there are."""
+    """Yield the warning `what` for up to `NAMED_MAX` names, then a count of the rest."""
     for name in names[:NAMED_MAX]:
         yield f"{name} {what}"
     if len(names) > NAMED_MAX:

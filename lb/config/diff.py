@@ -1,4 +1,4 @@
-"""What differs between two configurations, in words; and what of it needs a restart."""
+"""Describes the differences between two configs, and which of them need a restart."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from lb.config.section import needs_restart
 
 TOKENS = "admin.tokens"
 CODE = "plugins.code"
-WRITTEN_MAX = 200  # Characters of a value that a line of changes repeats.
+WRITTEN_MAX = 200  # characters of a value that are quoted in a change
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigDiff:
     """
-    `changed` acts at a reload; `needs_restart` is kept until one, or until `lb upgrade`.
+    Changes that a reload applies (`changed`), and those that need a restart or `lb upgrade`.
 
-    `about` says of which backend a line of `changed` is: upstream and key.
+    `about` maps each line of `changed` that concerns a backend to (upstream, backend key).
     """
 
     changed: list[str] = field(default_factory=list)
@@ -33,7 +33,7 @@ class ConfigDiff:
         return bool(self.changed or self.needs_restart)
 
     def as_plain(self) -> dict[str, list[str]]:
-        """For JSON."""
+        """Return the diff as JSON-compatible values."""
         return {"changed": self.changed, "needs_restart": self.needs_restart}
 
 
@@ -44,7 +44,7 @@ def diff(old: Config, new: Config) -> ConfigDiff:
     guarded = security_changes(old, new)
     for key, field_info in Config.model_fields.items():
         if key == "upstream_defaults":
-            continue  # What it changes shows in the upstreams.
+            continue  # Its effects appear in the individual upstreams.
         if get_origin(field_info.annotation) is dict:
             for words, about in _named(key, before[key], after[key]):
                 changes.changed.append(words)
@@ -77,7 +77,7 @@ def _named(
 
 
 def _values(path: str, old: Any, new: Any) -> Iterator[tuple[str, str]]:
-    """Yield path and words of each difference; tables are looked into where both sides have one."""
+    """Yield (key path, description) per difference, recursing into tables that both have."""
     if old == new:
         return
     if path == TOKENS:
@@ -109,7 +109,7 @@ def _tokens(old: Any, new: Any) -> Iterator[tuple[str, str]]:
 
 
 def _code(old: Any, new: Any) -> Iterator[tuple[str, str]]:
-    """Say whose code it is: "health_check:greeting" is a health check, and "tea" a plugin."""
+    """Describe code changes. "health_check:greeting" is a health check, and "tea" a plugin."""
     for name in [*old, *(name for name in new if name not in old)]:
         if old.get(name) != new.get(name):
             kind, _, own = name.rpartition(":")
@@ -147,9 +147,9 @@ def _written(value: Any) -> str:
 
 def security_changes(old: Config, new: Config) -> tuple[str, ...]:
     """
-    Name the keys of `[cluster]` that wait for a restart because peer authentication changes.
+    Return the `[cluster]` keys that need a restart because the authentication mode changes.
 
-    Another secret is taken up at once. None at all is not: the address that we listen on stays.
+    A new secret applies immediately. Removing it does not, because the listen address stays bound.
     """
     if old.cluster is None or new.cluster is None or old.cluster.security == new.cluster.security:
         return ()
@@ -160,7 +160,7 @@ def _needs_restart(path: str) -> bool:
     parts = path.split(".")
     for length in range(len(parts)):
         found = section_at(parts[:length]).model_fields.get(parts[length])
-        # A table that comes or goes may need one, though most keys in it do not.
+        # Adding or removing a table may need a restart even if most of its keys do not.
         if needs_restart(found) and (length or len(parts) == 1):
             return True
     return False

@@ -1,4 +1,4 @@
-"""What a key means, for `lb config doc`; the JSON Schema; and the configuration in force."""
+"""Key documentation for `lb config doc`, the JSON Schema, and display of the active config."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ INCLUDE = (
 
 def describe(key: str) -> str:
     """
-    Say what a key means: `listener.timeouts.idle`, or with a name, `listener.web.timeouts.idle`.
+    Return the documentation of a key such as `listener.timeouts.idle`.
 
-    Of a table it lists the keys; the empty key lists the tables.
+    The key may include a name: `listener.web.timeouts.idle`. For a table the result lists its keys,
+    and for an empty key the top-level tables. Raises OperatorError if the key is unknown.
     """
     if key == "include":
         return f"include\n  {INCLUDE}\n  type: list; each item: string"
@@ -53,13 +54,13 @@ def describe(key: str) -> str:
             return "\n".join(_key_lines(".".join(seen), field))
         known = {*keys_of(inner), *inner.later}
         if get_origin(field.annotation) is dict and parts and parts[0] not in known:
-            del parts[0]  # The name of one listener, route or upstream.
+            del parts[0]  # Skip the name of a listener, route or upstream.
         section = inner
     return "\n".join(_section_lines(".".join(seen), section, field))
 
 
 def keys() -> list[str]:
-    """List every key, as `describe` takes them; for completion and for the tests."""
+    """List every key in the form that `describe` accepts, for shell completion and tests."""
     return [*_keys("", Config), "include"]
 
 
@@ -75,13 +76,13 @@ def json_schema() -> dict[str, Any]:
         for name, field in keys_of(section).items():
             kind = _kind(field)
             if kind is not None and "default" in place["properties"][name]:
-                # pydantic writes seconds and bytes here; the file has units.
+                # pydantic emits plain seconds and bytes, but the file requires units.
                 place["properties"][name]["default"] = kind.written(field.default)
     schema["properties"]["include"] = {
         "description": INCLUDE,
         "anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}],
     }
-    # Text alone is a backend's address, or a plugin's name; `true` is a cache without more words.
+    # Short forms: a string for a backend or plugin, and a boolean for a route's cache.
     for section, short in ((Backend, "string"), (Use, "string"), (RouteCache, "boolean")):
         table = schema["$defs"][section.__name__]
         schema["$defs"][section.__name__] = {"anyOf": [{"type": short}, table]}
@@ -89,12 +90,12 @@ def json_schema() -> dict[str, Any]:
 
 
 def show(config: Config) -> str:
-    """Write a configuration as TOML, defaults included. Loaded again it wants its secrets."""
+    """Render a config as TOML, with defaults and without secrets."""
     return toml.write(without_secrets(config))
 
 
 def without_secrets(config: Config) -> dict[str, Any]:
-    """Return a configuration as plain values; where a secret has a file, the file says it all."""
+    """Return a config as plain values, omitting secrets that are empty or come from a file."""
     plain = config.model_dump(mode="json")
     for table in (plain["cluster"] or {}, *plain["admin"]["tokens"]):
         for key in ("secret", "token", "store_password"):
@@ -107,7 +108,7 @@ def _keys(prefix: str, section: type[Section]) -> Iterator[str]:
     for name, field in keys_of(section).items():
         yield prefix + name
         inner = section_in(field.annotation)
-        if inner is not None and name != "upstream_defaults":  # Its keys are an upstream's.
+        if inner is not None and name != "upstream_defaults":  # It repeats the keys of an upstream.
             yield from _keys(f"{prefix}{name}.", inner)
 
 
@@ -148,7 +149,7 @@ def _wrapped(text: str) -> list[str]:
 
 
 def _default(field: FieldInfo) -> str:
-    """Write the default as the file would have it; empty if there is none."""
+    """Render a field's default as TOML, or return an empty string if it has none."""
     if field.is_required():
         return REQUIRED
     if field.default is None:
@@ -185,7 +186,7 @@ def _words_in(annotation: Any) -> str:
 
 
 def _kind(field: FieldInfo) -> Kind | None:
-    """Find the kind of a single value: pydantic keeps it apart, or inside of `... | None`."""
+    """Find a scalar field's `Kind`, in its metadata or inside a `... | None` union."""
     direct = [each for each in field.metadata if isinstance(each, Kind)]
     for argument in get_args(field.annotation):
         direct += [each for each in getattr(argument, "__metadata__", ()) if isinstance(each, Kind)]

@@ -1,4 +1,4 @@
-"""`${VAR}` and `${VAR:-default}` inside text, replaced after parsing."""
+"""Expansion of `${VAR}` and `${VAR:-default}` in string values, after TOML parsing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-# `$${` is a plain `${`; a `$` before anything else, as in `~^/x$`, means itself.
+# `$${` is a literal `${`. Any other `$`, as in `~^/x$`, is literal too.
 _VARIABLE = re.compile(
     r"\$\$(?=\{)|\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^}]*))?\}|\$\{[^}]*\}?"
 )
@@ -15,7 +15,7 @@ NAMED = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
 
 @dataclass(frozen=True, slots=True)
 class Unset:
-    """What could not be replaced: the text as written, and why."""
+    """A variable reference that could not be expanded, and the reason."""
 
     written: str
     message: str
@@ -24,9 +24,9 @@ class Unset:
 
 def replace(text: str, environ: Mapping[str, str]) -> tuple[str, list[Unset]]:
     """
-    Replace every variable. One that is empty counts as unset where there is a default.
+    Return the expanded text and the references that failed, which are left unchanged.
 
-    What cannot be replaced stays as it is and is returned.
+    A default also applies if the variable is set but empty.
     """
     unset: list[Unset] = []
 
@@ -35,7 +35,7 @@ def replace(text: str, environ: Mapping[str, str]) -> tuple[str, list[Unset]]:
         if written == "$$":
             return "$"
         if name is None:
-            # What follows may be a secret that only happens to have these two letters in it.
+            # Do not quote the text: it may be a secret that happens to contain "${".
             hint = 'write "$${" for a literal "${", or a variable such as "${PORT:-80}"'
             unset.append(
                 Unset(written, '"${" is not followed by a valid variable name and "}"', hint)
@@ -66,12 +66,12 @@ def replace(text: str, environ: Mapping[str, str]) -> tuple[str, list[Unset]]:
 
 
 def names_variables(text: str) -> bool:
-    """Whether anything would be put into a text."""
+    """Whether `text` references an environment variable."""
     return any(found["name"] is not None for found in _VARIABLE.finditer(text))
 
 
 def values_in(text: str, environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield what variables have put into a text."""
+    """Yield the value of each environment variable that `text` references."""
     for found in _VARIABLE.finditer(text):
         if found["name"] is not None:
             yield environ.get(found["name"], "")

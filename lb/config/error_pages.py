@@ -1,4 +1,4 @@
-"""Pages of an operator's own for errors: read with the file, so that workers need no disk."""
+"""Custom error pages. They are read with the config, so that workers need no disk access."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PAGE_BYTES_MAX: Final = 64 * 1024
 
 @dataclass(slots=True)
 class PagesRead:
-    """`config` has the pages in it if `findings` is empty; `files` are where they came from."""
+    """`config` includes the pages if `findings` is empty. `files` maps paths to contents."""
 
     config: Config
     findings: list[Finding] = field(default_factory=list)
@@ -25,9 +25,10 @@ class PagesRead:
 
 def read_pages(config: Config, *, rolled_out: bool = False) -> PagesRead:
     """
-    Read the pages that listeners name; the names are absolute by now.
+    Read the listeners' error pages, whose paths must already be absolute.
 
-    A rollout may come from anybody whom the admin lets in, and names only what all may read.
+    Any authorised admin API client can send a rollout, so a rollout may only name world-readable
+    files.
     """
     read_file = read_public if rolled_out else read_named
     read = PagesRead(config)

@@ -1,8 +1,8 @@
 """
-From files to one tree of plain values, each of which can still be found in its file.
+Reads config files into one tree of plain values, keeping each value's source position.
 
-Reads the file, what it includes, and what that includes; replaces variables; joins the tables.
-All that is wrong is collected, so that one run says everything.
+Includes are followed recursively, environment variables are expanded, and tables are merged. Errors
+are collected, so that one run reports all of them.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from lb.config.secrets import without_text
 from lb.named_file import excuse, read_named
 from lb.renames import CONFIG_KEYS
 
-BYTES_MAX = 1024 * 1024  # All files together.
+BYTES_MAX = 1024 * 1024  # for all files together
 FILES_MAX = 1000
-NAMED_TABLES = ("listener", "route", "upstream")  # Of these a file adds some, not all.
+NAMED_TABLES = ("listener", "route", "upstream")  # Several files may add entries to these.
 Order = tuple[int, int, int]  # File, line, column.
 Blame = Callable[[str], Problem]
 _BARE_TEXT = re.compile(r"=\s*[\w.:/*~-]")
 _TOML_ERROR = re.compile(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)", re.DOTALL)
-# What may be a key of too many parts; none begins at a quote that a text has escaped.
+# A possible key with too many parts. A match never starts at an escaped quote.
 _LONG_KEY = re.compile(
     r"""(?<![\w\\-])(?:(?:[\w-]+|"(?:[^"\\\n]|\\.)*"|'[^'\n]*')[ \t]*\.[ \t]*)"""
     f"{{{PATH_PARTS_MAX}}}"
@@ -55,18 +55,18 @@ _LONG_KEY = re.compile(
 
 @dataclass(slots=True)
 class SourceFile:
-    """One file: as it is called in messages, its text, and where in it everything stands."""
+    """One config file: its name in messages, its text, and its parsed tree."""
 
     name: str
     text: str
     tree: dict[str, Any] = field(default_factory=dict)
-    lines: list[str] = field(default_factory=list)  # Filled when first asked for,
-    blank_lines: list[str] = field(default_factory=list)  # and these: without values,
-    _positions: Positions | None = None  # and these, which take longer than all else.
+    lines: list[str] = field(default_factory=list)  # computed on first use
+    blank_lines: list[str] = field(default_factory=list)  # likewise, with values masked
+    _positions: Positions | None = None  # likewise; scanning is the slowest step
 
     @property
     def positions(self) -> Positions:
-        """Where everything stands, as far as it can be read: for errors alone."""
+        """The source positions, or none if scanning fails. Needed only to report errors."""
         if self._positions is None:
             try:
                 self._positions = scan(self.text)
@@ -106,7 +106,7 @@ class SourceFile:
         if not self.tree:  # The file could not be parsed, so its keys are not known.
             return masked
         for path, (number, column, width) in self.positions.values.items():
-            # Values further away are cut from the excerpt anyway.
+            # Values further away are outside the excerpt anyway.
             if number == place.line and abs(column - place.column) <= SOURCE_COLUMNS_MAX:
                 start, end = column - 1, column - 1 + width
                 if value := unmasked(path, line[start:end]):
@@ -119,21 +119,21 @@ class SourceFile:
         return self.blank_lines[number - 1] if number <= len(self.blank_lines) else ""
 
     def place_at(self, offset: int) -> Position:
-        """Say which line and column an offset is."""
+        """Convert a character offset to a line and column."""
         starts = line_starts(self.text)
         line = bisect_right(starts, offset)
         return Position(line, offset - starts[line - 1] + 1, 1)
 
 
 class Draft(NamedTuple):
-    """A file that is read as if it had a place already, both by name."""
+    """A candidate config file: `file` is read as if it were installed at the path `place`."""
 
     place: str
     file: str
 
 
 class ConfigFiles:
-    """All files of one configuration, joined. `problems` says whether `tree` can be trusted."""
+    """The merged files of one config. `tree` is reliable only if `problems` is empty."""
 
     def __init__(self, environ: Mapping[str, str], draft: Draft | None = None) -> None:
         self.tree: dict[str, Any] = {}
@@ -142,8 +142,8 @@ class ConfigFiles:
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
         self.unresolved: set[Path] = set()  # Values with a variable that could not be replaced.
-        self.rolled_out = ""  # Names what a rollout says, as `rollout.digest_of` does.
-        self.rolled_variables: dict[Path, list[str]] = {}  # What they put into a rollout.
+        self.rolled_out = ""  # the rollout's `rollout.digest_of`
+        self.rolled_variables: dict[Path, list[str]] = {}  # expanded values in a rollout
         self._environ = environ
         self._draft = draft
         self._digest = sha256()
@@ -151,7 +151,7 @@ class ConfigFiles:
         self._sources: list[SourceFile] = []
         self._ranks: dict[str, int] = {}  # Names in the order of reading.
         self._owners: dict[Path, SourceFile] = {}
-        self._read: dict[str, str] = {}  # Real path of a file: by which name we read it.
+        self._read: dict[str, str] = {}  # real path -> the name that it was read by
 
     @property
     def digest(self) -> str:
@@ -167,7 +167,7 @@ class ConfigFiles:
             self.problems.append(Problem(self._draft.place, 0, 0, message))
 
     def replace_shared(self, rolled: Rolled) -> None:
-        """Let a rollout say all that the file says beside what is the instance's own."""
+        """Replace everything except the instance-local sections with a rollout's content."""
         # A section under its old name is kept too, so that it is reported rather than dropped.
         own = {*OWN, *(old for old, new in CONFIG_KEYS.items() if new in OWN)}
         self.tree = {key: value for key, value in self.tree.items() if key in own}
@@ -187,7 +187,7 @@ class ConfigFiles:
         self._join(source)
 
     def add_to_digest(self, content: bytes) -> None:
-        """Have the digest depend on what is not a file of ours, and yet part of it all."""
+        """Include additional content, such as a plugin's source, in the digest."""
         self._digest.update(b"%d:" % len(content) + content)
 
     def problem(
@@ -199,35 +199,35 @@ class ConfigFiles:
         at_key: bool = False,
         quoted: bool = False,
     ) -> Problem:
-        """Make an error about a value, or about its key; see `Source.problem`."""
+        """Create an error about a value or its key; see `SourceFile.problem`."""
         source, place = self._find(path, at_key)
         return source.problem(place, message, hint, quoted=quoted)
 
     def without_variables(self, problem: Problem) -> Problem:
-        """Take out what our environment made of a rollout, which others wrote and will read."""
+        """Redact environment values from an error, which the rollout's remote author can read."""
         message, hint = problem.message, problem.hint
         for value in chain.from_iterable(self.rolled_variables.values()):
             message, hint = without_text(message, value), without_text(hint, value)
         return replace(problem, message=message, hint=hint)
 
     def order(self, path: Path, *, at_key: bool = False) -> Order:
-        """Say where in the order of reading a value is, or its key."""
+        """Return a sort key that puts a value, or its key, in reading order."""
         source, place = self._find(path, at_key)
         line, column, _ = place or (0, 0, 0)
         return self._rank(source.name), line, column
 
     def order_of(self, problem: Problem) -> Order:
-        """Say where in the order of reading an error is."""
+        """Return a sort key that puts an error in reading order."""
         return self._rank(problem.file), problem.line, problem.column
 
     def where(self, path: Path) -> str:
-        """Say `file:line` of a key, for a message about another place."""
+        """Return a key's `file:line`, for reference from an error elsewhere."""
         source = self._owner(path)
         place = source.positions.keys.get(path)
         return f"{source.name}:{place.line}" if place else source.name
 
     def _find(self, path: Path, at_key: bool) -> tuple[SourceFile, Position | None]:
-        """Find the nearest place that is known: what has a default is in no file."""
+        """Find the position of `path` or its nearest ancestor, as defaults are in no file."""
         source = self._owner(path)
         positions = source.positions
         path = _as_written(path, positions)
@@ -247,7 +247,7 @@ class ConfigFiles:
         return self._owners.get(path[:2]) or self._owners.get(path[:1]) or self._sources[0]
 
     def _add(self, name: str, within: tuple[str, ...], blame: Blame) -> None:
-        """Read one file. `blame` makes the error of one that cannot be read."""
+        """Read one file and its includes. `blame` creates the error if it cannot be read."""
         real = os.path.realpath(name)
         excuse = ""
         if real in within:
@@ -301,11 +301,11 @@ class ConfigFiles:
             )
             return None
         if text.startswith("\ufeff"):
-            text = text[1:]  # A byte order mark, which editors of old put there.
+            text = text[1:]  # Some editors write a byte order mark.
         return SourceFile(name, text.replace("\r\n", "\n"))
 
     def _replace_variables(self, source: SourceFile) -> dict[Path, list[str]]:
-        """Replace the variables of a file; return what they put into which value."""
+        """Expand a file's variables, and return the substituted values by key path."""
         varied: dict[Path, list[str]] = {}
 
         def visit(value: Any, path: Path) -> Any:
@@ -360,7 +360,7 @@ class ConfigFiles:
             self._add(file, within, partial(_blame_include, source, path, file))
 
     def _draft_within(self, folder: str, pattern: str) -> Iterator[str]:
-        """Yield the draft's place if a pattern will find it there, spelled as it will be then."""
+        """Yield the draft's target path if `pattern` would match it, as glob would spell it."""
         if self._draft is None:
             return
         above, last = os.path.split(pattern)
@@ -403,7 +403,7 @@ def _blame_include(source: SourceFile, path: Path, file: str, excuse: str) -> Pr
 
 
 def _as_written(path: Path, positions: Positions) -> Path:
-    """Leave out indexes of lists that were written as their only element."""
+    """Drop index 0 from a path where a single value was written in place of a list."""
     written: Path = ()
     for part in path:
         longer = (*written, part)
@@ -414,8 +414,8 @@ def _as_written(path: Path, positions: Positions) -> Path:
 
 
 def _parse(source: SourceFile, problems: list[Problem]) -> bool:
-    """Fill in the tree, or say what is wrong with the TOML."""
-    # Before tomllib, which a key of many parts costs their square.
+    """Parse `source` into its tree. On failure, append to `problems` and return False."""
+    # Check first: tomllib takes quadratic time in the number of parts of a key.
     problem = _too_deep(source) if _LONG_KEY.search(source.text) else None
     try:
         if problem is None:
@@ -426,7 +426,7 @@ def _parse(source: SourceFile, problems: list[Problem]) -> bool:
     except tomllib.TOMLDecodeError as error:
         problem = _toml_problem(source, str(error))
     except ValueError:
-        # Python's own bound on the digits of a number: tomllib lets it through.
+        # tomllib does not catch Python's limit on the digits of an integer.
         digits = re.search(r"[0-9_]{4000,}", source.text)
         place = source.place_at(digits.start() if digits else 0)
         problem = source.problem(place, "this number is too long")
@@ -436,7 +436,7 @@ def _parse(source: SourceFile, problems: list[Problem]) -> bool:
 
 
 def _is_deep(value: Any, left: int = PATH_PARTS_MAX) -> bool:
-    """Whether values are nested deeper than any that we know."""
+    """Whether values are nested more than `left` levels deep."""
     if not isinstance(value, dict | list):
         return left < 0
     inner = value.values() if isinstance(value, dict) else value
@@ -444,13 +444,13 @@ def _is_deep(value: Any, left: int = PATH_PARTS_MAX) -> bool:
 
 
 def _too_deep(source: SourceFile) -> Problem | None:
-    """Say where a key has too many parts, or values are nested too deeply."""
+    """Return an error if a key has too many parts or values are nested too deeply."""
     try:
         scan(source.text)
     except TooDeepError as error:
         return source.problem(source.place_at(error.offset), error.message)
     except ScanError:
-        pass  # What tomllib says of it will be the better words.
+        pass  # tomllib gives a better message.
     return None
 
 
@@ -470,7 +470,7 @@ def _toml_problem(source: SourceFile, text: str) -> Problem:
 
 
 def _toml_hint(message: str, line: str, at: int) -> str:
-    """Say what was meant by text, or by what templates write of Python's and JSON's values."""
+    """Return a hint for unquoted strings, and for Python or JSON syntax left by templates."""
     for word in ("True", "False"):
         if line.startswith(word, at):
             return f'write "{word.lower()}"'
@@ -482,7 +482,7 @@ def _toml_hint(message: str, line: str, at: int) -> str:
 
 
 def _repeat(source: SourceFile) -> Problem | None:
-    """Find what is there twice; tomllib says so only after it, and not where the first is."""
+    """Report a duplicate key with both positions. tomllib only points behind the second."""
     repeats = source.positions.repeats
     if not repeats:
         return None
@@ -494,7 +494,7 @@ def _repeat(source: SourceFile) -> Problem | None:
 
 
 def _within(source: SourceFile, place: Position | None, written: str) -> Position | None:
-    """Narrow the place of a text down to the part of it that is meant, if it is on that line."""
+    """Narrow a string's position to the substring `written`, if that is on the same line."""
     if place is None:
         return None
     start = source.line(place.line).find(written, place.column - 1)

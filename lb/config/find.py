@@ -1,4 +1,4 @@
-"""Which file is meant. Apart from `load`: `lb run` asks this and must not load pydantic for it."""
+"""Locates the config file. Separate from `load`, so that `lb run` need not import pydantic."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DEFAULT_FILES = ("lb.toml", "/etc/lb/lb.toml")
 
 
 def find_config(given: str | None, environ: Mapping[str, str]) -> str:
-    """Say which file to read: the one given, else $LB_CONFIG, ./lb.toml, /etc/lb/lb.toml."""
+    """Return `given`, else $LB_CONFIG, ./lb.toml or /etc/lb/lb.toml. Raises UsageError."""
     named = given or environ.get("LB_CONFIG")
     if named:
         return named
@@ -40,6 +40,6 @@ def state_directory(environ: Mapping[str, str]) -> str:
 
 
 def _is_planted(path: str) -> bool:
-    """Whether somebody else may have laid it where we happen to stand, as in /tmp."""
+    """Whether another non-root user owns this file in a world-writable directory like /tmp."""
     folder = os.stat(os.path.dirname(os.path.abspath(path)))
     return bool(folder.st_mode & stat.S_IWOTH) and os.stat(path).st_uid not in (0, os.geteuid())

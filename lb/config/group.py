@@ -1,4 +1,4 @@
-"""The shape of `[cluster]`: who the others are, and how they know each other."""
+"""Schema of `[cluster]`: the members, and how they authenticate each other."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ VOTERS_MAX = 7
 
 @dataclass(frozen=True, slots=True)
 class GroupListen(ListenAddress):
-    """Where other members reach us: TCP, as they are on other machines."""
+    """The cluster listen address. It must be TCP, as other members are on other machines."""
 
     words = 'address, such as "10.0.0.1:9901" or ":9901"'
 
     def read(self, value: object) -> str:
-        """Take an address with a port."""
+        """Parse a listen address, rejecting Unix sockets."""
         text = ListenAddress.read(self, value)
         if listen_address(text).path:
             raise wrong(
@@ -36,12 +36,12 @@ class GroupListen(ListenAddress):
 
 @dataclass(frozen=True, slots=True)
 class MemberAddress(Kind):
-    """Where a member is, as others reach it."""
+    """The address at which other members reach a member."""
 
     words = 'address, such as "10.0.0.2:9901" or "lb-2.example:9901"'
 
     def read(self, value: object) -> str:
-        """Take a host and a port."""
+        """Parse `host:port`."""
         if is_number(value):
             raise wrong(f"{shown(value)} is not an address", 'for example "10.0.0.2:9901"')
         try:
@@ -63,7 +63,7 @@ class Voter(Kind):
     words = 'true, false or "auto"'
 
     def read(self, value: object) -> bool | str:
-        """Take a boolean, its name, or `auto`."""
+        """Parse a boolean, the string "true" or "false", or "auto"."""
         if isinstance(value, bool) or value == "auto":
             return value
         if value in ("true", "false"):
@@ -175,7 +175,7 @@ class Group(Section):
 
     @property
     def security(self) -> Literal["tls", "secret", "none"]:
-        """How members know each other."""
+        """How members authenticate each other."""
         if self.tls is not None:
             return "tls"
         return "secret" if self.secret or self.secret_file else "none"

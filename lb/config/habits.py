@@ -1,7 +1,7 @@
 """
-What users of nginx, HAProxy, Traefik, Caddy and Envoy write by habit, and what it is called here.
+Error hints that map nginx, HAProxy, Traefik, Caddy and Envoy terms to Accord's.
 
-Only for the hints of errors: nothing is taken by these names.
+These names are used only for hints. None is accepted as an alias.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ BALANCE: Final[Mapping[str, str]] = {
     "hrw": 'write "hash"',
 }
 
-# What is a plugin here, by the words of others; a route and a listener take the same.
+# Other proxies' names for features that are plugins here, on both routes and listeners.
 _PLUGINS: Final[Mapping[str, str]] = {
     "add_header": "headers",
     "allow": "ip_filter",
@@ -67,7 +67,7 @@ _USES: Final = {
     word: f'use a plugin: plugins = [{{ use = "{name}", ... }}]' for word, name in _PLUGINS.items()
 }
 
-# A table of which only one value was written, by what an error calls it.
+# Example tables for when a scalar was written instead, keyed by `Section.noun`.
 TABLES: Final[Mapping[str, str]] = {
     "a certificate": '{ cert = "example.pem", key = "example.key" }',
     "a health check": '{ path = "/healthz" }',
@@ -81,7 +81,7 @@ TABLES: Final[Mapping[str, str]] = {
     "an upstream's timeouts": '{ response_header = "30s" }',
 }
 
-# By what an error calls the table; the hint is the whole of it.
+# Complete hints for unknown keys, by `Section.noun` and then by key.
 KEYS: Final[Mapping[str, Mapping[str, str]]] = {
     "the config file": {
         "frontend": "write [listener.NAME]",

@@ -1,8 +1,8 @@
 """
-From a tree of plain values to a `Config`, or to what is wrong with it in an operator's words.
+Validates a tree of plain values into a `Config`, or reports readable errors.
 
-Where values are wrong the checks across tables still run on the rest, so that one run finds
-everything: the wrong values are taken out first, and what only follows from that is not said.
+So that one run finds every error, invalid values are removed and the cross-table checks run on the
+rest. Errors that only result from such a removal are suppressed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from lb.config.secrets import Secret
 from lb.config.section import keys_of, section_in
 from lb.renames import new_config_key, renamed
 
-FINDINGS_MAX = 1000  # Of a file with more errors than these the rest is only counted.
+FINDINGS_MAX = 1000  # Further errors are only counted.
 SALVAGE_ROUNDS_MAX = 4
 # Plugin settings that name files without being called `file` or `*_file`: those of `maintenance`.
 SERVED_PLUGIN_FILES = ("page",)
@@ -36,9 +36,9 @@ SERVED_PLUGIN_FILES = ("page",)
 
 def judge(files: ConfigFiles, folder: str) -> Config:
     """
-    Make a `Config` of what was read, or raise all errors, those of the files included.
+    Return the validated `Config`, or raise ConfigErrors, including those in `files.problems`.
 
-    Names of other files in it are relative to `folder`.
+    Relative file names in the config are resolved against the directory `folder`.
     """
     findings = list(dangling(files.tree))
     config: Config | None = None
@@ -62,12 +62,12 @@ def judge(files: ConfigFiles, folder: str) -> Config:
 
 
 def errors_of(files: ConfigFiles, findings: list[Finding], unread: int = 0) -> ConfigErrors:
-    """Sort what was found as the files are read, and give the first ones their place."""
+    """Sort and deduplicate errors, and locate the first ones. `unread` adds to the total."""
     found: dict[tuple[Order, str], Problem | Finding] = {
         (files.order_of(problem), problem.message): problem for problem in files.problems
     }
     for each in findings:
-        if each.path not in files.unresolved:  # Else it comes of a variable that is not set.
+        if each.path not in files.unresolved:  # Otherwise an unset variable is the cause.
             found.setdefault((files.order(each.path, at_key=each.at_key), each.message), each)
     first = sorted(found.items(), key=lambda item: item[0])[:PROBLEMS_MAX]
     problems = [
@@ -86,24 +86,24 @@ def errors_of(files: ConfigFiles, findings: list[Finding], unread: int = 0) -> C
 
 
 def section_at(path: Sequence[str | int]) -> type[Section]:
-    """Return the section that a path leads to, or the innermost on the way."""
+    """Return the innermost section class along a key path."""
     section: type[Section] = Config
     steps = iter(path)
     for part in steps:
         _, inner, named = _found(section, str(part))
         section = inner or section
         if named:
-            next(steps, None)  # The name in `listener.NAME`, which is nobody's key.
+            next(steps, None)  # Skip the NAME in `listener.NAME`, which is not a schema key.
     return section
 
 
 def is_secret(path: Path) -> bool:
-    """Whether a path leads to a secret, or into one."""
+    """Whether a key path is at or below a secret setting."""
     return _is(path, lambda kind: isinstance(kind, Secret))
 
 
 def secrets_in(tree: Any, path: Path = ()) -> Iterator[str]:
-    """Yield the secrets that a file has written down, by their kinds."""
+    """Yield the values in `tree` that the schema marks as secrets."""
     inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
     for key, value in inner:
         if isinstance(value, dict | list):
@@ -113,7 +113,7 @@ def secrets_in(tree: Any, path: Path = ()) -> Iterator[str]:
 
 
 def files_in(tree: Any, folder: str, path: Path = ()) -> Iterator[str]:
-    """Yield the files that a config names, but for those that clients are to see."""
+    """Yield the files that a config names, except those that are served to clients."""
     inner = tree.items() if isinstance(tree, dict) else enumerate(tree)
     for key, value in inner:
         place = (*path, key)
@@ -132,7 +132,7 @@ def is_file_name(path: Path) -> bool:
 
 def is_plugin_file(path: Path, *, served: bool = False) -> bool:
     """
-    Whether the value at `path` is a plugin setting that names a file, going by its key.
+    Whether the value at `path` is a plugin setting that names a file, based on its key.
 
     Files that are meant for clients, such as a maintenance page, count only if `served` is true.
     """
@@ -144,7 +144,7 @@ def is_plugin_file(path: Path, *, served: bool = False) -> bool:
 
 
 def leaks(files: ConfigFiles, own: Set[str]) -> Iterator[Finding]:
-    """Name what of an instance's environment a rollout would give away; `own` are its secrets."""
+    """Find variables through which a rollout would leak values. `own` are local secrets."""
     for path, values in files.rolled_variables.items():
         if _is(path, lambda kind: isinstance(kind, Kind) and kind.served):
             yield Finding(path, *NOT_SERVED)
@@ -172,7 +172,7 @@ def _is(path: Path, what: Callable[[object], bool]) -> bool:
 
 @cache
 def _found(section: type[Section], key: str) -> tuple[list[object], type[Section] | None, bool]:
-    """Return what a key's type is marked with, which section is below it, and whether by name."""
+    """Return a key's type annotations, its nested section, and whether that is keyed by name."""
     field = section.model_fields.get(key)
     if field is None:
         return [], None, False
@@ -182,7 +182,7 @@ def _found(section: type[Section], key: str) -> tuple[list[object], type[Section
 
 
 def _marks(sorts: Iterable[Any]) -> Iterator[object]:
-    """Yield the marks of a type, and of what it is made of; not of what sections hold."""
+    """Yield types with their metadata and arguments, without descending into sections."""
     for each in sorts:
         yield each
         yield from getattr(each, "__metadata__", ())
@@ -190,7 +190,7 @@ def _marks(sorts: Iterable[Any]) -> Iterator[object]:
 
 
 def _findings(tree: dict[str, Any], errors: Sequence[ErrorDetails]) -> Iterator[Finding]:
-    """Say what is wrong; where a default does not go with an upstream's own words, at these."""
+    """Convert pydantic errors. A default that conflicts with an upstream is reported there."""
     found = [(each["loc"], _finding(tree, each)) for each in errors]
     alone = {finding.message for location, finding in found if location[0] == "upstream_defaults"}
     for location, finding in found:
@@ -238,7 +238,7 @@ def _unknown_key(path: Path, section: type[Section], value: object) -> Finding:
         return Finding(path, f'"{key}" is not yet supported', "remove it", at_key=True)
     hint = KEYS.get(section.noun, {}).get(key) or nearest(key, [*keys_of(section), *section.later])
     if not hint:
-        # It may be right, one table too high: header_size outside of limits.
+        # The key may belong in a nested table, such as header_size in limits.
         for name, field in section.model_fields.items():
             inner = section_in(field.annotation)
             if inner and key in inner.model_fields and get_origin(field.annotation) is not dict:
@@ -249,7 +249,7 @@ def _unknown_key(path: Path, section: type[Section], value: object) -> Finding:
 
 
 def _goes_on(value: object, section: type[Section]) -> bool:
-    """Whether a table is a section after all: [route.www.example] is an `example` in `www`."""
+    """Whether an unknown key looks like the rest of a dotted name: [route.www.example]."""
     if not isinstance(value, dict):
         return False
     keys = keys_of(section)
@@ -264,10 +264,10 @@ def _table_hint(path: Path, section: type[Section]) -> str:
 
 def _resolve(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
     """
-    Follow pydantic's location through the tree as written.
+    Follow a pydantic error location through the tree, and return the path and value reached.
 
-    It has parts that the file does not have: the tags of unions, the index of a single value
-    that stands for a list, the `address` of a backend that is plain text. These lead nowhere.
+    Parts that the file lacks are skipped: union tags, the index of a single value written in place
+    of a list, and the `address` of a backend written as a string.
     """
     path: Path = ()
     for part in location:
@@ -283,17 +283,17 @@ def _resolve(tree: Any, location: Sequence[str | int]) -> tuple[Path, Any]:
 
 
 def _written(tree: dict[str, Any], location: Sequence[str | int]) -> tuple[Path, Any]:
-    """Follow a location to where it was written: an upstream has its defaults from elsewhere."""
+    """Resolve a location to where it was written, which may be `upstream_defaults`."""
     own = _resolve(tree, location)
     if location[:1] == ("upstream",) and "upstream_defaults" in tree:
         shared = _resolve(tree, ("upstream_defaults", *location[2:]))
-        if len(shared[0]) >= len(own[0]) > 1:  # One part less leads as deep.
+        if len(shared[0]) >= len(own[0]) > 1:  # That path has no name, so equal length is deeper.
             return shared
     return own
 
 
 def _salvage(tree: dict[str, Any]) -> Config | None:
-    """Make a `Config` of what is right, or give up."""
+    """Build a `Config` from the valid values only, or return None."""
     rest = copy.deepcopy(tree)
     for _ in range(SALVAGE_ROUNDS_MAX):
         try:
@@ -306,7 +306,7 @@ def _salvage(tree: dict[str, Any]) -> Config | None:
 
 
 def _remove(tree: dict[str, Any], path: Path) -> None:
-    """Take out a value; of a list all of it, or indexes would no longer say where things are."""
+    """Remove a value. A list is removed whole, so that no indexes shift."""
     holder: Any = tree
     for index, part in enumerate(path):
         inner = holder.get(part) if isinstance(holder, dict) else None

@@ -1,9 +1,9 @@
 """
-The kinds of values in the file: durations, sizes, shares, names, addresses.
+The value types of the config file: durations, sizes, percentages, names, addresses.
 
-Each kind reads what TOML gives it, says what is wrong in an operator's words, writes itself
-back for JSON so that a `Config` survives the way to another process, and knows its JSON Schema.
-Text that holds a whole number is a number: `weight = "${WEIGHT}"` has no other way.
+Each `Kind` parses a TOML value, reports readable errors, serialises to JSON so that a `Config` can
+be passed to another process, and provides its JSON Schema. A string that contains an integer is
+accepted as an integer, because `weight = "${WEIGHT}"` can only produce a string.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from lb.http1.ip import unmapped
 from lb.telemetry.access_log_format import check_format
 
 HIDDEN: Final = "***"
-CURES_MAX = 4  # That are tried, each what the one before was refused with.
-SHOWN_MAX = 60  # Characters of a wrong value that an error repeats.
+CURES_MAX = 4  # successive corrections that `Kind._cure` tries
+SHOWN_MAX = 60  # characters of an invalid value that an error quotes
 NAME_MAX = 63
 DURATION_MAX = 366 * 24 * 3600.0
 SIZE_MAX = 1 << 50
 
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,63}")
-VARIABLE = {"type": "string", "pattern": r"\$\{"}  # `${VAR}` may stand for anything.
+VARIABLE = {"type": "string", "pattern": r"\$\{"}  # `${VAR}` is allowed in place of any value.
 _DURATION_PART = re.compile(r"(?<!\d)(\d++(?:\.\d++)?)(ms|s|m|h|d)")
 _SECONDS = {
     "d": Decimal(86400),
@@ -49,7 +49,7 @@ _UNITS_MEANT = {
     word: unit
     for unit, words in {
         "ms": "ms msec msecs millis millisecond milliseconds",
-        "s": " s sec secs second seconds",  # A number alone, too.
+        "s": " s sec secs second seconds",  # The leading space also matches a missing unit.
         "m": "m min mins minute minutes",
         "h": "h hr hrs hour hours",
         "d": "d day days",
@@ -73,7 +73,7 @@ _URL_PASSWORD = re.compile(r"""(://[^\s"'/:@]*:)(?:([^\s"']+)(?=@)|[^\s"']*)""")
 _PASSWORD = re.compile(
     r"""(?P<query>[?&;][\w.-]{0,40}(?:key(?!word)|token|secret|passw|pwd|signature|auth(?!or))"""
     r"""[\w.-]{0,40}=)[^\s"'&#]+"""
-    r"""|(?P<pem>-----BEGIN )[^"']+""",  # A key where its file's name should stand.
+    r"""|(?P<pem>-----BEGIN )[^"']+""",  # a private key pasted in place of its file name
     re.IGNORECASE,
 )
 _TEXT = r'"(?:[^"\\]|\\.)*"'
@@ -83,12 +83,12 @@ _PERCENT = re.compile(r"(\d{1,3}(?:\.\d{1,9})?)%")
 
 
 def wrong(message: str, hint: str = "", at: tuple[str, ...] = ()) -> PydanticCustomError:
-    """Make the error of a value, or of what is `at` in it; the loader adds file, line, caret."""
+    """Create a validation error for a value, or its subkey `at`. The loader adds the position."""
     return PydanticCustomError("accord", "{message}", {"message": message, "hint": hint, "at": at})
 
 
 def without_password(text: str, mark: Callable[[str], str] | None = None) -> str:
-    """Put `***`, or its mark, for a password or a key within a URL."""
+    """Replace URL passwords, secret query values and PEM blocks with `***` or `mark(secret)`."""
 
     def hidden(found: re.Match[str]) -> str:
         before = found[found.lastgroup or 0]
@@ -101,12 +101,12 @@ def without_password(text: str, mark: Callable[[str], str] | None = None) -> str
 
 
 def write(text: str) -> str:
-    """Hint at what to write instead, as it stands in TOML."""
+    """Return a hint that suggests `text` as a TOML string."""
     return f"write {json.dumps(text, ensure_ascii=False)}"
 
 
 def shown(value: object) -> str:
-    """Repeat a value as the file would write it, cut where it is long."""
+    """Format a value for an error message, truncated and without passwords."""
     match value:
         case bool():
             return "true" if value else "false"
@@ -125,42 +125,42 @@ def shown(value: object) -> str:
 
 
 def nearest(word: str, known: list[str]) -> str:
-    """Hint at the name that was probably meant, or say nothing."""
+    """Return a "did you mean" hint, or an empty string if no known name is close."""
     close = get_close_matches(word, known, n=1, cutoff=0.6)
     return f'did you mean "{close[0]}"?' if close else ""
 
 
 def is_number(value: object) -> bool:
-    """Whether TOML had a number here; `true` is none, though Python thinks so."""
+    """Whether a value is a TOML number. Excludes bool, which is a subclass of int."""
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
 def as_whole(value: object) -> object:
-    """Return `3.0` as 3, and all else as it is: Helm's `toToml` writes whole numbers so."""
+    """Convert a float such as `3.0` to int, because Helm's `toToml` writes integers that way."""
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What one sort of value may be. Put into an `Annotated` it does the whole of its checking."""
+    """Base class of value types. In an `Annotated` type it replaces pydantic's validation."""
 
     words: ClassVar[str] = "string"
-    served: ClassVar[bool] = False  # Whether clients get to see it.
+    served: ClassVar[bool] = False  # whether the value is sent to clients
 
     def describe(self) -> str:
-        """Say in words what may stand here, for `lb config doc`."""
+        """Describe the accepted values, for `lb config doc`."""
         return self.words
 
     def read(self, value: object) -> Any:
-        """Turn what the file has into the value that we use, or raise `wrong`."""
+        """Parse a TOML value, or raise the error that `wrong` creates."""
         return self.text(value)
 
     def write(self, value: Any) -> Any:
-        """Turn the value back into what `read` takes."""
+        """Serialise a value to the form that `read` accepts."""
         return value
 
     def schema(self) -> dict[str, Any]:
-        """Describe it in JSON Schema."""
+        """Return the JSON Schema of this type."""
         return {"type": "string"}
 
     def text(self, value: object) -> str:
@@ -186,7 +186,7 @@ class Kind:
         return plain if plain == Kind.schema(self) else {"anyOf": [plain, VARIABLE]}
 
     def judged(self, value: object) -> Any:
-        """Read a value; what an error says to write instead is something that we take."""
+        """Call `read`, and ensure that any correction its error suggests is itself valid."""
         try:
             return self.read(value)
         except PydanticCustomError as error:
@@ -195,7 +195,7 @@ class Kind:
             raise wrong(said["message"], hint, said.get("at", ())) from None
 
     def _cure(self, hint: str) -> str:
-        """Return a hint whose cure is accepted: this one, or what its own cure is refused with."""
+        """Return `hint` if its suggestion parses, or else follow the hint of that failure."""
         for _ in range(CURES_MAX):
             cure = _CURE.match(hint)
             if cure is None:
@@ -215,13 +215,13 @@ class Kind:
         return ""
 
     def written(self, value: Any) -> Any:
-        """Write what may also be left out, as `... | None` allows."""
+        """Like `write`, but pass None through for optional fields."""
         return None if value is None else self.write(value)
 
 
 @dataclass(frozen=True, slots=True)
 class Text(Kind):
-    """Text that can go onto a line: not empty, no control characters, unless told so."""
+    """A string. It must be printable unless `lines` is set, and non-empty unless `empty` is."""
 
     lines: bool = False
     empty: bool = False
@@ -237,14 +237,14 @@ class Text(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Served(Text):
-    """Text that clients get to see."""
+    """A string that is sent to clients."""
 
     served = True
 
 
 @dataclass(frozen=True, slots=True)
 class FileName(Text):
-    """A file, by a name that is beside the config's if relative; or one of some words."""
+    """A path, resolved against the config file's directory, or one of the keywords `options`."""
 
     options: tuple[str, ...] = ()
 
@@ -262,14 +262,14 @@ class FileName(Text):
 
 @dataclass(frozen=True, slots=True)
 class Output(FileName):
-    """Where lines go: one of a few words, or a path."""
+    """A log destination: a keyword or a path."""
 
     def describe(self) -> str:
-        """Say in words what may stand here."""
+        """List the keywords."""
         return ", ".join(f'"{option}"' for option in self.options) + " or a path"
 
     def read(self, value: object) -> str:
-        """Take a word or a path; a word that is meant for another key is no path."""
+        """Parse a keyword or path. Another setting's keyword is not accepted as a path."""
         text = Text().read(value)
         if text in _OUTPUT_WORDS and text not in self.options:
             raise wrong(
@@ -281,12 +281,12 @@ class Output(FileName):
 
 @dataclass(frozen=True, slots=True)
 class LogFormat(Kind):
-    """What a line of the access log looks like."""
+    """The format of an access log line."""
 
     words = '"json", "combined" or a template such as "{client} {method} {path} {status}"'
 
     def read(self, value: object) -> str:
-        """Take a format that lines can be made of."""
+        """Validate a format name or template."""
         text = self.text(value)
         try:
             check_format(text)
@@ -302,7 +302,7 @@ class Flag(Kind):
     words = "true or false"
 
     def read(self, value: object) -> bool:
-        """Take a boolean, or its name, which is what `${VAR}` gives."""
+        """Parse a boolean, or the string "true" or "false" that `${VAR}` produces."""
         if isinstance(value, bool):
             return value
         if value in {"true", "false"}:
@@ -315,7 +315,7 @@ class Flag(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Whole(Kind):
-    """A whole number between two bounds."""
+    """An integer within an inclusive range."""
 
     minimum: int
     maximum: int
@@ -324,7 +324,7 @@ class Whole(Kind):
         return f"integer, {self.minimum} to {self.maximum}"
 
     def read(self, value: object) -> int:
-        """Take a whole number within the bounds."""
+        """Parse an integer or a string of digits, and check the range."""
         if isinstance(value, str) and value.isascii() and value.isdigit():
             value = int(value[:20])
         value = as_whole(value)
@@ -342,13 +342,13 @@ class Whole(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Workers(Kind):
-    """How many worker processes: a number, or `auto` for one a core."""
+    """The number of worker processes, or `auto` for one per core."""
 
     maximum: int
     words = 'integer or "auto"'
 
     def read(self, value: object) -> int | str:
-        """Take `auto` or a number of at least one."""
+        """Parse `auto` or a positive integer."""
         if value == "auto":
             return "auto"
         if isinstance(value, str) and not value.isdigit():
@@ -361,7 +361,7 @@ class Workers(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Choice(Kind):
-    """One of a few words. `also` maps a second name to its first."""
+    """One of the keywords `options`. `also` holds (alias, keyword) pairs."""
 
     options: tuple[str, ...]
     also: tuple[tuple[str, str], ...] = ()
@@ -391,7 +391,7 @@ class Duration(Kind):
     words = 'duration, such as "250ms", "2s", "5m" or "1h"'
 
     def read(self, value: object) -> float:
-        """Take text with units; add up what it says."""
+        """Parse a duration and return it in seconds."""
         if is_number(value):
             raise wrong(f"{shown(value)} has no unit", f'write "{shown(value)}s"')
         text = self.text(value)
@@ -406,7 +406,7 @@ class Duration(Kind):
         return seconds
 
     def write(self, value: float) -> str:
-        """Write it in the largest unit that leaves no fraction."""
+        """Format seconds in the largest unit that leaves no fraction."""
         exact = Decimal(repr(value))
         for unit, least in (("d", 2), ("h", 1), ("m", 2), ("s", 1), ("ms", 1)):
             count = exact / _SECONDS[unit]
@@ -419,12 +419,12 @@ class Duration(Kind):
 
 
 def _duration_meant(text: str) -> str:
-    """Hint at a duration that somebody wrote in another way: `5 min`, `10S`, `2 hours`, `30`."""
+    """Suggest a valid duration for input such as `5 min`, `10S`, `2 hours` or `30`."""
     parts = re.findall(r"([\d.]+)\s*([a-z]*)", text.lower())
     units = [_UNITS_MEANT.get(unit, "") for _, unit in parts]
     if not parts or not all(units) or re.sub(r"[\d.\sa-z]", "", text.lower()):
         return 'for example "2s"'
-    if len(parts) > 1 and not all(unit for _, unit in parts):  # "1h30" are no 30 seconds.
+    if len(parts) > 1 and not all(unit for _, unit in parts):  # The 30 in "1h30" is not seconds.
         return 'for example "1h30m"'
     return write("".join(number + unit for (number, _), unit in zip(parts, units, strict=True)))
 
@@ -456,7 +456,7 @@ class Size(Kind):
         return int(exact)
 
     def write(self, value: int) -> str:
-        """Write it in the largest binary unit that leaves no fraction."""
+        """Format bytes in the largest binary unit that leaves no fraction."""
         for unit in ("TiB", "GiB", "MiB", "KiB"):
             if value and value % _BYTES[unit] == 0:
                 return f"{value // _BYTES[unit]}{unit}"
@@ -474,12 +474,12 @@ class Size(Kind):
 
 @dataclass(frozen=True, slots=True)
 class ByteRate(Kind):
-    """Bytes a second, written with both units: `10KiB/s`; `0` for any."""
+    """Bytes per second, written as `10KiB/s`. `0` means no limit."""
 
     words = 'data rate, such as "1KiB/s"'
 
     def read(self, value: object) -> int:
-        """Take text with a size and `/s`."""
+        """Parse a size followed by `/s`."""
         if is_number(value):
             hint = 'write "0"' if value == 0 else f'write "{value}B/s"'
             raise wrong(f"{shown(value)} has no unit", hint)
@@ -490,7 +490,7 @@ class ByteRate(Kind):
         return Size().read(size)
 
     def write(self, value: int) -> str:
-        """Write it as a size a second."""
+        """Format the rate as a size per second."""
         return f"{Size().write(value)}/s" if value else "0"
 
     def schema(self) -> dict[str, Any]:
@@ -499,12 +499,12 @@ class ByteRate(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Share(Kind):
-    """A share of one, written in percent: `20%`."""
+    """A fraction from 0 to 1, written as a percentage: `20%`."""
 
     words = 'percentage, such as "20%"'
 
     def read(self, value: object) -> float:
-        """Take text that ends in a percent sign."""
+        """Parse a percentage and return it as a fraction."""
         if is_number(value):
             percent = value * 100 if isinstance(value, float) and 0 < value <= 1 else value
             raise wrong(f"{shown(value)} has no unit", f'write "{percent:g}%"')
@@ -518,7 +518,7 @@ class Share(Kind):
         return float(share)
 
     def write(self, value: float) -> str:
-        """Write it in percent, with no more digits than were given."""
+        """Format a fraction as a percentage without trailing zeros."""
         return f"{(Decimal(repr(value)) * 100).normalize():f}%"
 
     def schema(self) -> dict[str, Any]:
@@ -527,12 +527,12 @@ class Share(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Name(Kind):
-    """A name in our sense: of a node, listener, route, upstream or backend."""
+    """The name of a node, listener, route, upstream or backend."""
 
     words = "name"
 
     def read(self, value: object) -> str:
-        """Take letters, digits, `_`, `-` and `.`; not what a path would resolve."""
+        """Accept letters, digits, `_`, `-` and `.`, but not the path segments `.` and `..`."""
         text = self.text(value)
         if not NAME.fullmatch(text) or text in {".", ".."}:
             hint = f'a name must have 1 to {NAME_MAX} letters, digits, "_", "-" or "."'
@@ -548,30 +548,30 @@ class Name(Kind):
 
 @dataclass(frozen=True, slots=True)
 class ListenAddress(Kind):
-    """Where we accept."""
+    """An address to listen on."""
 
     words = 'address, such as "0.0.0.0:8080", ":8080", "[::1]:80" or "unix:/run/app.sock"'
 
     def read(self, value: object) -> str:
-        """Take an address; the text returned is the same for the same address."""
+        """Parse an address and return its canonical form."""
         try:
             return str(listen_address(self._text_or_port(value)))
         except BadAddressError as error:
             raise wrong(str(error), error.hint) from None
 
     def _text_or_port(self, value: object) -> str:
-        # A port alone is a likely slip: let the address' own words say what to write.
+        # A bare port is a common mistake, for which the address parser has a better hint.
         return str(value) if is_number(value) else self.text(value)
 
 
 @dataclass(frozen=True, slots=True)
 class BackendAddress(Kind):
-    """Where a backend is."""
+    """The address of a backend."""
 
     words = 'address, such as "10.0.0.4:80", "app.example:80" or "unix:/run/app.sock"'
 
     def read(self, value: object) -> str:
-        """Take an address; the text returned is the same for the same address."""
+        """Parse an address and return its canonical form."""
         try:
             return str(backend_address(self.text(value)))
         except BadAddressError as error:
@@ -580,17 +580,17 @@ class BackendAddress(Kind):
 
 @dataclass(frozen=True, slots=True)
 class DnsServer(Kind):
-    """A server that is asked for names; not by a name, which somebody would have to know."""
+    """A DNS server's address. It cannot be a host name, which would itself need resolving."""
 
     words = 'address, such as "10.0.0.2" or "127.0.0.1:5353"'
 
     def read(self, value: object) -> str:
-        """Take an IP address, with a port or without."""
+        """Parse an IP address with an optional port."""
         text = self.text(value)
         try:
             return str(unmapped(ipaddress.ip_address(text.strip("[]"))))
         except ValueError:
-            pass  # Then it should have a port.
+            pass  # Try it as an address with a port.
         try:
             address = listen_address(text)
         except BadAddressError as error:
@@ -601,7 +601,7 @@ class DnsServer(Kind):
 
 
 class OrOne:
-    """Put beside a list: a single value is accepted where several could stand."""
+    """An annotation for list types that accepts a single value as a list of one."""
 
     def __get_pydantic_core_schema__(
         self, source: Any, handler: GetCoreSchemaHandler
@@ -616,5 +616,5 @@ class OrOne:
 
 
 def as_list(value: object) -> object:
-    """Make a list of one of anything that is none."""
+    """Wrap a value in a list, unless it is a list, a tuple or None."""
     return value if value is None or isinstance(value, list | tuple) else [value]

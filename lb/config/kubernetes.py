@@ -1,4 +1,4 @@
-"""Where Kubernetes' API server is, for backends that are services of a cluster."""
+"""Schema of `[kubernetes]`: access to the API server for service discovery."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lb.config.kinds import Kind, Text, shown, wrong
 from lb.config.section import File, Section, setting
 from lb.http1.ip import client_ip
 
-SECRETS: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # Of the pod that we are in.
+SECRETS: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # mounted in each pod
 
 
 class ApiServer(Kind):
@@ -20,7 +20,7 @@ class ApiServer(Kind):
     words = 'URL, such as "https://10.0.0.1:6443"'
 
     def read(self, value: object) -> str:
-        """Take one; without TLS only `kubectl proxy` is spoken to."""
+        """Parse the URL. Plain http:// is meant for `kubectl proxy`."""
         text = Text(empty=True).read(value)
         if text and not text.startswith(("https://", "http://")):
             raise wrong(

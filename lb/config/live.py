@@ -1,4 +1,4 @@
-"""Where the backends that are routed by differ from a file's, and who has made them so."""
+"""Compares the backends of a running instance with those in a config file."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ FIELDS: Final = ("address", "weight", "state", "backup")
 
 def live_differences(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> list[str]:
     """
-    Say each difference in a line. `upstreams` are as the admin API shows them.
+    Return one line per difference. `upstreams` has the format of the admin API.
 
-    Backends with a lease come and go by themselves, and no file is to name them.
+    Backends with a lease register themselves, so they are not expected in the file.
     """
     lines = []
     for upstream in upstreams:
@@ -33,7 +33,7 @@ def live_differences(config: Config, upstreams: Iterable[Mapping[str, Any]]) -> 
                         f" file{_by(backend)}"
                     )
                 continue
-            # A file says nothing of the state: whoever is in it is meant to be active.
+            # The file has no `state` key, so a listed backend is expected to be active.
             wanted = {name: getattr(in_file, name, "active") for name in FIELDS}
             lines += [
                 f"{where} {key}: {name} is {_word(backend[name])} in the running instance, but"
@@ -54,7 +54,7 @@ def _word(value: object) -> str:
 
 
 def _by(backend: Mapping[str, Any]) -> str:
-    """Say who wrote a backend last."""
+    """Describe who last changed a backend."""
     if backend["changed"] is None:
         return ""
     by = backend["changed"]["by"]

@@ -1,4 +1,4 @@
-"""From a file's name to a `Config`, or to everything that is wrong with it."""
+"""Loads a config file: reads, validates and completes it, or reports all of its errors."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ __all__ = ["ConfigErrors", "Loaded", "Problem", "find_config", "load"]
 @dataclass(frozen=True, slots=True)
 class Loaded:
     """
-    A configuration that can be used.
+    A valid, complete config.
 
-    `files` are all that were read, absolute; `digest` is over their contents; `warnings` say
-    what is allowed, yet probably not meant. `rollout`: what most of it comes from, if not from
-    the files.
+    `files` lists the absolute paths that were read, and `digest` covers their contents. `warnings`
+    describe settings that are valid but probably unintended. `rollout` is set if a rollout replaces
+    the shared sections of the files.
     """
 
     config: Config
@@ -51,12 +51,19 @@ def load(
     draft: Draft | None = None,
 ) -> Loaded:
     """
-    Read, judge and complete a configuration. Raises `ConfigErrors` with all that is wrong.
+    Read, validate and complete a config.
 
-    A certificate and a key that do not match are looked at again for `patience` seconds:
-    somebody may be replacing them just now. `at_start` one that cannot be used is a warning.
-    `rolled_out` is asked, with the data_dir, for what takes the place of most of the file.
-    `draft` is judged as part of it.
+    Args:
+        path: The main config file.
+        environ: The environment variables.
+        patience: Seconds to keep rereading a mismatched certificate and key, which may be in the
+            middle of being replaced.
+        rolled_out: Given the data directory, returns the rollout to apply, if any.
+        at_start: Report unusable certificates as warnings; see `check_certificates`.
+        draft: A candidate file to validate as part of the config.
+
+    Raises:
+        ConfigErrors: The config is invalid. The exception lists the errors.
     """
     files = ConfigFiles(environ, draft)
     files.read(path)
@@ -93,7 +100,7 @@ def load(
         *plugins.warnings,
         *unreadable(config),
     )
-    if not at_start:  # Then whoever writes there says so.
+    if not at_start:  # At startup, the log writer reports this itself.
         told += tuple(_nowhere(config))
     keys = (os.path.join(state_directory(environ), each) for each in ("acme/", "self-signed/"))
     named = (*files.names, *files.patterns, *plugins.files, *files_in(files.tree, folder))
@@ -104,15 +111,15 @@ def load(
 
 def is_same(digest: str, other: str) -> bool:
     """
-    Whether two digests are of the same files.
+    Whether two digests describe the same files.
 
-    One that was made before an upgrade may lack the part about secrets, which 1.0.0rc1 had not.
+    A digest from before an upgrade may lack the part for secrets, which 1.0.0rc1 did not have.
     """
     return all(map(eq, digest.split("."), other.split(".")))
 
 
 def _nowhere(config: Config) -> Iterator[str]:
-    """Name the logs whose folder is not there."""
+    """Warn about log files whose directory does not exist."""
     for key, output in (("log", config.log.output), ("access_log", config.access_log.output)):
         folder = os.path.dirname(output)
         if folder and not os.path.isdir(folder):
@@ -120,7 +127,7 @@ def _nowhere(config: Config) -> Iterator[str]:
 
 
 def says_instead(path: str, environ: Mapping[str, str]) -> str:
-    """Name what a file says that a rollout would replace; see `rollout.digest_of`."""
+    """Return the digest of the sections that a rollout would replace; see `rollout.digest_of`."""
     files = ConfigFiles(environ)
     files.read(path)
     return digest_of(files.tree)
@@ -137,17 +144,17 @@ def _replace_shared(files: ConfigFiles, rolled: Rolled | None) -> InPlace | None
 
 
 def _data_dir(tree: Mapping[str, Any], folder: str, environ: Mapping[str, str]) -> str:
-    """Return where what we know is kept, by a file that is not judged yet."""
+    """Return the data directory from a tree that has not been validated yet."""
     node = tree.get("node")
     data_dir = node.get("data_dir") if isinstance(node, dict) else None
     if not isinstance(data_dir, str):
-        # systemd may name several, parted by colons; the first is the one meant for us.
+        # systemd may list several directories, separated by colons. Use the first.
         data_dir = environ.get("STATE_DIRECTORY", "").split(":", maxsplit=1)[0]
     return os.path.join(folder, data_dir or Node.model_fields["data_dir"].default)
 
 
 def _with_data_dir(config: Config, data_dir: str) -> Config:
-    """Settle where we keep what we know, certificates that are ordered included."""
+    """Set the data directory, and the directory for ACME certificates within it."""
     kept = {"folder": os.path.join(data_dir, "acme")}
     listeners = {}
     for name, listener in config.listener.items():

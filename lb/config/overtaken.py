@@ -1,4 +1,4 @@
-"""Routes that look alive, and whose requests another one takes."""
+"""Warnings about shadowed routes, whose requests go to another route."""
 
 from __future__ import annotations
 
@@ -9,22 +9,23 @@ from typing import Final
 from lb.config.schema import Route
 from lb.http1.routing import normal_pattern
 
-# What all that a pattern takes begins with, and where a "|" does not part the whole.
+# `_START` matches a regex's literal prefix. `_INSIDE` matches the escapes, classes and groups in
+# which "|" is not a top-level alternation.
 _START: Final = re.compile(r"~\^((?:[\w/~%-]|\\[^\w])+)")
 _INSIDE: Final = re.compile(r"\\.|\[\^?\]?[^]]*\]?|\([^()]*\)")
 
 
 def overtaken(routes: Mapping[str, Route]) -> Iterator[str]:
-    """Say of each such route who goes before it, and what to do."""
+    """Yield a warning for each shadowed route, naming the winning route and a fix."""
     yield from _by_host(routes)
     yield from _by_prefix(routes)
 
 
 def _by_host(routes: Mapping[str, Route]) -> Iterator[str]:
     """
-    Find paths that are meant for all hosts, as of ACME, where a host's own route takes them.
+    Find routes for a path on all hosts that a host's catch-all route shadows.
 
-    Nobody sees it before a certificate is not renewed.
+    With an ACME challenge path, the mistake goes unnoticed until a certificate renewal fails.
     """
     whole = {
         name: route
@@ -47,7 +48,7 @@ def _by_host(routes: Mapping[str, Route]) -> Iterator[str]:
 
 
 def _by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
-    """Find regular expressions whose paths all lie below another route's prefix, as in nginx."""
+    """Find regex routes that another route's prefix shadows. In nginx the regex would win."""
     prefixes: dict[tuple[str, str | None], list[tuple[str, Route]]] = {}
     for name, route in routes.items():
         for path in route.path:
@@ -68,13 +69,13 @@ def _by_prefix(routes: Mapping[str, Route]) -> Iterator[str]:
 
 
 def _folders_above(path: str) -> Iterator[str]:
-    """Yield the prefixes that are sure to take all that a regular expression does, but for "/"."""
+    """Yield the path prefixes, other than "/", that cover every match of a regex."""
     start = _START.match(path)
     if start is None:
         return
     text, rest = start[1], path[start.end() :]
     if rest[:1] in ("*", "?", "{"):
-        text = text[:-1]  # What is repeated may be missing.
+        text = text[:-1]  # The quantifier may make the last character optional.
     outside, before = path, ""
     while outside != before:
         outside, before = _INSIDE.sub("", outside), outside
@@ -87,7 +88,7 @@ def _folders_above(path: str) -> Iterator[str]:
 
 
 def _takes(taker: Route, route: Route) -> bool:
-    """Whether all that fits `route` but for its path fits `taker`, and no better."""
+    """Whether, paths aside, `taker` matches every request of `route` at the same precedence."""
     for wanted, given in ((taker.listener, route.listener), (taker.method, route.method)):
         if wanted and not (given and set(given) <= set(wanted)):
             return False

@@ -1,4 +1,4 @@
-"""What lets a user read a file that it may not: commands for root, which harm nobody else."""
+"""Hints for permission errors: commands for root that give the service's user read access."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import stat
 from pathlib import Path
 from typing import Final
 
-DYNAMIC: Final = range(61184, 65520)  # Users that systemd makes for a service while it runs.
-KEYS: Final = "ssl-cert"  # Debian's group of those that may read keys.
+DYNAMIC: Final = range(61184, 65520)  # the UIDs of systemd's DynamicUser
+KEYS: Final = "ssl-cert"  # Debian's group for access to private keys
 
 
 def cure(error: OSError, *names: str) -> str:
-    """Say what lets us read files, as whoever we are; empty where that is not what is wrong."""
+    """Return a hint that makes `names` readable, or "" if permissions are not the cause."""
     if not isinstance(error, PermissionError):
         return ""
     named = [Path(os.path.abspath(name)) for name in names]
@@ -27,7 +27,7 @@ def cure(error: OSError, *names: str) -> str:
 
 
 def _opened(named: list[Path], real: list[Path], barred: list[Path]) -> str:
-    """Say how to open what is barred to us: folders, and the files `real` at their ends."""
+    """Return the commands that open up `barred`: directories, and files among `real`."""
     first, user = barred[0], os.geteuid()
     if first == Path("/root") or first.parent == Path("/home"):
         words = ["install", "-D", "-m", "640", "-g", _group_for(user), "-t", "/etc/lb/certs"]
@@ -42,7 +42,7 @@ def _opened(named: list[Path], real: list[Path], barred: list[Path]) -> str:
     shared = found.st_gid and found.st_mode & (stat.S_IRGRP if first in real else stat.S_IXGRP)
     group = _name_of(found.st_gid) if shared else _group_for(user)
     more = ""
-    if first.name == "live" and (first.parent / "archive").is_dir():  # As certbot keeps them.
+    if first.name == "live" and (first.parent / "archive").is_dir():  # certbot's layout
         more, barred = "-R ", [first, first.parent / "archive"]
     places = shlex.join(map(str, barred))
     made = f"groupadd -rf {KEYS} && " if group == KEYS else ""
@@ -62,7 +62,7 @@ def _may(do: int, place: Path) -> bool:
 
 
 def _group_for(user: int) -> str:
-    """Return whom a file is to be given to, so that we may read it and its owner stays."""
+    """Return the group to assign a file to, so that `user` can read it without owning it."""
     return KEYS if user in DYNAMIC else _name_of(os.getegid())
 
 

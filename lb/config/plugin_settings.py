@@ -1,8 +1,8 @@
 """
-What stands beside `use`: checked by the plugin's own Config, with the kinds of the whole file.
+Validates a plugin's settings (the keys next to `use`) against the plugin's `Config`.
 
-A Config is a plain dataclass, so that a worker needs nothing but the dataclass. Here it is made
-into a section, which knows units, hints and what an operator is told.
+`Config` is a plain dataclass, so that workers need nothing else. This module converts it to a
+`Section`, which gives it the same units, errors and hints as the rest of the config file.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from lb.plugin import Plugin
 from lb.plugin.code import FAILURES, PluginError, configure, described, hints_of, line_in
 from lb.plugin.kinds import Marked
 
-SECRET_CHARS_MAX: Final = 16_384  # Some are tokens that say a lot.
+SECRET_CHARS_MAX: Final = 16_384  # Some secrets are long tokens.
 WHOLE_MAX: Final = 2**53
-OURS: Final = ("use", "on_error")  # What stands beside the settings in the same table.
-NO_KEYS: Final = ("_", "model_")  # Beginnings of names that pydantic keeps for itself.
+OURS: Final = ("use", "on_error")  # reserved keys of every plugin entry
+NO_KEYS: Final = ("_", "model_")  # name prefixes that pydantic reserves
 KINDS: Final[dict[str, Kind]] = {
     "duration": Duration(),
     "size": Size(),
@@ -54,13 +54,13 @@ PLAIN: Final[dict[Any, Any]] = {
 
 
 class NoSettings(Section):
-    """For a plugin without Config: nothing may stand beside `use`."""
+    """The section of a plugin without a `Config`, which accepts no settings."""
 
     noun = "this plugin"
 
 
 def section_for(cls: type[Plugin[Any]]) -> type[Section]:
-    """Make the section that checks a plugin's settings. PluginError if its Config cannot be one."""
+    """Build the section for a plugin's settings. Raises PluginError if `Config` is unusable."""
     if cls.Config is None:
         return NoSettings
     for each in dataclasses.fields(cls.Config):
@@ -77,16 +77,16 @@ def check(
     cls: type[Plugin[Any]], written: Mapping[str, Any]
 ) -> dict[str, Any] | list[ErrorDetails]:
     """
-    Return a plugin's settings as plain values, complete; or what is wrong with them.
+    Return a plugin's settings as plain values with defaults, or a list of validation errors.
 
-    Secrets are in them. The plugin's own objections (ValueError of its `__post_init__`) are an
-    error of the whole table. PluginError where its Config itself is wrong.
+    The values include secrets. A ValueError from the plugin's `__post_init__` becomes an error for
+    the whole table. Raises PluginError if the `Config` class itself is faulty.
     """
     try:
         return _checked(cls, written)
     except PluginError:
         raise
-    except FAILURES as error:  # Types that cannot be resolved, defaults that raise.
+    except FAILURES as error:  # such as unresolvable types, or defaults that raise
         file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
         raise PluginError(
             f"{cls.__name__}.Config cannot be used: {described(error)}",
@@ -104,7 +104,7 @@ def _checked(
     except ValidationError as error:
         return error.errors(include_url=False, include_input=False)
     values = read.model_dump(context=REVEALED)
-    json.dumps(values)  # As it goes to workers. TypeError for a default that is no plain value.
+    json.dumps(values)  # Workers receive JSON, so fail now on a default that is not serialisable.
     try:
         configure(cls, values)
     except ValueError as error:
@@ -115,12 +115,12 @@ def _checked(
 
 
 def secrets_of(cls: type[Plugin[Any]]) -> list[str]:
-    """Name the settings that are secrets, by their paths; `*` stands for all there are."""
+    """Return the dotted paths of secret settings. `*` matches any list index or table key."""
     return marked_in(cls, "secret")
 
 
 def marked_in(cls: type[Plugin[Any]], *sorts: str) -> list[str]:
-    """Name the settings of some sorts, as `secrets_of` does."""
+    """Return the paths of settings marked with any of `sorts`, in the format of `secrets_of`."""
     marks = [Marked(sort) for sort in sorts]
     return [] if cls.Config is None else list(_marked_in(cls.Config, marks, ""))
 
@@ -161,7 +161,7 @@ def _section(config: type, noun: str) -> type[Section]:
         else:
             fields[each.name] = (sort, Field(description=about))
     with warnings.catch_warnings():
-        # A setting may be called `copy` or `json`: of a section's methods nobody here uses those.
+        # A setting named `copy` or `json` shadows a pydantic method, which is unused here.
         warnings.simplefilter("ignore", UserWarning)
         made = create_model(config.__qualname__, __base__=Section, **fields)
     made.noun = noun
@@ -169,7 +169,7 @@ def _section(config: type, noun: str) -> type[Section]:
 
 
 def _kind_of(sort: Any, where: str, noun: str) -> Any:
-    """Return the type by which a section checks what an author declared."""
+    """Map a type that a plugin declares to the annotated type that validates it."""
     inner = typing.get_args(sort)
     if typing.get_origin(sort) is Annotated:
         marks = [mark for mark in inner[1:] if isinstance(mark, Marked)]
@@ -189,7 +189,7 @@ def _kind_of(sort: Any, where: str, noun: str) -> Any:
 
 
 def _kind_of_several(sort: Any, where: str, noun: str) -> Any:
-    """The same for what is made of other types; None for what is not."""
+    """Like `_kind_of`, for optional, list, dict and Literal types. Return None for others."""
     origin, inner = typing.get_origin(sort), typing.get_args(sort)
     if origin in (typing.Union, types.UnionType) and types.NoneType in inner and len(inner) == 2:
         known = next(each for each in inner if each is not types.NoneType)

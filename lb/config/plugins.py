@@ -1,12 +1,12 @@
 """
-Finds plugins, runs their code once, and judges what the file says of them.
+Discovers plugins, runs their code once, and validates their settings.
 
-What is right comes back in the config itself: the code that was judged and each use's complete
-settings. A worker runs that, and never looks at the folders: whatever happens to them meanwhile,
-all workers of all times run the code that was checked.
+The validated source code and each entry's complete settings are embedded in the config. Workers run
+that copy and never read the plugin directories, so they always run the code that was checked, even
+if the files change later.
 
-A file is named after nobody: which plugin it has is read from the `name` in its class, without
-running it. Only what the file of the configuration uses is run.
+A plugin is identified by the `name` in its class, not by its file name. The name is read without
+executing the file, and only plugins that the config uses are executed.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ from lb.plugin.code import (
 )
 from lb.renames import PLUGIN_SETTINGS, renamed
 
-FILES_MAX: Final = 1000  # In all folders together.
-SERVED: Final = ("served", "header_name", "url_path")  # Sorts of settings that clients see.
-GROUP: Final = "accord_lb.plugins"  # Of entry points.
+FILES_MAX: Final = 1000  # in all directories together
+SERVED: Final = ("served", "header_name", "url_path")  # setting types that clients can see
+GROUP: Final = "accord_lb.plugins"  # the entry point group
 _PACKAGE = Path(__file__).parent.parent
 _OWN_FOLDERS = (_PACKAGE / "_plugins", _PACKAGE.parent / "plugins")
 _DECORATORS: Final = {"balancer", "health_check"}
@@ -55,20 +55,20 @@ _DECORATORS: Final = {"balancer", "health_check"}
 
 @dataclass(frozen=True, slots=True)
 class PluginFile:
-    """A file, what it has by its own words, and its code as it was read."""
+    """A plugin source file and the names that it declares."""
 
     file: str
     source: bytes
-    names: tuple[tuple[str, str], ...]  # Sort and name: plugin, balancer, health_check.
+    names: tuple[tuple[str, str], ...]  # (kind, name); the kind is plugin, balancer or health_check
     line: int = 0
 
     @property
     def stem(self) -> str:
-        """What its module is called after."""
+        """The file's stem, sanitised for use in a module name."""
         return "".join(each if each.isalnum() else "_" for each in Path(self.file).stem)
 
     def as_plain(self) -> dict[str, str]:
-        """What goes on to workers."""
+        """Return the plain values that are sent to workers."""
         return {
             "stem": self.stem,
             "file": self.file,
@@ -79,7 +79,7 @@ class PluginFile:
 
 @dataclass(slots=True)
 class Catalogue:
-    """All plugins that could be used, by sort and name; and what is wrong with the folders."""
+    """All available plugins by (kind, name), and the errors found while discovering them."""
 
     files: dict[tuple[str, str], PluginFile] = field(default_factory=dict)
     entries: dict[str, EntryPoint] = field(default_factory=dict)
@@ -89,17 +89,17 @@ class Catalogue:
     warnings: list[str] = field(default_factory=list)
 
     def names(self, sort: str) -> list[str]:
-        """The names of one sort."""
+        """Return the sorted names of one kind."""
         entries = list(self.entries) if sort == "plugin" else []
         return sorted([*(name for known, name in self.files if known == sort), *entries])
 
     def may_have(self, name: str) -> bool:
-        """Whether a file with something wrong with it may be the one of that name."""
+        """Whether a file that failed to load may define this plugin, judging by its file name."""
         return any(Path(each.file).stem.replace("-", "_") == name.replace("-", "_")
                    for each in self.problems)  # fmt: skip
 
     def code(self, sort: str, name: str) -> dict[str, str] | None:
-        """What a worker needs to have it, None if it is not there."""
+        """Return what a worker needs to load a plugin, or None if it is unknown."""
         if sort == "plugin" and name in self.entries:
             entry = self.entries[name]
             version = entry.dist.version if entry.dist else ""
@@ -110,18 +110,18 @@ class Catalogue:
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """`config` has code and settings in it if there is nothing wrong."""
+    """The result of `judge_plugins`. Without errors, `config` includes code and settings."""
 
     config: Config
     findings: list[Finding] = field(default_factory=list)
     problems: list[Problem] = field(default_factory=list)
-    files: list[str] = field(default_factory=list)  # Those in folders of the operator's.
+    files: list[str] = field(default_factory=list)  # the files in `plugins.dirs`
     sources: list[bytes] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
 def catalogue(folders: list[str], enable: list[str]) -> Catalogue:
-    """Look through our own folder and these, and for these entry points."""
+    """Discover the bundled plugins, those in `folders`, and the entry points in `enable`."""
     known = Catalogue()
     for folder in _OWN_FOLDERS:
         if folder.is_dir():
@@ -142,9 +142,9 @@ def judge_plugins(
     config: Config, tree: Mapping[str, Any], varied: Collection[Place] | None = None
 ) -> Judged:
     """
-    Check every use in a config that is right otherwise; `tree` is what was written.
+    Validate every plugin entry of an otherwise valid config. `tree` is the config as written.
 
-    `varied` is for a rollout: which of its values had variables.
+    For a rollout, `varied` holds the key paths of the values that contained variables.
     """
     uses = list(uses_in(config.plugins, config.listener, config.route))
     others = _others_in(config)
@@ -180,7 +180,7 @@ def judge_plugins(
             code[f"{sort}:{name}"] = entry
     if not findings and not problems:
         config = _with_checked(config, checked, code, served)
-    # Not those that nobody uses: an upgrade changes some of ours, and no config by that.
+    # Only used plugins count, so that an upgrade of an unused one leaves the config digest alone.
     sources = [entry["source"].encode() for entry in code.values() if "source" in entry]
     return Judged(config, findings, problems, known.read, sources, known.warnings)
 
@@ -193,7 +193,7 @@ def _judge_use(
     problems: list[Problem],
     warnings: list[str],
 ) -> Use | list[Finding]:
-    """Return a use with its settings complete, or what is wrong with it; add what it warns of."""
+    """Return an entry with complete settings, or its errors. Adds to `problems`, `warnings`."""
     odd = [key for key in _written_at(tree, place) if str(key).startswith(OWN)]
     if odd:
         return [Finding((*place, odd[0]), f"{shown(odd[0])} is not a valid key", at_key=True)]
@@ -222,10 +222,10 @@ def _judge_use(
 def _served_by(
     cls: type[Plugin[Any]], place: Place, use: Use, varied: Collection[Place]
 ) -> Iterator[Finding]:
-    """Name what a rollout would have clients see that is not for everybody."""
+    """Find settings through which a rollout would expose variables or private files."""
     served = [each.split(".") for each in marked_in(cls, *SERVED)]
     for path in varied:
-        # What is written alone, where several could stand, has no index.
+        # A single entry written in place of a list has no index.
         at = place if path[: len(place)] == place else place[:-1]
         location = path[len(at) :]
         is_here = path[: len(at)] == at and location and not isinstance(location[0], int)
@@ -246,7 +246,7 @@ def _served_files(cls: type[Plugin[Any]], use: Use) -> Iterator[tuple[list[str],
 
 
 def _without_secrets(message: str, cls: type[Plugin[Any]], use: Use) -> str:
-    """Take secrets out of an author's words, who may say what is wrong with one by repeating it."""
+    """Redact secrets from a plugin's message, which may quote an invalid value."""
     message = without_password(message)
     for path in secrets_of(cls):
         for text in texts_at(use.settings, path.split(".")):
@@ -255,7 +255,7 @@ def _without_secrets(message: str, cls: type[Plugin[Any]], use: Use) -> str:
 
 
 def _finding(place: Place, cls: type[Plugin[Any]], use: Use, error: ErrorDetails) -> Finding:
-    """Say what is wrong with a setting, as `judge` does for the rest of the file."""
+    """Convert a pydantic error for a plugin setting, as `judge` does for other keys."""
     context = error.get("ctx", {})
     location = tuple(part for part in error["loc"] if part != "[key]")
     path = (*place, *location, *context.get("at", ()))
@@ -298,7 +298,7 @@ def _unknown(place: Place, name: str, names: list[str], what: str) -> Finding:
 
 
 def _others_in(config: Config) -> list[tuple[Place, str, str]]:
-    """Return the balancers and checks of plugins that upstreams name."""
+    """Return (key path, kind, name) of each plugin balancer and health check in use."""
     found: list[tuple[Place, str, str]] = []
     for name, upstream in config.upstream.items():
         if upstream.balance_plugin:
@@ -342,7 +342,7 @@ def _with_checked(
 
 
 def _written_at(tree: Any, place: Place) -> Mapping[str, Any]:
-    """Return the table at a place, as it was written; empty where it was no table."""
+    """Return the table written at a key path, or an empty one if the value is not a table."""
     for part in place:
         if isinstance(tree, dict):
             tree = tree.get(part)
@@ -351,7 +351,7 @@ def _written_at(tree: Any, place: Place) -> Mapping[str, Any]:
     return tree if isinstance(tree, dict) else {}
 
 
-# --- Folders ----------------------------------------------------------------------------------
+# Plugin directories.
 
 
 def _look_through(folder: Path, known: Catalogue, *, own: bool) -> None:
@@ -386,7 +386,7 @@ def _look_through(folder: Path, known: Catalogue, *, own: bool) -> None:
 
 
 def read(file: str, *, own: bool = False) -> PluginFile:
-    """Read a plugin's file, and what it says it has. PluginError."""
+    """Read a plugin file and find its names without executing it. Raises PluginError."""
     try:
         source = read_named(
             file, SOURCE_BYTES_MAX, None if own else partial(_refuse_if_open, file, "file")
@@ -426,7 +426,7 @@ def read(file: str, *, own: bool = False) -> PluginFile:
 
 
 def _names_in(tree: ast.Module) -> Iterator[tuple[str, str, int]]:
-    """Yield sort, name and line of what a file has, by its own words."""
+    """Yield (kind, name, line) for each plugin, balancer and health check in a module."""
     plugins = _plugins_in(tree)
     for node in tree.body:
         if node in plugins:
@@ -444,9 +444,9 @@ def _names_in(tree: ast.Module) -> Iterator[tuple[str, str, int]]:
 
 def _plugins_in(tree: ast.Module) -> list[ast.ClassDef]:
     """
-    Return the classes that may be plugins: those that come from `Plugin`, if any do here.
+    Return the classes that derive from `Plugin`.
 
-    Otherwise all with a base, which may be a plugin of another module.
+    If there are none, return every class with a base, which may be a plugin from another module.
     """
     classes = [each for each in tree.body if isinstance(each, ast.ClassDef) and each.bases]
     names, found = {"Plugin"}, []
@@ -458,7 +458,7 @@ def _plugins_in(tree: ast.Module) -> list[ast.ClassDef]:
 
 
 def _refuse_names(tree: ast.Module, names: list[tuple[str, str, int]], file: str) -> None:
-    """Refuse names that nobody could write in a config, and a plugin without one. PluginError."""
+    """Raise PluginError for an invalid name, or for a plugin class without a name."""
     for sort, name, line in names:
         if not NAME.fullmatch(name):
             raise PluginError(
@@ -468,7 +468,7 @@ def _refuse_names(tree: ast.Module, names: list[tuple[str, str, int]], file: str
                 line,
             )
     for node in () if names else tree.body:
-        # A class that others derive from may go without; alone in its file it is the plugin.
+        # A base class needs no name, but if the file declares no name, this is the plugin.
         if isinstance(node, ast.ClassDef) and "Plugin" in map(_base_name, node.bases):
             raise PluginError(
                 f"the class of plugin {node.name} does not set `name` to a string literal",
@@ -479,14 +479,14 @@ def _refuse_names(tree: ast.Module, names: list[tuple[str, str, int]], file: str
 
 
 def _base_name(base: ast.expr) -> str:
-    """Return what a base class is called, without its module and what stands in brackets."""
+    """Return a base class's name without its module and type arguments."""
     if isinstance(base, ast.Subscript):
         base = base.value
     return ast.unparse(base).rpartition(".")[2]
 
 
 def _name_in(statement: ast.stmt) -> tuple[str, int]:
-    """Return what `name = "..."` says, with or without a type; "" for any other statement."""
+    """Return the value and line of a `name = "..."` assignment, or ("", 0)."""
     targets: list[ast.expr] = []
     value: ast.expr | None = None
     if isinstance(statement, ast.Assign):
@@ -510,7 +510,7 @@ def _refuse_folder(name: str) -> None:
 
 
 def _refuse_if_open(name: str, what: str, status: os.stat_result) -> None:
-    """Refuse code that somebody else could have written: it runs with our rights."""
+    """Reject code that another user could have written, as it runs with our privileges."""
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise PluginError(
             f"this {what} is writable by other users, who could run code with the privileges of lb",
@@ -544,7 +544,7 @@ def _enable(names: list[str], known: Catalogue) -> None:
 
 
 def problem_of(error: PluginError) -> Problem:
-    """Say what is wrong with a plugin's file as with any other file."""
+    """Convert a PluginError to a `Problem` that quotes the source line."""
     source = ""
     if error.line:
         try:

@@ -1,9 +1,8 @@
 """
-Where each key and value of a TOML text stands.
+Finds the line and column of each key and value in a TOML text.
 
-`tomllib` judges the text and gives the values, yet no positions. This scanner finds the same
-keys in a text that `tomllib` accepts, and notes line and column. It judges nothing: it skips
-over values just well enough to find their ends.
+`tomllib` validates the text and returns values, but no positions. This scanner does not validate:
+it parses values only far enough to find their ends.
 
 A path is the keys and list indexes that lead to a value: `("upstream", "api", "backends", 0)`.
 """
@@ -16,14 +15,14 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-PATH_PARTS_MAX = 32  # Keys and indexes that lead to a value; of those that we know six do.
+PATH_PARTS_MAX = 32  # keys and indexes in a path; the schema needs six
 
 Path = tuple[str | int, ...]
 
 _SPACE = re.compile(r"[ \t]*")
 _SPACE_AND_COMMENTS = re.compile(r"(?:[ \t\n]|#[^\n]*)*")
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
-# Only single characters are repeated for good (`++`): of groups Python before 3.11.5 gets it wrong.
+# Possessive `++` is used only on character classes: Python before 3.11.5 mishandles it on groups.
 _STRING = re.compile(
     r'"""(?:[^"\\]++|\\.|"(?!""))*"""(?:"{0,2})'
     r"|'''(?:[^']++|'(?!''))*'''(?:'{0,2})"
@@ -35,7 +34,7 @@ _SCALAR = re.compile(r"[^,\]}#\n]+")
 
 
 class Position(NamedTuple):
-    """A stretch of one line; both numbers count from 1."""
+    """A span within one line. `line` and `column` count from 1."""
 
     line: int
     column: int
@@ -45,10 +44,10 @@ class Position(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Positions:
     """
-    `keys`: where a key is written (for a table: in its header); `values`: where its value is.
+    The positions of keys and values, by path. A table's key is located in its header.
 
-    `repeats` is for a text that `tomllib` refused: what is there twice, first place and second.
-    `statements`: where each header, and each key with its value, begins, and below which top key.
+    `repeats` lists duplicate keys as (path, first position, second position), for a text that
+    `tomllib` rejected. `statements` lists the top-level key and offset of each header and pair.
     """
 
     keys: dict[Path, Position] = field(default_factory=dict)
@@ -58,7 +57,7 @@ class Positions:
 
 
 class ScanError(Exception):
-    """The text is no TOML at `offset`; what `tomllib` says of it will be the better words."""
+    """The text is not valid TOML at `offset`. Prefer the message from `tomllib`."""
 
     def __init__(self, message: str, offset: int) -> None:
         super().__init__(message)
@@ -67,7 +66,7 @@ class ScanError(Exception):
 
 
 class TooDeepError(ScanError):
-    """The text goes past what a configuration needs, and what `tomllib` could do quickly."""
+    """The text is nested more deeply than any config needs or `tomllib` parses quickly."""
 
 
 def scan(text: str) -> Positions:
@@ -88,7 +87,7 @@ class _Scanner:
         self._text = text
         self._at = 0
         self._line_starts = line_starts(text)
-        self._lengths: dict[Path, int] = {}  # Of lists of tables: [[header]] adds one.
+        self._lengths: dict[Path, int] = {}  # of arrays of tables; each [[header]] adds one
         self._headers: set[Path] = set()
 
     def document(self) -> None:
@@ -123,7 +122,7 @@ class _Scanner:
                 if path in self._headers or path in self._lengths:
                     self.found.repeats.append((path, first, place))
                 self._headers.add(path)
-                self.found.keys[path] = place  # The header itself, not one of a table below it.
+                self.found.keys[path] = place  # Prefer the table's own header to a subtable's.
             if path in self._lengths:
                 path = (*path, self._lengths[path] - 1)
                 if last:
@@ -136,7 +135,7 @@ class _Scanner:
         for number, (name, place) in enumerate(parts, start=1):
             path = (*path, name)
             first = self.found.keys.setdefault(path, place)
-            # The last part is new in every pair; those before it only if they have no value yet.
+            # The last part must be new. Earlier parts may repeat unless they already have a value.
             if first != place and (number == len(parts) or path in self.found.values):
                 self.found.repeats.append((path, first, place))
         self._skip(_SPACE)
@@ -209,7 +208,7 @@ class _Scanner:
         return found[0]
 
     def _place(self, start: int) -> Position:
-        """Say where the stretch from `start` to here is, or as much of it as the line holds."""
+        """Return the span from `start` to the current offset, up to the end of the line."""
         line = bisect_right(self._line_starts, start)
         column = start - self._line_starts[line - 1] + 1
         end = self._text.find("\n", start, self._at)

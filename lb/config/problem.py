@@ -1,4 +1,4 @@
-"""What is wrong with a configuration, and where: one value an error, one text for all."""
+"""Config errors with source positions, and their rendering as text."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from lb.config.kinds import without_password
 from lb.errors import ExitCode, OperatorError
 from lb.printable import printable
 
-PROBLEMS_MAX = 100  # A file of rubbish has no end of errors; nobody reads past these.
-SOURCE_COLUMNS_MAX = 160  # Of a line quoted below an error; a longer one is cut around the place.
+PROBLEMS_MAX = 100  # A garbage file has endless errors; only this many are listed.
+SOURCE_COLUMNS_MAX = 160  # Longer quoted lines are trimmed around the error.
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
     """
-    One error. `line` and `column` count from 1; line 0 means the file as a whole.
+    One config error. `line` and `column` count from 1; line 0 means the whole file.
 
-    `width` is how many characters of `source_line` are at fault, `hint` what to do instead.
-    Of a long line `source_line` is the part around the place, which is then at column `at` of it.
+    `width` is the number of characters to underline, and `hint` suggests a fix. If the line is
+    long, `source_line` is an excerpt, and `at` is the error's column within it.
     """
 
     file: str
@@ -33,7 +33,7 @@ class Problem:
     at: int = 0
 
     def __post_init__(self) -> None:
-        for name in ("file", "message", "hint"):  # They repeat names and values as they are.
+        for name in ("file", "message", "hint"):  # These may quote untrusted input.
             object.__setattr__(self, name, printable(without_password(getattr(self, name))))
 
     def __str__(self) -> str:
@@ -41,7 +41,7 @@ class Problem:
             hint = f"; {self.hint}" if self.hint else ""
             return f"{self.file}: error: {self.message}{hint}"
         source, before = self.source_line, (self.at or self.column) - 1
-        # Tabs stay tabs, or the caret would stand somewhere else than what it points at.
+        # Preserve tabs, so that the caret lines up.
         pad = "".join("\t" if letter == "\t" else " " for letter in source[:before])
         width = max(1, min(self.width, len(source) - before))
         marks = f"{'^' * width} {self.hint}".rstrip()
@@ -52,13 +52,13 @@ class Problem:
         )
 
 
-class ConfigErrors(OperatorError):  # noqa: N818 - it is all of them, not one
-    """A configuration that cannot be used; its text is what `lb check` prints."""
+class ConfigErrors(OperatorError):  # noqa: N818  # plural, because it holds all errors
+    """An invalid config. The message is what `lb check` prints."""
 
     exit_status = ExitCode.INVALID_CONFIG
 
     def __init__(self, problems: Iterable[Problem], count: int = 0) -> None:
-        """`count` is how many there are, where not all of them are in `problems`."""
+        """`count` is the total number of errors, if `problems` lists only some."""
         found = tuple(problems)
         assert found, "a config error must list at least one problem"
         self.problems = found[:PROBLEMS_MAX]
@@ -67,13 +67,13 @@ class ConfigErrors(OperatorError):  # noqa: N818 - it is all of them, not one
 
     @property
     def brief(self) -> str:
-        """The first problem, and how many more there are."""
+        """A one-line summary: the first error and the number of others."""
         first = str(self.problems[0]).partition("\n")[0].replace(": error: ", ": ")
         more = self.count - 1
         return first + (f" (and {more} more: see lb check)" if more else "")
 
     def as_plain(self) -> dict[str, Any]:
-        """For JSON: what the parser process answers and `POST /v1/config/reload` answers with."""
+        """Return the JSON form used by the parser process and `POST /v1/config/reload`."""
         return {
             "errors": [asdict(problem) for problem in self.problems],
             "count": self.count,
@@ -86,7 +86,7 @@ class ConfigErrors(OperatorError):  # noqa: N818 - it is all of them, not one
 
 
 def render(problems: Iterable[Problem], count: int) -> str:
-    """Write all problems one below the other, and last how many there are."""
+    """Format the errors one after another, followed by the total count."""
     lines = [str(problem) for problem in problems]
     if count > len(lines):
         lines.append(f"... and {count - len(lines)} more")
@@ -96,7 +96,7 @@ def render(problems: Iterable[Problem], count: int) -> str:
 
 def excerpt(source: str, column: int) -> tuple[str, int]:
     """
-    Cut a long line around a column; return what is left, and the column in it.
+    Trim a long line around `column`, and return the excerpt and the column within it.
 
     Control characters become question marks, so that they never reach a terminal.
     """

@@ -71,4 +71,4 @@ def _said(text: str, what: str) -> str:
 
 
 if __name__ == "__main__":
-    print(page(), end="")  # noqa: T201 - `make docs` takes it.
+    print(page(), end="")  # noqa: T201  # `make docs` captures the output.

@@ -1,4 +1,4 @@
-"""The kinds of values that speak of requests: hosts, paths, methods, headers, statuses."""
+"""Config value types that describe requests: hosts, paths, methods, headers, statuses."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from lb.http1.ip import unmapped_network
 from lb.http1.routing import normal_pattern
 from lb.renames import HOST_HEADER_VALUES, renamed
 
-# By their letters, sorted: so PSOT is taken for a misspelt POST, and REPORT is not.
+# Keyed by sorted letters, so that PSOT is recognised as a misspelt POST but REPORT is not.
 METHODS = {
     "".join(sorted(name)): name
     for name in ("GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE")
 }
-NO_METHODS = ("CONNECT", "PRI")  # Never passed on.
+NO_METHODS = ("CONNECT", "PRI")  # never forwarded
 TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _PATH = re.compile(r"/[!-~]*")
 _IN_PATHS = "%/:@!$&'()*+,;=~?"
-# What may stand before a path where somebody copied it: `GET `, `https://a.example`, `./`.
+# Text that may precede a pasted path: `GET `, `https://a.example`, `./`.
 _BEFORE_PATH = re.compile(r"\A(?:[A-Z]+ +(?=/|[a-z]+:))?(?:[A-Za-z]+://[^/]*)?(?:\.{0,2}/)*")
-_PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # As Traefik has them.
+_PATH_RULE = re.compile(r"(Path|PathPrefix|PathRegexp)\(`([^`]+)`\)")  # Traefik's rule syntax
 _RULE_MARKS = {"Path": "=", "PathPrefix": "", "PathRegexp": "~"}
-_NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # How it marks a path, with a space behind.
+_NGINX_PATH = re.compile(r"(\^~ *+|[~=] ++)(.*)")  # nginx's location modifiers
 _FILLED = re.compile(
     r"\{[a-z_.]*\}|\$(?:host|http_host|scheme|server_name|request_uri|uri|[1-9])\b"
 )
@@ -39,13 +39,13 @@ _RATE = re.compile(r"(\d+(?:\.\d+)?)/(s|m|h|d)")
 _RATE_MEANT = re.compile(r"(\d+(?:\.\d+)?)\s*+(?:r|req|requests)?\s*+(?:/|per)\s*([smhd])[a-z]*")
 _RATE_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 NUMBER_MAX = 1e15
-MISSPELT = 0.75  # So near to a word of ours that no plugin is meant.
+MISSPELT = 0.75  # Names this similar to a built-in option are typos, not plugins.
 _STATUSES = re.compile(r"(\d{3})(?:-(\d{3}))?")
 
 
 @dataclass(frozen=True, slots=True)
 class OrPlugin(Kind):
-    """One of a few words, or the name of something that a plugin brings."""
+    """A built-in keyword, or a name that a plugin defines."""
 
     options: tuple[str, ...]
     also: tuple[tuple[str, str], ...] = ()
@@ -54,7 +54,7 @@ class OrPlugin(Kind):
         return f"{Choice(self.options, self.also).describe()}, or a name defined by a plugin"
 
     def read(self, value: object) -> str:
-        """Take a word of ours, or a name: whether a plugin has that is seen later."""
+        """Parse a keyword or name. Whether a plugin defines the name is checked later."""
         text = dict(self.also).get(self.text(value), self.text(value))
         if text in self.options:
             return text
@@ -66,13 +66,13 @@ class OrPlugin(Kind):
 
 @dataclass(frozen=True, slots=True)
 class UrlPath(Kind):
-    """What a request asks for: a path, with a query where `query` allows one."""
+    """A URL path, which may have a query string if `query` is set."""
 
     query: bool = False
     words = 'URL path, such as "/healthz"'
 
     def read(self, value: object) -> str:
-        """Take a path as it stands in a request line."""
+        """Accept a path as it would appear in a request line."""
         text = self.text(value)
         if not _PATH.fullmatch(text) or "#" in text:
             path = _BEFORE_PATH.sub("", text.strip(), 1).partition("#")[0]
@@ -86,12 +86,12 @@ class UrlPath(Kind):
 
 @dataclass(frozen=True, slots=True)
 class PathPattern(Kind):
-    """Which paths a route is for: a prefix, `=` and a path, or `~` and a regular expression."""
+    """A route's path pattern: a prefix, `=` and an exact path, or `~` and a regex."""
 
     words = 'path pattern, such as "/v1/", "=/x" or "~^/x$"'
 
     def read(self, value: object) -> str:
-        """Take a pattern that could match something."""
+        """Parse a pattern, rejecting other proxies' syntax and paths that can never match."""
         text = self.text(value)
         if text.startswith("~*"):
             pattern = text.removeprefix("~*").strip()
@@ -127,7 +127,7 @@ class PathPattern(Kind):
 
 
 def _pattern_meant(text: str) -> str:
-    """Hint at how to write a path with stars: as a prefix, or as a regular expression."""
+    """Suggest a prefix or a regular expression in place of a path with `*` wildcards."""
     prefix = "/" + text.rstrip("*").removeprefix("/")
     if "*" not in prefix:
         return f'{write(prefix)}: a path matches as a prefix without "*"'
@@ -142,12 +142,12 @@ def _pattern_meant(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Location(Kind):
-    """Where an answer of our own sends clients: the same place for all."""
+    """The fixed redirect target of a `respond` route."""
 
     served = True
 
     def read(self, value: object) -> str:
-        """Take a URL or a path as it goes out; others fill in what the client asked for."""
+        """Accept a literal URL or path, rejecting placeholders such as `{host}` and `$uri`."""
         text = self.text(value)
         if not text or not text.isascii() or not text.isprintable():
             raise wrong(f"{shown(text)} is not a valid redirect location")
@@ -163,12 +163,12 @@ class Location(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Method(Kind):
-    """A method that we pass on; methods differ by case."""
+    """An HTTP method that the proxy forwards. Methods are case-sensitive."""
 
     words = 'HTTP method, such as "GET"'
 
     def read(self, value: object) -> str:
-        """Take any token but one that is surely misspelt: methods are an open set."""
+        """Accept any token except obvious typos, because methods are extensible."""
         text = self.text(value)
         letters = "".join(sorted(text.upper()))
         meant = [METHODS[near] for near in get_close_matches(letters, METHODS, 1, cutoff=0.85)]
@@ -184,12 +184,12 @@ class Method(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Network(Kind):
-    """Addresses of clients: a network, one address, or those of a socket file."""
+    """A set of client addresses: a CIDR network, an IP address, or "unix"."""
 
     words = 'network, such as "10.0.0.0/8"'
 
     def read(self, value: object) -> str:
-        """Take a network in its canonical form, or the word "unix"."""
+        """Return a network in canonical form, or "unix"."""
         text = self.text(value)
         if text == "unix":
             return text
@@ -205,12 +205,12 @@ class Network(Kind):
 
 @dataclass(frozen=True, slots=True)
 class UpgradeToken(Kind):
-    """A protocol that a request may ask to become, in lower case."""
+    """A protocol name for the Upgrade header, in lower case."""
 
     words = 'protocol, such as "websocket"'
 
     def read(self, value: object) -> str:
-        """Take a token; h2c would go past routes, limits and logs, so it never goes on."""
+        """Accept a token other than h2c, which would bypass routing, limits and logging."""
         text = self.text(value).lower()
         if text == "h2c":
             raise wrong(
@@ -224,12 +224,12 @@ class UpgradeToken(Kind):
 
 @dataclass(frozen=True, slots=True)
 class HeaderName(Kind):
-    """The name of a header, in lower case, as heads are compared."""
+    """A header name, lowercased for comparison."""
 
     words = "header name"
 
     def read(self, value: object) -> str:
-        """Take a token."""
+        """Accept an HTTP token and lowercase it."""
         text = self.text(value)
         if not TOKEN.fullmatch(text):
             raise wrong(f"{shown(text)} is not a valid header name")
@@ -238,12 +238,12 @@ class HeaderName(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Rate(Kind):
-    """How often: a number, and of what time."""
+    """A rate of events, such as `100/s`."""
 
     words = 'rate, such as "100/s" or "30/m"'
 
     def read(self, value: object) -> float:
-        """Take a rate; return times a second."""
+        """Parse a rate and return it in events per second."""
         if is_number(value):
             raise wrong(f"{shown(value)} has no unit", f'write "{value}/s"')
         text = self.text(value)
@@ -256,7 +256,7 @@ class Rate(Kind):
         return float(found[1]) / _RATE_SECONDS[found[2]]
 
     def write(self, value: float) -> str:
-        """Write it in the unit that makes the shortest text."""
+        """Format the rate in the unit that gives the shortest text."""
         exact = [f"{value * seconds:.12g}/{unit}" for unit, seconds in _RATE_SECONDS.items()]
         return min(exact, key=len)
 
@@ -271,7 +271,7 @@ class Number(Kind):
     words = "number"
 
     def read(self, value: object) -> float:
-        """Take a number that is one."""
+        """Accept a number within ±NUMBER_MAX, which excludes NaN and infinity."""
         if not is_number(value) or not -NUMBER_MAX <= value <= NUMBER_MAX:  # type: ignore[operator]
             raise wrong(f"{shown(value)} is not a number")
         return float(value)  # type: ignore[arg-type]
@@ -282,12 +282,12 @@ class Number(Kind):
 
 @dataclass(frozen=True, slots=True)
 class Statuses(Kind):
-    """Statuses and ranges of them, parted by commas."""
+    """A comma-separated list of status codes and ranges."""
 
     words = 'status codes, such as "200-399" or "200,204"'
 
     def read(self, value: object) -> str:
-        """Take them, one status as a bare number too."""
+        """Parse the list. A single status may be an integer."""
         value = as_whole(value)
         text = str(value) if isinstance(value, int) else self.text(value)
         for part in text.split(","):
@@ -301,12 +301,12 @@ class Statuses(Kind):
 
 @dataclass(frozen=True, slots=True)
 class ErrorStatus(Kind):
-    """The status of an error, as the key of a table."""
+    """An error status code, used as a table key."""
 
     words = 'status code, such as "502"'
 
     def read(self, value: object) -> str:
-        """Take one of 400 to 599."""
+        """Accept 400 to 599."""
         text = self.text(value)
         if re.fullmatch(r"[45]\d\d", text) is None:
             raise wrong(
@@ -317,12 +317,12 @@ class ErrorStatus(Kind):
 
 @dataclass(frozen=True, slots=True)
 class BackendHost(Kind):
-    """What Host the backend sees: `preserve`, `backend` or a name, with a port if need be."""
+    """The Host header for backends: `preserve`, `backend`, or a name with an optional port."""
 
     words = '"preserve", "backend" or a host name'
 
     def read(self, value: object) -> str:
-        """Take a word or what can stand in a Host header."""
+        """Accept a keyword or a valid Host value."""
         text = self.text(value)
         if new := HOST_HEADER_VALUES.get(text):  # Otherwise it would be sent as a host name.
             raise wrong(renamed(text, new), f'write "{new}"')
@@ -333,19 +333,19 @@ class BackendHost(Kind):
 
 @dataclass(frozen=True, slots=True)
 class HostPattern(Kind):
-    """A host that a route is for: a name, an IP address, or `*.` and a name."""
+    """A route's host: a name, an IP address, or a wildcard such as `*.example.com`."""
 
     words = 'host, such as "api.example.com" or "*.example.com"'
 
     def read(self, value: object) -> str:
-        """Take a host without port, in lower case."""
+        """Parse a host without a port, and lowercase it."""
         text = self.text(value).lower()
         if text in {"*", "_", ""}:
             raise wrong(f"{shown(text)} is not a host", "omit host to match all hosts")
         if not text.isascii():
             raise wrong(f"{shown(text)} is not ASCII", "use its Punycode (xn--) form")
         if text.startswith("[") and text.endswith("]"):
-            with suppress(ValueError):  # What is none fits nothing: `checks` warns of it.
+            with suppress(ValueError):  # `checks` warns about an invalid address.
                 return f"[{IPv6Address(text[1:-1])}]"
             return text
         if not is_host_name(text.removeprefix("*.")) and not re.fullmatch(r"[0-9.]+", text):
@@ -360,7 +360,7 @@ class HostPattern(Kind):
 
 
 def _hosts_meant(text: str) -> str:
-    """Hint at the hosts in a URL, in a list, or in a router's rule as Traefik has it."""
+    """Suggest the hosts contained in a URL, a delimited string or a Traefik rule."""
     hosts = []
     for word in re.findall(r"`([^`]+)`", text) or re.findall(r"[^\s,|]+", text):
         site = re.sub(r"^(?:[a-z]*:)?//", "", word)
@@ -388,13 +388,13 @@ def _as_list(words: list[str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RequestKey(Kind):
-    """What of a request decides: the client's address, a header, a cookie, the path."""
+    """A request attribute for hashing or splitting: client IP, header, cookie or path."""
 
     plain: tuple[str, ...]
     words = 'request attribute, such as "client_ip", "header:NAME" or "cookie:NAME"'
 
     def read(self, value: object) -> str:
-        """Take one of the plain words, or a source and a name."""
+        """Accept a keyword from `plain`, `header:NAME` or `cookie:NAME`."""
         text = self.text(value)
         if text in self.plain:
             return text

@@ -1,9 +1,9 @@
 """
-A config that was rolled out to the whole group, as each instance keeps it in its data_dir.
+A config that was rolled out to the cluster, as each instance stores it in its data directory.
 
-It is the text as it was offered, with `${VAR}` and file names as written: what they mean is for
-each instance to say. One line before it, a comment, tells which rollout it is. It takes the place
-of all that the instance's own file says but for the sections in `OWN`.
+The text is stored as submitted, because each instance resolves `${VAR}` and file names itself. A
+leading comment line identifies the rollout. A rollout replaces everything in the instance's own
+config file except the sections in `OWN`.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import Any
 from lb.config.positions import ScanError, scan
 
 KEPT_FILE = "rollout.toml"
-OFFERED_FILE = "rollout-offered.toml"  # While it is voted on.
-OWN = ("node", "cluster", "admin", "kubernetes", "log", "access_log")  # What is never shared.
+OFFERED_FILE = "rollout-offered.toml"  # the candidate during the vote
+OWN = ("node", "cluster", "admin", "kubernetes", "log", "access_log")  # instance-local sections
 DIGEST_LENGTH = 16
 HEAD = "# Rolled out by `lb rollout`, which replaces this file: "
 
@@ -33,9 +33,7 @@ _BEGINS_WITH_TABLE = re.compile(r"(?:[ \t\n]|#[^\n]*)*(?:\[|\Z)")
 
 @dataclass(frozen=True, slots=True)
 class Rolled:
-    """
-    A rollout's text. `instead_of` names what the instance's own file said when this replaced it.
-    """
+    """A rollout's text. `instead_of` is the `digest_of` the local config that it replaced."""
 
     id: int
     name: str
@@ -43,13 +41,13 @@ class Rolled:
     instead_of: str = ""
 
     def to_bytes(self) -> bytes:
-        """Return the file that keeps it."""
+        """Serialise to the content of the rollout file."""
         what = {"rollout": self.id, "name": self.name, "instead_of": self.instead_of}
         return f"{HEAD}{json.dumps(what)}\n{self.text}".encode()
 
     @classmethod
     def from_bytes(cls, content: bytes) -> Rolled:
-        """Read it back; ValueError if somebody else wrote it."""
+        """Parse a rollout file. Raises ValueError if it has no valid header."""
         head, _, text = content.decode().partition("\n")
         if not head.startswith(HEAD):
             raise ValueError("its first line is not a rollout header")
@@ -63,11 +61,10 @@ class Rolled:
 @dataclass(frozen=True, slots=True)
 class InPlace:
     """
-    Which rollout a config was read with.
+    The rollout that a config was loaded with, and how the local config file relates to it.
 
-    `instead_of` names what the own file says now. `strays`: it has changed since the rollout, in
-    what that replaced, and does not say what was rolled out either. `differs`: it does not say so,
-    changed or not.
+    `instead_of` is the current `digest_of` the local file. `differs` means that its shared sections
+    differ from the rollout. `strays` means that they differ and were also edited after the rollout.
     """
 
     id: int
@@ -78,12 +75,12 @@ class InPlace:
 
 
 def kept_in(data_dir: str) -> Rolled | None:
-    """Return what was rolled out to this instance. One that can't be read counts as none."""
+    """Return this instance's stored rollout, or None if it is missing or unreadable."""
     return read(Path(data_dir) / KEPT_FILE)
 
 
 def read(path: Path) -> Rolled | None:
-    """Read one such file."""
+    """Read a rollout file, or return None if it is missing or invalid."""
     try:
         return Rolled.from_bytes(path.read_bytes())
     except (OSError, ValueError):
@@ -91,7 +88,7 @@ def read(path: Path) -> Rolled | None:
 
 
 def digest_of(tree: Mapping[str, Any]) -> str:
-    """Name what a file says beside what is the instance's own."""
+    """Return a digest of the shared sections, which are all except those in `OWN`."""
     shared = {key: value for key, value in tree.items() if key not in OWN}
     text = json.dumps(shared, sort_keys=True, default=str)
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:DIGEST_LENGTH]
@@ -99,9 +96,9 @@ def digest_of(tree: Mapping[str, Any]) -> str:
 
 def joined(path: str, within: tuple[str, ...] = ()) -> str:
     """
-    Read a config file, and what it includes, as one text: a rollout is one. OSError, ValueError.
+    Read a config file with its includes inlined, because a rollout is a single text.
 
-    What is no TOML stays as it is, for whoever judges it.
+    Invalid TOML is returned unchanged, for validation to report. Raises OSError or ValueError.
     """
     text = Path(path).read_text(encoding="utf-8").replace("\r\n", "\n")
     try:
@@ -128,15 +125,15 @@ def joined(path: str, within: tuple[str, ...] = ()) -> str:
 
 
 def without_own(text: str) -> tuple[str, list[str]]:
-    """Blank out what a TOML text says of the instance that it comes from; return whose it was."""
+    """Blank out the instance-local sections; return the text and the sections found."""
     return without(text, OWN)
 
 
 def without(text: str, keys: Collection[str]) -> tuple[str, list[str]]:
     """
-    Blank out all below some top keys of a TOML text; return which were there.
+    Blank out the top-level `keys` of a TOML text; return the text and the keys found.
 
-    Lines stay where they are, so that errors name the right ones.
+    Line numbers are preserved, so that errors point to the right lines.
     """
     statements = scan(text).statements
     if not statements:

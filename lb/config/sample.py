@@ -1,4 +1,4 @@
-"""The annotated file that we write for others."""
+"""Access to the annotated sample config file."""
 
 from __future__ import annotations
 

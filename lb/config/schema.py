@@ -1,9 +1,9 @@
 """
-The shape of the configuration: every key with its kind, default and meaning.
+The config schema: every key with its type, default and description.
 
-Attributes are named as the keys are. `lb check`, `lb config doc`, the JSON Schema and the list
-of what needs a restart all come from here. A key that the design knows and this release does
-not stands in its section's `later`, so that it is refused by name and never silently taken.
+Attribute names are the key names. `lb check`, `lb config doc`, the JSON Schema and the list of keys
+that need a restart all derive from this schema. A planned key that this release does not support is
+listed in its section's `later`, so that it gets a specific error.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ BODILESS = {204, 205, 304}
 
 
 def host_name() -> str:
-    """Name this machine in letters that a name may have; the default of `node.name`."""
+    """Return the host name, sanitised to a valid name. This is the default of `node.name`."""
     name = re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:NAME_MAX]
     return name if name.strip(".") else "lb"
 
@@ -175,10 +175,11 @@ class Node(Carrier):
     watch: Switch = setting(False, "Reload automatically when a config file changes.")
     private: list[str] = internal([], "*private")  # See `with_private`.
     public_files: bool = internal(False, "*public_files")
-    served_directories: dict[str, str] = internal({}, "*served_directories")  # To real paths.
+    # configured path -> real path
+    served_directories: dict[str, str] = internal({}, "*served_directories")
 
     def worker_count(self) -> int:
-        """Say how many workers to start on this machine."""
+        """Return the number of workers to start on this machine."""
         if self.workers == "auto":
             return min(WORKERS_MAX, cores())
         return self.workers
@@ -613,15 +614,15 @@ class Route(Section):
 
     @field_serializer("path")
     def _path_as_written(self, paths: list[str]) -> Any:
-        """Write one as text: programs before ours, which may follow us, know no list of them."""
+        """Write a single path as a string: an older release, after a downgrade, expects that."""
         return paths[0] if len(paths) == 1 else paths
 
     def paths(self) -> Sequence[str | None]:
-        """Return its paths; None stands for all."""
+        """Return the path patterns. A single None matches all paths."""
         return self.path or (None,)
 
     def conditions(self) -> dict[str, Any]:
-        """What requests are compared with, but for the path, as `lb.model.Route` has it."""
+        """Return the match conditions other than the path, as arguments for `lb.model.Route`."""
         return {
             "listeners": tuple(self.listener),
             "hosts": tuple(host.lower() for host in self.host),
@@ -630,7 +631,7 @@ class Route(Section):
         }
 
     def targets(self) -> list[str]:
-        """Name the upstreams that it may lead to."""
+        """Return the names of the upstreams that this route can forward to."""
         if self.upstream is None:
             return []
         return [self.upstream] if isinstance(self.upstream, str) else list(self.upstream)
@@ -719,7 +720,7 @@ class Config(Section):
 
 
 def _with_defaults(own: Any, shared: dict[str, Any]) -> Any:
-    """Fill in, table by table, what is not written; what is no table is judged as it stands."""
+    """Merge `shared` defaults into `own` recursively. A non-table is left for validation."""
     if not isinstance(own, dict):
         return own
     inner = {

@@ -1,4 +1,4 @@
-"""Secrets that stand in files of their own: read into the configuration, or what is wrong."""
+"""Reads the secrets that `*_file` keys name into the config."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ S = TypeVar("S", bound=Section)
 
 @dataclass(slots=True)
 class SecretsRead:
-    """`config` with all secrets in it; it can be used where `findings` is empty."""
+    """The config with its secrets filled in. It is usable only if `findings` is empty."""
 
     config: Config
     findings: list[Finding] = field(default_factory=list)
@@ -35,7 +35,7 @@ class SecretsRead:
 
 
 def secret_files(config: Config) -> tuple[str, ...]:
-    """Name the files that hold a config's secrets: another one is another config."""
+    """Return the paths of a config's secret files. A change to one is a config change."""
     group, acme = config.cluster, config.acme
     named = [each.token_file for each in config.admin.tokens]
     named += [acme.secret_file, acme.eab_key_file]
@@ -44,7 +44,7 @@ def secret_files(config: Config) -> tuple[str, ...]:
 
 
 def read_secrets(config: Config, tree: Mapping[str, Any]) -> SecretsRead:
-    """Read all `*_file`s, whose names are absolute by now; `tree` is the config as written."""
+    """Read all secret files, whose paths must be absolute. `tree` is the config as written."""
     reading = _Reading(config, tree)
     update: dict[str, Any] = {"admin": reading.admin()}
     if config.acme.secret_file or config.acme.eab_key_file:
@@ -100,7 +100,7 @@ class _Reading:
         return self._filled(token, (*path, "token_file"), TokenText(), "token", what)
 
     def _filled(self, section: S, path: Path, kind: Kind, noun: str, what: str = "") -> S:
-        """Return a section with the secret of its `KEY_file`; as it is if that is none."""
+        """Return `section` with KEY read from `KEY_file`, or unchanged if that is unset."""
         key = str(path[-1])
         name, filled = getattr(section, key), key.removesuffix("_file")
         if name is None:
@@ -120,13 +120,13 @@ class _Reading:
             return section
 
     def _read(self, path: Path, name: str, what: str) -> str:
-        """Return what a file holds; empty where that has been complained of."""
+        """Return a file's content, or record an error and return an empty string."""
         reason = hint = ""
         try:
             text = self.texts[what] = read_file(name)
         except FileNotFoundError as error:
             base = os.path.basename(name)
-            if len(base) >= SHORT and "." not in base:  # Files are not called so, and secrets are.
+            if len(base) >= SHORT and "." not in base:  # more like a secret than a file name
                 key = str(path[-1])
                 message = "no such file; the value looks like a secret rather than a file name"
                 hint = f"to set the secret inline, use {key.removesuffix('_file')} instead of {key}"
@@ -140,7 +140,7 @@ class _Reading:
         except ValueError as error:
             reason = str(error)
         else:
-            with suppress(OSError):  # It may be gone again, as while somebody replaces it.
+            with suppress(OSError):  # The file may be in the middle of being replaced.
                 if os.stat(name).st_mode & 0o007:
                     self.odd.append(f"{name} is world-readable: restrict it with `chmod o=`")
             if text.strip():

@@ -1,9 +1,9 @@
 """
-Secrets in the file: read, kept out of everything that is printed, and taken from `*_file`s.
+Value types for secrets, which keep them out of all printed output.
 
-A secret is written as `***` wherever a configuration is dumped, unless who dumps it says
-`REVEALED`: only the way to our own next process may. Of a token nothing is kept but its
-SHA-256, so that neither memory nor an edition gives one away.
+A dumped config shows each secret as `***`, unless the `REVEALED` context is used. That context is
+only for passing the config to another Accord process. Only the SHA-256 digest of a token is
+retained, so neither memory nor a worker's config snapshot discloses the token.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from lb.config.kinds import HIDDEN, Kind, Text, is_number, without_password, wro
 from lb.http1.routing import told
 from lb.named_file import read_named
 
-REVEALED: Final = {"secrets": "plain"}  # A context for `model_dump`.
-MARKED: Final = {"secrets": "marked"}  # Another: what differs stays different, and secret.
-HIDDEN_TOO: Final = {"secrets": "hidden"}  # A context for `model_validate` of such a dump.
-SECRETS_MAX: Final = 2  # Lines of one secret: the one in use, and the one before or after.
+REVEALED: Final = {"secrets": "plain"}  # `model_dump` context: include secrets
+MARKED: Final = {"secrets": "marked"}  # `model_dump` context: keyed digests, for diffs
+HIDDEN_TOO: Final = {"secrets": "hidden"}  # `model_validate` context for a redacted dump
+SECRETS_MAX: Final = 2  # lines per secret: the active one, and the previous or next one
 SECRET_LENGTH_MAX: Final = 1024
 FILE_BYTES_MAX: Final = SECRETS_MAX * (SECRET_LENGTH_MAX + 2)
-REPEATED_MIN: Final = 8  # Fewer characters in common with a secret are a coincidence.
-SHORT: Final = 16  # A secret with fewer characters is spoken of.
+REPEATED_MIN: Final = 8  # A shorter match with a secret is treated as coincidence.
+SHORT: Final = 16  # Shorter secrets cause a warning.
 DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
 _MARK = re.compile(re.escape(HIDDEN) + r"[0-9a-f]{16}")
@@ -38,9 +38,9 @@ _MARK_KEY = secrets.token_bytes(16)
 
 class SecretText(str):
     """
-    A secret's text, which is `***` wherever it is formatted, logged or part of a traceback.
+    A string that appears as `***` when it is formatted, logged or shown in a traceback.
 
-    To encode it is to mean it; whoever needs it as text says `revealed`.
+    `encode` and `revealed` return the real value.
     """
 
     __slots__ = ()
@@ -56,18 +56,18 @@ class SecretText(str):
 
 
 def revealed(text: str) -> str:
-    """Return a secret as plain text, for whoever is to have it."""
+    """Return a secret's real value as a plain `str`."""
     return str.__str__(text)
 
 
 @dataclass(frozen=True, slots=True)
 class Secret(Kind):
-    """What nobody else may know."""
+    """Base class of value types that are redacted when a config is dumped."""
 
     length_max: int = SECRET_LENGTH_MAX
 
     def hidden(self, value: Any) -> str:
-        """Write what may be seen of it."""
+        """Return the redacted form of a value."""
         return HIDDEN if value else ""
 
     def __get_pydantic_core_schema__(
@@ -86,7 +86,7 @@ class Secret(Kind):
         return self.read(value)
 
     def unknown(self) -> Any:
-        """Return what stands for a secret that only the other side knows."""
+        """Return the placeholder for a secret that was redacted in the dump being loaded."""
         return SecretText(HIDDEN)
 
     def _dumped(self, value: Any, info: core_schema.SerializationInfo) -> Any:
@@ -100,12 +100,12 @@ class Secret(Kind):
 
     @staticmethod
     def mark(value: Any) -> str:
-        """Write what tells one secret from another, and nothing else."""
+        """Return `***` plus a keyed digest, which distinguishes secrets without revealing them."""
         digest = blake2b(repr(value).encode(), key=_MARK_KEY, digest_size=8)
         return HIDDEN + digest.hexdigest()
 
     def text(self, value: object) -> str:
-        """Take text, and repeat nothing that is none: a number may be the secret."""
+        """Require a string. The error does not quote the value, as a number may be the secret."""
         if not isinstance(value, str):
             raise wrong(
                 "a secret must be a string", "write it in quotes" if is_number(value) else ""
@@ -113,11 +113,11 @@ class Secret(Kind):
         return value
 
     def write(self, value: Any) -> Any:
-        """Turn it back into what `read` takes."""
+        """Return the real value, in the form that `read` accepts."""
         return revealed(value)
 
     def one(self, value: object) -> SecretText:
-        """Take one secret."""
+        """Validate a single secret and strip surrounding whitespace."""
         text = revealed(self.text(value)).strip()
         if text == HIDDEN:
             raise wrong(
@@ -133,12 +133,12 @@ class Secret(Kind):
 
 @dataclass(frozen=True, slots=True)
 class SharedSecrets(Secret):
-    """What members of a group share: a line each, the first is the one that is sent."""
+    """The cluster's shared secrets, one per line. The first is the one that is sent."""
 
     words = "secret string; two lines during rotation"
 
     def read(self, value: object) -> tuple[str, ...]:
-        """Take lines of text, or a list of them."""
+        """Parse a multi-line string or a list of strings."""
         lines = value if isinstance(value, list | tuple) else self.text(value).splitlines()
         found = tuple(text for each in lines if (text := self.one(each)))
         if not found and value not in ([], (), ""):
@@ -148,11 +148,11 @@ class SharedSecrets(Secret):
         return found
 
     def unknown(self) -> tuple[str, ...]:
-        """Return what stands for secrets that only the other side knows."""
+        """Return the placeholder for redacted secrets."""
         return (HIDDEN,)
 
     def write(self, value: tuple[str, ...]) -> list[str]:
-        """Turn them back into what `read` takes."""
+        """Return the real values, in the form that `read` accepts."""
         return list(map(revealed, value))
 
     def schema(self) -> dict[str, Any]:
@@ -161,23 +161,23 @@ class SharedSecrets(Secret):
 
 @dataclass(frozen=True, slots=True)
 class PlainSecret(Secret):
-    """One secret, kept as it is: who holds it needs it so."""
+    """A single secret that is retained in plain text, because its real value is needed."""
 
     words = "secret string"
 
     def read(self, value: object) -> str:
-        """Take it; none is one that is empty."""
+        """Parse the secret. An empty string means that none is set."""
         return self.one(value)
 
 
 @dataclass(frozen=True, slots=True)
 class Expected(Secret):
-    """What a request has to show: a word for some, and for others what proves who sends it."""
+    """A header value that a route matches, which may be a harmless word or a credential."""
 
     words = "string"
 
     def read(self, value: object) -> str:
-        """Take it as it is, spaces included."""
+        """Accept the value verbatim, including spaces."""
         text = Text(empty=True).read(value)
         if text == HIDDEN:
             raise wrong(
@@ -187,18 +187,18 @@ class Expected(Secret):
         return text
 
     def hidden(self, value: str) -> str:
-        """Show what is too short to prove anything."""
+        """Show the value only if it is too short to be a credential."""
         return told(value)
 
 
 @dataclass(frozen=True, slots=True)
 class TokenText(Secret):
-    """A bearer token; its digest is all that is kept of it."""
+    """A bearer token, of which only the digest is retained."""
 
     words = 'secret string without spaces, or "sha256:" followed by a hexadecimal digest'
 
     def read(self, value: object) -> str:
-        """Take a token, or the digest of one."""
+        """Parse a token or its `sha256:` digest, and return the digest."""
         text = self.one(value)
         if not text:
             return text
@@ -218,18 +218,18 @@ class TokenText(Secret):
 
 
 def digest_of(token: str) -> str:
-    """Return what is kept of a token."""
-    # What is shown to us may be anything: surrogates, for one, that no encoding takes.
+    """Return a token's digest as `sha256:HEX`."""
+    # A client can present any string, including lone surrogates, which UTF-8 normally rejects.
     return f"sha256:{sha256(token.encode(errors='surrogatepass')).hexdigest()}"
 
 
 def unmarked(text: str) -> str:
-    """Take the marks of `MARKED` out of a text."""
+    """Replace the digests of a `MARKED` dump with `***`."""
     return _MARK.sub(HIDDEN, text)
 
 
 def without_text(message: str, secret: str) -> str:
-    """Put `***` where a message repeats a secret, or how it begins."""
+    """Replace each occurrence of a secret, or of a long enough prefix of it, with `***`."""
     while len(secret) >= REPEATED_MIN and (start := message.find(secret[:REPEATED_MIN])) >= 0:
         end = start + REPEATED_MIN
         while end < len(message) and secret.startswith(message[start : end + 1]):
@@ -239,7 +239,7 @@ def without_text(message: str, secret: str) -> str:
 
 
 def without_passwords(plain: Any, *, marked: bool = False) -> Any:
-    """Return plain values whose URLs have no passwords; `marked`: what differs stays different."""
+    """Redact URL passwords recursively. With `marked`, different ones stay distinguishable."""
     match plain:
         case str() if "://" in plain or "?" in plain:
             return without_password(plain, Secret.mark if marked else None)
@@ -252,7 +252,7 @@ def without_passwords(plain: Any, *, marked: bool = False) -> Any:
 
 
 def weak(tree: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
-    """Name secrets that could be guessed; `texts` are those that were read from files."""
+    """Warn about guessable secrets. `texts` holds the secrets that were read from files."""
     written, admin = dict(texts), tree.get("admin")
     for name in ("cluster", "acme"):
         table = tree.get(name)
@@ -268,7 +268,7 @@ def weak(tree: Mapping[str, Any], texts: Mapping[str, str]) -> Iterator[str]:
 
 
 def read_file(name: str) -> str:
-    """Read a file that holds a secret. OSError, UnicodeDecodeError or ValueError if it cannot."""
+    """Read a secret file. Raises OSError, UnicodeDecodeError, or ValueError if too large."""
     content = read_named(name, FILE_BYTES_MAX)
     if len(content) > FILE_BYTES_MAX:
         raise ValueError("the file is too large for a secret")

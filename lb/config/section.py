@@ -1,4 +1,4 @@
-"""What every table of the file is made of."""
+"""The base class of config tables, and helpers that declare their keys."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lb.config.kinds import Duration, FileName, Flag, Name, OrOne, Share, Size, 
 
 T = TypeVar("T")
 
-# What most keys hold.
+# Common value types.
 String = Annotated[str, Text()]
 Named = Annotated[str, Name()]
 File = Annotated[str, FileName()]
@@ -20,7 +20,7 @@ Seconds = Annotated[float, Duration()]
 SomeSeconds = Annotated[float, Duration(zero=False)]
 Fraction = Annotated[float, Share()]
 Bytes = Annotated[int, Size()]
-Several = Annotated[list[T], OrOne()]  # One may stand alone.
+Several = Annotated[list[T], OrOne()]  # also accepts a single value
 
 
 class Section(BaseModel):
@@ -32,30 +32,30 @@ class Section(BaseModel):
 
 
 def require_pair(cert: str, key: str) -> None:
-    """Refuse a certificate without its key, and a key alone."""
+    """Reject a certificate without a key, or a key without a certificate."""
     if bool(cert) != bool(key):
         there, missing = ("cert", "key") if cert else ("key", "cert")
         raise wrong(f"{there} requires {missing}", f"add {missing}", at=(there,))
 
 
 def setting(default: Any, text: str, *examples: Any, **more: Any) -> Any:
-    """Declare a key: what it is unless written (`...`: it must be), its meaning, some values."""
+    """Declare a key with its default (`...` if required), description and example values."""
     how = "default_factory" if callable(default) else "default"
     return Field(**{how: default}, description=text, examples=list(examples) or None, **more)
 
 
 def restart(default: Any, text: str, *examples: Any) -> Any:
-    """Declare a key whose change acts only after a restart or `lb upgrade`."""
+    """Declare a key whose change takes effect only after a restart or `lb upgrade`."""
     return setting(default, text, *examples, json_schema_extra={"restart": True})
 
 
 def internal(default: Any, alias: str) -> Any:
-    """Declare what goes with a section to our own next process, and is no key of the file."""
+    """Declare a field that is passed between Accord's processes but is not a config key."""
     return Field(default, alias=alias, json_schema_extra={"internal": True})
 
 
 def keys_of(section: type[Section]) -> dict[str, FieldInfo]:
-    """Return the keys that a file may write into a section."""
+    """Return a section's config keys, without its internal fields."""
     return {name: field for name, field in section.model_fields.items() if not _is_internal(field)}
 
 

@@ -1,4 +1,4 @@
-"""Files that routes serve: their keys, what may not be served, and what the service can't read."""
+"""Static file settings of routes, paths that must not be served, and readability warnings."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lb.named_file import OUTPUTS, excuse
 if TYPE_CHECKING:
     from lb.config.schema import Config, Route
 
-LOOKED_MAX: Final = 1_000  # names of a folder, for one that can't be read
+LOOKED_MAX: Final = 1_000  # directory entries that are checked for readability
 
 FILES: Final = setting(
     None,
@@ -43,10 +43,10 @@ LINKS: Final = setting(False, "Follow symlinks that point outside the `files` di
 
 @dataclass(frozen=True, slots=True)
 class FieldValue(Served):
-    """What stands behind a header's colon."""
+    """An HTTP header value."""
 
     def read(self, value: object) -> str:
-        """Take what every client can read."""
+        """Accept only printable ASCII."""
         text = Served().read(value)
         if not text.isascii():
             raise wrong(f"{shown(text)} is not ASCII, which header values must be")
@@ -55,12 +55,12 @@ class FieldValue(Served):
 
 @dataclass(frozen=True, slots=True)
 class Ending(Kind):
-    """What a file's name ends in."""
+    """A file extension."""
 
     words = 'file extension, such as "pdf"'
 
     def read(self, value: object) -> str:
-        """Take it with or without its dot."""
+        """Accept an extension with or without its leading dot, and lowercase it."""
         text = self.text(value).removeprefix(".").lower()
         if not text or "." in text or "/" in text:
             raise wrong(f"{shown(value)} is not a valid file extension")
@@ -69,12 +69,12 @@ class Ending(Kind):
 
 @dataclass(frozen=True, slots=True)
 class ContentType(FieldValue):
-    """What a file is."""
+    """A MIME type."""
 
     words = 'MIME type, such as "application/pdf"'
 
     def read(self, value: object) -> str:
-        """Take a type, with its parameters."""
+        """Accept `type/subtype` with optional parameters."""
         text = FieldValue.read(self, value)
         kind, slash, rest = text.partition("/")
         if not slash or not kind or not rest or " " in text.partition(";")[0].strip():
@@ -83,7 +83,7 @@ class ContentType(FieldValue):
 
 
 def judge_files(route: Route) -> None:
-    """Refuse keys of a route that have nothing to do with each other."""
+    """Reject invalid combinations of a route's static file keys."""
     if route.files is None:
         for key in ("fallback", "cache_control", "types", "external_symlinks"):
             if getattr(route, key):
@@ -101,17 +101,18 @@ def judge_files(route: Route) -> None:
         )
     elif route.fallback:
         name = name_below(route.fallback.encode(), "") or ""
-        if "." not in name.rpartition("/")[2]:  # Of a folder it would be no page.
+        if "." not in name.rpartition("/")[2]:  # A directory cannot be the fallback page.
             said = f"{shown(route.fallback)} is not the path of a file with an extension"
             raise wrong(said, write("/index.html"), at=("fallback",))
 
 
 def with_private(config: Config, named: Iterable[str], *, rolled_out: bool) -> Config:
     """
-    Return the config with the places that no route may serve, whatever stands there.
+    Return the config with the list of paths that no route may serve.
 
-    These are what we write, and `named`: what the config was read from, and what it names. A
-    folder's place ends with a slash. What a rollout has served is what everybody may read.
+    These are the paths that Accord writes, plus `named`: the config files and the files that they
+    name. A directory's path ends with a slash. With `rolled_out`, only world-readable files are
+    served.
 
     Workers resolve these paths again whenever they open a file. The paths as resolved now are
     listed too, so that the files of this release stay private after a symlink swap.
@@ -147,7 +148,7 @@ def _real(path: str) -> str:
 
 
 def unreadable(config: Config) -> Iterator[str]:
-    """Name the folders of which we, or whom the service runs as, can't serve all."""
+    """Warn about `files` directories that are unreadable or have an unreadable entry."""
     for name, route in config.route.items():
         if route.files is None:
             continue

@@ -1,4 +1,4 @@
-"""An existing store in which a group keeps what it agrees on: where it is, and who we are there."""
+"""Settings for an external store (etcd, ZooKeeper or Redis) that holds the cluster state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ StoreKind = Literal["etcd", "zookeeper", "redis"]
 PORTS: Final[dict[StoreKind, int]] = {"etcd": 2379, "zookeeper": 2181, "redis": 6379}
 SERVERS_MAX: Final = 9
 STORE_KEYS: Final = ("store", "store_password", "store_password_file", "store_tls")
-PREFIX: Final = "accord"  # Where a URL says no other.
+PREFIX: Final = "accord"  # the key prefix if the URL has no path
 
 _URL = re.compile(
     "(?P<kind>\\w+)://(?:(?P<user>[^@/:]*)(?P<password>:[^@/]*)?@)?(?P<servers>[^/?#]+)/?(?P<path>[\\w./-]*)"
@@ -26,7 +26,7 @@ _URL = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class StorePlace:
-    """A store, its servers as `host:port`, our name there, and what our keys are under."""
+    """A parsed store URL: the kind, the servers as `host:port`, the user and the key prefix."""
 
     kind: StoreKind
     servers: tuple[str, ...]
@@ -36,19 +36,19 @@ class StorePlace:
 
 @dataclass(frozen=True, slots=True)
 class StoreUrl(Kind):
-    """Where a store is."""
+    """The URL of an external store."""
 
     words = 'URL, such as "etcd://10.0.0.9:2379,10.0.0.10:2379"'
 
     def read(self, value: object) -> str:
-        """Take a URL with one server or more; it is kept as it was written."""
+        """Validate a URL with one or more servers, and return it unchanged."""
         text = self.text(value)
         store_place(text)
         return text
 
 
 def store_place(text: str) -> StorePlace:
-    """Take a URL apart, or say what is wrong with it."""
+    """Parse a store URL, or raise the error that `wrong` creates."""
     example = 'for example "etcd://10.0.0.9:2379,10.0.0.10:2379"'
     found = _URL.fullmatch(text)
     if found is None:

@@ -1,4 +1,4 @@
-"""Writing TOML: the shape of our own file, for `lb config show`."""
+"""A minimal TOML writer for `lb config show`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\t": "\\t", "\r": "\\r"}
 
 
 def write(tree: Mapping[str, Any]) -> str:
-    """Write a tree of plain values; `None` is left out, as TOML has none."""
+    """Render a tree of plain values. `None` is omitted, because TOML has no null."""
     return "\n".join(_lines(tree)).strip() + "\n"
 
 
 def value(plain: Any) -> str:
-    """Write one value."""
+    """Render one value inline."""
     match plain:
         case bool():
             return "true" if plain else "false"
@@ -32,7 +32,7 @@ def value(plain: Any) -> str:
 
 
 def key(name: str) -> str:
-    """Write a key, quoted where it must be."""
+    """Render a key, quoted if necessary."""
     return name if _BARE.fullmatch(name) else _text(name)
 
 
@@ -53,7 +53,7 @@ def _lines(tree: Mapping[str, Any]) -> Iterator[str]:
 def _pairs(table: Mapping[str, Any]) -> Iterator[str]:
     for name, plain in table.items():
         if name == "backends" and isinstance(plain, list) and plain:
-            # One a line: this is what people read, compare and cut.
+            # One backend per line is easier to read, diff and edit.
             yield "backends = ["
             yield from (f"  {value(each)}," for each in plain)
             yield "]"
@@ -62,7 +62,7 @@ def _pairs(table: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _text(plain: str) -> str:
-    plain = plain.replace("${", "$${")  # Read back it must not become a variable.
+    plain = plain.replace("${", "$${")  # Escape, so that loading does not expand a variable.
     return '"' + "".join(_ESCAPES.get(each) or _printable(each) for each in plain) + '"'
 
 

@@ -1,4 +1,4 @@
-"""Guards of `/admin` that nginx would have before `/admin.php` too, and that are not there here."""
+"""Warns if access control on `/admin` misses `/admin.php`, which it would cover in nginx."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lb.config.schema import Config, Route
 from lb.config.uses import Use
 from lb.http1.routing import Match, Router, normal_pattern
 
-# By what they ask for: one login is as good as another.
+# Access control plugins by what they check. Plugins of one class count as equivalent.
 GUARDS: Final = {
     "basic_auth": "login",
     "forward_auth": "login",
@@ -18,11 +18,11 @@ GUARDS: Final = {
     "oidc": "login",
     "ip_filter": "address",
 }
-_BEGINS_SO: Final = ".php"  # What most often goes on without a slash.
+_BEGINS_SO: Final = ".php"  # the most common suffix that follows without a slash
 
 
 def plain_routes(config: Config) -> list[model.Route]:
-    """Return the routes as a router takes them, one for each path; without their plugins."""
+    """Return the routes in the router's model, one per path and without plugins."""
     return [
         model.Route(
             name=name,
@@ -37,10 +37,10 @@ def plain_routes(config: Config) -> list[model.Route]:
 
 def unguarded(config: Config) -> Iterator[str]:
     """
-    Say of such a path whose route leads past its guard.
+    Yield a warning for each protected prefix that a longer file name can bypass.
 
-    Only where that is to the same upstream: what the guard is for can be asked there. Who writes
-    `/admin/` means a folder, here as in nginx.
+    Only a bypass to the same upstream counts, because the protected resource is reachable there. A
+    prefix such as `/admin/` means a directory, as it does in nginx, and gets no warning.
     """
     guarded = {
         name: (route, paths)
@@ -69,7 +69,7 @@ def unguarded(config: Config) -> Iterator[str]:
 
 
 def _is_open(path: str) -> bool:
-    """Whether nginx takes this path for the beginning of a longer name."""
+    """Whether nginx would also match this prefix against the start of a longer name."""
     return path[0] == "/" and path[-1] != "/" and "." not in path.rpartition("/")[2]
 
 
@@ -80,7 +80,7 @@ def _guards(uses: Iterable[Use]) -> set[str]:
 def _ways_past(
     config: Config, router: Router, route: Route, path: str
 ) -> Iterator[tuple[str, str]]:
-    """Yield who takes what begins like `path` without its guards, and what helps."""
+    """Yield (route or listener, fix) for each unprotected handler of `path` + ".php"."""
     headers = {name.lower(): [value] for name, value in route.header.items()}
     method = route.method[0] if route.method else "GET"
     for name, listener in config.listener.items():
@@ -99,13 +99,13 @@ def _ways_past(
             if set(targets) & set(route.targets()):
                 above = normal_pattern(match.route.path) if match.route is not None else None
                 where = f"route.{match.route.name}" if match.route is not None else "the listener"
-                if above in (None, "/"):  # A pattern goes before these only.
+                if above in (None, "/"):  # A regex takes precedence only over these.
                     yield where, f'add "~^{path.replace(".", "[.]")}" to its path'
                 else:
                     yield where, f"protect {where} too"
 
 
 def _is_shorter(match: Match, path: str) -> bool:
-    """Whether nginx would have preferred `path`: to a shorter prefix, and to nothing at all."""
+    """Whether nginx would prefer `path`: the match is a shorter prefix or has no path."""
     other = normal_pattern(match.route.path) if match.route is not None else None
     return other is None or (other[0] == "/" and len(other) < len(path))

@@ -1,4 +1,4 @@
-"""The shape of `[upstream.NAME]`: backends, checks, and how both are used."""
+"""Schema of `[upstream.NAME]`: backends, health checks, retries, timeouts and limits."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Backend(Section):
 
     @property
     def key(self) -> str:
-        """What it is called in URLs, metrics and hashing."""
+        """The backend's identifier in URLs, metrics and hashing."""
         return self.name if self.name is not None else self.address
 
     @model_validator(mode="before")
@@ -129,17 +129,17 @@ class Health(Section):
 
     @property
     def active(self) -> bool:
-        """Whether there is anything to check."""
+        """Whether health checks run."""
         return self.type != "http" or self.path is not None
 
     @property
     def type_plugin(self) -> str:
-        """The check of a plugin that is made, "" if it is one of ours."""
+        """The name of a plugin's health check type, or "" for a built-in type."""
         return "" if self.type in CHECKS else self.type
 
     @property
     def expected(self) -> tuple[tuple[int, int], ...]:
-        """The good statuses as ranges, both ends included."""
+        """The expected status codes, as inclusive ranges."""
         found = (part.split("-") for part in self.expect.split(","))
         return tuple((int(ends[0]), int(ends[-1])) for ends in found)
 
@@ -470,5 +470,5 @@ class Upstream(Section):
 
     @property
     def balance_plugin(self) -> str:
-        """The balancer of a plugin that is used, "" if it is one of ours."""
+        """The name of a plugin's balancer, or "" for a built-in algorithm."""
         return "" if self.balance in POLICIES else self.balance

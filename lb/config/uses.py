@@ -1,9 +1,9 @@
 """
-Where the file speaks of plugins: `[plugins]`, and the `use` tables of listeners and routes.
+Schema of `[plugins]` and of the plugin entries (`use` tables) of listeners and routes.
 
-What stands beside `use` belongs to the plugin, and is judged by its own Config once the rest of
-the file is right (`lb.config.plugins`). What that gives is kept beside what was written, for our
-own next process and for nobody else to see.
+The keys next to `use` belong to the plugin. `lb.config.plugins` validates them once the rest of the
+file is valid. The result is stored in internal fields, which are passed to Accord's own processes
+and never displayed.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from lb.config.kinds import HIDDEN, Choice
 from lb.config.secrets import Secret
 from lb.config.section import File, Named, Section, Several, internal, setting
 
-OWN: Final = "*"  # What our own keys begin with, which no file can write.
+OWN: Final = "*"  # the prefix of internal keys, which are not meant for config files
 
 
 class Carrier(Section):
-    """A section that carries more than the file may write, under aliases that begin with `OWN`."""
+    """A section with internal fields, whose aliases begin with `OWN`."""
 
     model_config = ConfigDict(serialize_by_alias=True)
 
@@ -42,7 +42,7 @@ class Carrier(Section):
         return shown
 
     def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
-        """Change what is shown to others; `marked`: what differs is to stay different."""
+        """Redact the dump `shown` in place. With `marked`, changes must remain detectable."""
 
 
 class Use(Carrier):
@@ -71,13 +71,13 @@ class Use(Carrier):
         return {"use": value} if isinstance(value, str) else value
 
     def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
-        """Put stars over secrets."""
+        """Redact the plugin's secret settings."""
         for path in self.secrets:
             _hide(shown, path.split("."), marked=marked)
 
     @property
     def settings(self) -> dict[str, Any]:
-        """What is written beside our own keys."""
+        """The plugin's settings as written, without `use` and `on_error`."""
         return dict(self.model_extra or {})
 
 
@@ -105,7 +105,7 @@ class Plugins(Carrier):
     public_only: list[str] = internal([], "*public_only")  # A rollout's `PublicFile` settings.
 
     def hide(self, shown: dict[str, Any], *, marked: bool) -> None:
-        """Show the code's digests to who compares: what changed is told where only the code did."""
+        """Add code digests to a dump for diffing, so that a change of only code is reported."""
         if marked:
             shown["code"] = {name: each["digest"] for name, each in self.code.items()}
 
@@ -113,7 +113,7 @@ class Plugins(Carrier):
 def uses_in(
     plugins: Plugins, listeners: Mapping[str, Any], routes: Mapping[str, Any]
 ) -> Iterator[tuple[tuple[str | int, ...], Use]]:
-    """Yield every use with the path that leads to it in the file."""
+    """Yield every plugin entry with its key path."""
     for index, use in enumerate(plugins.use):
         yield ("plugins", "use", index), use
     for table, sections in (("listener", listeners), ("route", routes)):
@@ -123,14 +123,14 @@ def uses_in(
 
 
 def _hide(table: Any, path: list[str], *, marked: bool) -> None:
-    """Put stars over what a path leads to; `*` in it stands for all there are."""
+    """Redact the values at `path`, in which `*` matches any list index or table key."""
     key, *rest = path
     if isinstance(table, list) and key == OWN:
         places: list[Any] = list(range(len(table)))
     elif isinstance(table, dict):
         places = [each for each in table if key in (OWN, each)]
     else:
-        return  # One value where several could stand: `_hide` was given its list's path.
+        return  # A single value was written in place of the list that the path expects.
     for place in places:
         if rest and isinstance(table[place], dict | list):
             _hide(table[place], rest, marked=marked)
@@ -139,7 +139,7 @@ def _hide(table: Any, path: list[str], *, marked: bool) -> None:
 
 
 def texts_at(value: Any, path: Sequence[str]) -> Iterator[str]:
-    """Yield all texts that a path leads to, as `_hide` goes."""
+    """Yield all strings at `path`, in which `*` matches any list index or table key."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, list):
@@ -152,5 +152,5 @@ def texts_at(value: Any, path: Sequence[str]) -> Iterator[str]:
 
 
 def leads_into(location: Sequence[str | int], path: Sequence[str]) -> bool:
-    """Whether a place in a plugin's settings is, holds or lies in what a path leads to."""
+    """Whether `location` in a plugin's settings is at, above or below `path`."""
     return all(part in (OWN, str(at)) for at, part in zip(location, path, strict=False))

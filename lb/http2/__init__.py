@@ -1,1 +1,1 @@
-"""HTTP/2, as far as it needs no socket: frames of our own, heads by the rules of HTTP/1.1."""
+"""Sans-I/O HTTP/2 (RFC 9113). Headers are validated by the HTTP/1.1 parser."""

@@ -1,4 +1,4 @@
-"""The numbers of RFC 9113 that others use by their names."""
+"""HTTP/2 error codes and settings identifiers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import IntEnum
 
 
 class ErrorCode(IntEnum):
-    """Why a stream or a connection ended."""
+    """The error code of a RST_STREAM or GOAWAY frame (RFC 9113 7)."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -25,7 +25,7 @@ class ErrorCode(IntEnum):
 
 
 class Setting(IntEnum):
-    """What one end tells the other of itself."""
+    """The identifier of a SETTINGS parameter (RFC 9113 6.5.2, RFC 9218 2.1)."""
 
     HEADER_TABLE_SIZE = 1
     ENABLE_PUSH = 2

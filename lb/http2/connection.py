@@ -1,8 +1,9 @@
 """
-One end of a connection (RFC 9113), without a socket: octets in, events out, octets out.
+The HTTP/2 connection state machine (RFC 9113), without I/O.
 
-Whose fault costs what: what is wrong with one message resets its stream, and the others go on. The
-connection ends only where nobody knows any more what the next octets mean, or for a flood.
+The owner passes received bytes to `receive_data`, handles `events`, and writes `data_to_send`. A
+malformed message is a stream error and leaves other streams unaffected. A connection error is
+reserved for floods and for faults that make the following bytes impossible to interpret.
 """
 
 from __future__ import annotations
@@ -52,16 +53,16 @@ from lb.http2.sending import (
 from lb.http2.stream import UNKNOWN, Stream, check_trailers, request_length, response_length
 from lb.http2.windows import Promises
 
-ODD_MAX: Final = 1000  # frames that serve nothing, without one that does
-ACKNOWLEDGEMENTS_MAX: Final = 100  # of SETTINGS and PING, that have not been written
+ODD_MAX: Final = 1000  # frames that make no progress, since the last one that did
+ACKNOWLEDGEMENTS_MAX: Final = 100  # unwritten SETTINGS and PING acknowledgements
 UNWRITTEN_MAX: Final = 20_000  # frame headers and payloads that wait for a peer that keeps sending
-SETTINGS_MAX: Final = 32  # in one frame
+SETTINGS_MAX: Final = 32  # parameters per SETTINGS frame
 
 _SIZES: Final = {PRIORITY: 5, RESET: 4, PING: 8, WINDOW: 4}
 
 
 class BreachError(Exception):
-    """The other end has broken the rules for all."""
+    """A connection error (RFC 9113 5.4.1): send GOAWAY with `code` and close."""
 
     def __init__(self, code: int, why: str) -> None:
         super().__init__(why)
@@ -70,23 +71,23 @@ class BreachError(Exception):
 
 
 class Limits:
-    """What the other end may do."""
+    """Limits on what the peer may send."""
 
     __slots__ = ("block_bytes", "continuations", "entries", "fields", "head_bytes", "streams")
 
     def __init__(
         self, streams: int, head_bytes: int, fields: int, block_bytes: int, entries: int
     ) -> None:
-        self.streams = streams  # at once
-        self.head_bytes = head_bytes  # Past these two it costs the message,
+        self.streams = streams  # concurrent streams
+        self.head_bytes = head_bytes  # Exceeding this or `fields` rejects only the message.
         self.fields = fields
-        self.block_bytes = block_bytes  # and past this the connection: unread it can't go on.
+        self.block_bytes = block_bytes  # A larger compressed block is a connection error.
         self.entries = entries  # More HPACK entries in one block also end the connection.
         self.continuations = max(8, 2 * block_bytes // FRAME_BYTES_MAX)
 
 
 class Connection(Sender):
-    """One end; what the other one sends is taken here."""
+    """An HTTP/2 endpoint. Adds the handling of received frames to `Sender`."""
 
     __slots__ = ("_block_flags", "_block_frames", "_block_of", "_block_size", "_decoder",
                  "_greeted", "_judged", "_length", "_limits", "_partial", "_preface")  # fmt: skip
@@ -98,17 +99,18 @@ class Connection(Sender):
         self._limits = limits
         self._decoder = Decoder(limits.head_bytes, limits.fields, limits.entries)
         self._greeted = False
-        self._preface = PREFACE if server else b""  # that is still to come
-        self._partial = b""  # a frame that is not whole
-        self._block_frames = 0  # of a header block that continues
+        self._preface = PREFACE if server else b""  # the client preface, until it is received
+        self._partial = b""  # an incomplete frame
+        self._block_frames = 0  # frames so far in a header block that awaits CONTINUATION
         self._block_of = self._block_size = 0
         self._block_flags = 0
-        self._judged: tuple[Field, ...] | None = None  # the last request that was right
-        self._length = UNKNOWN  # of its body
+        # the last valid request, to skip revalidation
+        self._judged: tuple[Field, ...] | None = None
+        self._length = UNKNOWN  # that request's Content-Length
 
     @property
     def reads_head(self) -> bool:
-        """Whether a head has begun that goes on."""
+        """Whether a header block is incomplete and awaits a CONTINUATION frame."""
         return self._block_of != 0
 
     @property
@@ -128,10 +130,14 @@ class Connection(Sender):
         self._out, self._partial = [], b""
         self.queued = self._queues_held = self._out_size = self._block_of = 0
 
-    # What comes.
+    # Receiving frames.
 
     def receive_data(self, data: bytes) -> int:
-        """Take octets; return how many frames they completed."""
+        """
+        Process received bytes and return the number of complete frames.
+
+        A connection error is not raised: it queues GOAWAY and a `ConnectionClosed` event.
+        """
         if self._closed:
             return 0
         if self._partial:
@@ -159,7 +165,7 @@ class Connection(Sender):
         return count
 
     def events(self) -> list[Event]:
-        """Return what has happened since the last call."""
+        """Return and clear the events since the last call."""
         events = self._events
         if events:
             self._events = []
@@ -191,10 +197,10 @@ class Connection(Sender):
         elif kind <= WINDOW:
             self._take_rare(kind, flags, number, payload)
         else:
-            self._mind_odd()  # Of an extension that we do not know.
+            self._mind_odd()  # Unknown frame types are ignored (RFC 9113 5.5).
 
     def _mind_odd(self) -> None:
-        """Put up with what serves nothing, as long as it is not too much."""
+        """Count a frame that makes no progress. More than `ODD_MAX` are a connection error."""
         self._odd += 1
         if self._odd > ODD_MAX:
             raise BreachError(
@@ -237,14 +243,14 @@ class Connection(Sender):
                 self.unread += len(payload)
             elif not stream.whole:
                 self._mind_odd()
-                self._invite(stream, at_least=stream.size // 4)  # Filling takes room, too.
+                self._invite(stream, at_least=stream.size // 4)  # Padding also uses up the window.
                 self.open_up()
             self._deliver(stream, payload)
             if stream.whole and stream.ended:
                 self._close(stream, 0)
 
     def _deliver(self, stream: Stream, payload: bytes) -> None:
-        """Tell of octets, those of one read and one stream together."""
+        """Emit `DataReceived`, merging consecutive frames of one stream into one event."""
         before = self._events[-1] if self._events else None
         if isinstance(before, DataReceived) and before.stream_id == stream.id:
             before.pieces.append(payload)
@@ -253,7 +259,7 @@ class Connection(Sender):
             self._events.append(DataReceived(stream.id, payload, stream.whole))
 
     def _misplaced(self, number: int, stream: Stream | None, *, empty: bool) -> None:
-        """Take a frame for a stream that has none to come."""
+        """Handle DATA on a stream that is idle, half-closed (remote) or closed."""
         if stream is not None:
             self._refuse(stream, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
         elif self._is_idle(number):
@@ -342,7 +348,7 @@ class Connection(Sender):
             self._close(stream, 0)
 
     def _take_late_head(self, number: int) -> None:
-        """Take one that may have been sent before the other end heard of a reset."""
+        """Handle HEADERS on a stream that is not open. The frame may have crossed a RST_STREAM."""
         if self._is_idle(number) or (number not in self._gone and len(self._gone) < GONE_MAX):
             raise BreachError(ErrorCode.PROTOCOL_ERROR, "an HTTP/2 stream ID is out of order")
         if not self._gone.get(number, True):
@@ -350,7 +356,7 @@ class Connection(Sender):
         self._mind_odd()
 
     def _open(self, number: int, fields: tuple[Field, ...] | None, *, ends: bool) -> None:
-        """Take a client's request."""
+        """Open a stream for a client's request, or reset it if it is refused or malformed."""
         self._last = number
         if number > self._last_taken or len(self.streams) >= self._limits.streams:
             self._turn_away(number, ErrorCode.REFUSED_STREAM)
@@ -361,7 +367,8 @@ class Connection(Sender):
             try:
                 if fields is not self._judged:
                     self._length = request_length(fields)
-                    self._judged = self._decoder.repeated  # Others are not worth their room.
+                    # Only a repeatable block is worth retaining.
+                    self._judged = self._decoder.repeated
                 stream.expected = self._length
                 if ends and stream.lacks():
                     raise ValueError("Content-Length is set, but there is no body")
@@ -374,7 +381,7 @@ class Connection(Sender):
         self._events.append(RequestReceived(number, fields, ends))
 
     def _turn_away(self, number: int, code: int) -> None:
-        """Reset a stream that nobody has heard of."""
+        """Reset a new stream without reporting it to the owner."""
         self._mind_odd()
         self._remember(number, cut=True)
         self._frame(RESET, 0, number, code.to_bytes(4, "big"))
@@ -429,7 +436,7 @@ class Connection(Sender):
                 self._ready[number] = stream
         elif self._is_idle(number):
             raise BreachError(ErrorCode.PROTOCOL_ERROR, "frame for a stream that was never opened")
-        self._mind_odd()  # What we send makes up for it.
+        self._mind_odd()  # Sending DATA earns credit for these: see `_send_frame`.
 
     def _take_settings(self, flags: int, number: int, payload: bytes) -> None:
         if number:
@@ -446,7 +453,7 @@ class Connection(Sender):
             )
         said = list(struct.iter_unpack("!HI", payload))
         for key, value in said:
-            if key == Setting.HEADER_TABLE_SIZE:  # Also one that lasts no longer than to the next.
+            if key == Setting.HEADER_TABLE_SIZE:  # Every value counts, even if overridden later.
                 self._encoder.resize(value)
         settings: dict[int, int] = dict(said)
         for key, value in settings.items():
@@ -505,7 +512,7 @@ class Connection(Sender):
                 self._turn_away_or_refuse(number, ErrorCode.PROTOCOL_ERROR)
 
     def _turn_away_or_refuse(self, number: int, code: int) -> None:
-        """Answer a PRIORITY that is wrong: that of a stream to come ends all, by the rules."""
+        """Handle an invalid PRIORITY frame. On an idle stream it is a connection error."""
         if (stream := self.streams.get(number)) is not None:
             self._refuse(stream, code, "invalid stream priority")
         elif self._is_idle(number):
@@ -531,17 +538,18 @@ class Connection(Sender):
         if not self._server:
             for stream in tuple(self.streams.values()):
                 if stream.id > last & WINDOW_MAX:
-                    self._close(stream, ErrorCode.REFUSED_STREAM, cut=True)  # Some answer yet.
+                    # Some servers still respond on such a stream, so ignore its late frames.
+                    self._close(stream, ErrorCode.REFUSED_STREAM, cut=True)
         if not self.streams:
             self._rest()
 
     def _refuse(self, stream: Stream, code: int, why: str) -> None:
-        """Reset a stream for what is wrong with its message."""
+        """Handle a stream error (RFC 9113 5.4.2) by sending RST_STREAM."""
         self._mind_odd()
         self._cut(stream, code, why)
 
     def _fail(self, code: int, why: str) -> None:
-        """End the connection for what is wrong with it."""
+        """Handle a connection error (RFC 9113 5.4.1) by sending GOAWAY and closing."""
         if not self._closed:
             self._say_goodbye(self._last, code, why)
             self._closed = True

@@ -1,4 +1,4 @@
-"""What each kind of connection begins with: what we tell the other end, and what it may do."""
+"""Initial SETTINGS and limits for HTTP/2 connections with clients and backends."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from lb.http2.connection import Connection, Limits
 from lb.http2.hpack import WORK_MAX
 from lb.http2.windows import FIRST_WINDOW, OF_THIS_WORKER
 
-STREAMS_MAX: Final = 128  # at once: 100, and some for who opens them before it is told
-HEAD_BYTES_MAX: Final = 64 * 1024  # Past these two a message is refused.
+# Concurrent streams: 100, plus a margin for clients that open streams before they receive SETTINGS.
+STREAMS_MAX: Final = 128
+HEAD_BYTES_MAX: Final = 64 * 1024  # A message that exceeds this limit or the next is rejected.
 HEAD_FIELDS_MAX: Final = 256
-# Octets of one head, compressed, that are read all the same: the next one builds on it. From a
-# backend it may be an error with a request's dump, and others have calls on the connection.
+# Maximum size of a compressed header block. An oversized block must still be decoded, because later
+# blocks depend on its dynamic table updates. A backend gets a higher limit: its block may be an
+# error that contains a dump of the request, and other clients' calls share the connection.
 CLIENT_BLOCK_MAX: Final = 256 * 1024
 BACKEND_BLOCK_MAX: Final = 16 * 1024 * 1024
 CLIENT_ENTRIES_MAX: Final = 16 * HEAD_FIELDS_MAX  # in one block; limits the time to decode it
 # Token buckets of one client connection: the burst, and the refill per second.
 RESETS: Final = (500, 1000)  # for streams that are cancelled early
 NUISANCES: Final = (500, 50)  # for PING, SETTINGS and oversized headers
-BACKEND_STREAMS_MAX: Final = 100  # at once, where the backend does not say how many it takes
+BACKEND_STREAMS_MAX: Final = 100  # concurrent streams, if the backend advertises no limit
 
 _OF_CLIENTS: Final = Limits(
     STREAMS_MAX, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, CLIENT_BLOCK_MAX, CLIENT_ENTRIES_MAX
@@ -30,7 +32,7 @@ _OF_BACKENDS: Final = Limits(0, HEAD_BYTES_MAX, HEAD_FIELDS_MAX, BACKEND_BLOCK_M
 
 
 def with_client(head_bytes: int) -> Connection:
-    """Return our end of a connection with a client, whose heads may have so many octets."""
+    """Return a server connection that advertises `head_bytes` as its maximum header list size."""
     settings: dict[int, int] = {
         Setting.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
         Setting.INITIAL_WINDOW_SIZE: FIRST_WINDOW,
@@ -41,7 +43,7 @@ def with_client(head_bytes: int) -> Connection:
 
 
 def with_backend() -> Connection:
-    """Return our end of a connection with a backend."""
+    """Return a client connection for sending requests to a backend."""
     settings: dict[int, int] = {
         Setting.ENABLE_PUSH: 0,
         Setting.INITIAL_WINDOW_SIZE: FIRST_WINDOW,
@@ -50,9 +52,9 @@ def with_backend() -> Connection:
     return Connection(settings, _OF_BACKENDS, OF_THIS_WORKER, server=False)
 
 
-@lru_cache(maxsize=64)  # A client may make up as many as it likes.
+@lru_cache(maxsize=64)  # Bounded, because a client can send arbitrary codes.
 def reason(code: int) -> str:
-    """Return what an error code is called in metrics; what is none of the registry's is `other`."""
+    """Return the metric label for an error code, or `other` if the code is unknown."""
     try:
         return ErrorCode(code).name.lower()
     except ValueError:

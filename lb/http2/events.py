@@ -1,4 +1,4 @@
-"""What comes over a connection of HTTP/2, as those who use one are told."""
+"""Events that an HTTP/2 `Connection` reports to its owner."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ Headers = tuple[tuple[bytes, bytes], ...]
 
 
 class Event:
-    """Something that happened."""
+    """Base class of all connection events."""
 
     __slots__ = ()
 
 
 class RequestReceived(Event):
-    """A client asks; `headers` None: by more fields than we take."""
+    """A client opened a stream. `headers` is None if they exceed the size or count limit."""
 
     __slots__ = ("end_stream", "headers", "stream_id")
 
@@ -25,7 +25,7 @@ class RequestReceived(Event):
 
 
 class ResponseReceived(Event):
-    """A final answer begins."""
+    """The headers of a final (non-1xx) response arrived."""
 
     __slots__ = ("end_stream", "headers", "stream_id")
 
@@ -36,7 +36,7 @@ class ResponseReceived(Event):
 
 
 class InformationalResponseReceived(Event):
-    """A 1xx."""
+    """An interim (1xx) response arrived."""
 
     __slots__ = ("headers", "stream_id")
 
@@ -46,7 +46,7 @@ class InformationalResponseReceived(Event):
 
 
 class TrailersReceived(Event):
-    """Fields behind a body, which end it."""
+    """A trailer section arrived, which ends the message."""
 
     __slots__ = ("headers", "stream_id")
 
@@ -56,7 +56,11 @@ class TrailersReceived(Event):
 
 
 class DataReceived(Event):
-    """Octets of a body, of as many frames as came in a row: they are to be acknowledged."""
+    """
+    Body bytes from consecutive DATA frames of one stream.
+
+    The owner must pass their size to `acknowledge_received_data` to reopen the flow-control window.
+    """
 
     __slots__ = ("end_stream", "pieces", "stream_id")
 
@@ -67,25 +71,25 @@ class DataReceived(Event):
 
     @property
     def data(self) -> bytes:
-        """All of them."""
+        """All pieces, joined."""
         if len(self.pieces) > 1:
             self.pieces = [b"".join(self.pieces)]
         return self.pieces[0]
 
 
 class StreamClosed(Event):
-    """A stream is no more: by its end, where the code is 0, or before it."""
+    """A stream closed: normally if `error_code` is 0, otherwise prematurely."""
 
     __slots__ = ("error_code", "stream_id", "why")
 
     def __init__(self, stream_id: int, error_code: int, why: str = "") -> None:
         self.stream_id = stream_id
         self.error_code = error_code
-        self.why = why  # we ended it: what was wrong
+        self.why = why  # the reason, if this endpoint reset the stream for a stream error
 
 
 class SettingsReceived(Event):
-    """The other end says what it takes."""
+    """The peer sent a SETTINGS frame."""
 
     __slots__ = ("settings",)
 
@@ -94,19 +98,19 @@ class SettingsReceived(Event):
 
 
 class SettingsAcknowledged(Event):
-    """The other end has read what we take: so far away is it."""
+    """The peer acknowledged our SETTINGS, which gives a round-trip time sample."""
 
     __slots__ = ()
 
 
 class PingReceived(Event):
-    """The other end asks whether we are there; it has been answered."""
+    """The peer sent a PING. The acknowledgement is queued automatically."""
 
     __slots__ = ()
 
 
 class GoAwayReceived(Event):
-    """The other end is leaving."""
+    """The peer sent GOAWAY."""
 
     __slots__ = ("error_code", "last_stream_id")
 
@@ -116,7 +120,7 @@ class GoAwayReceived(Event):
 
 
 class ConnectionClosed(Event):
-    """Nothing more is said, by either end; or the other one has broken the rules."""
+    """The connection ended, after a graceful shutdown or a connection error by the peer."""
 
     __slots__ = ("error_code", "why")
 

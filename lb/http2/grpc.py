@@ -1,8 +1,8 @@
 """
-What gRPC makes of an answer that no service gave.
+gRPC request detection, and gRPC statuses for responses that the proxy generates.
 
-Its clients look at `grpc-status` alone, and report an answer without it as an error of their own
-kind, in which nobody recognises a busy upstream.
+gRPC clients only read `grpc-status`. They report a response without it as a generic error, which
+hides causes such as an overloaded upstream.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from lb.http2.heads import Fields
 HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"
 UNKNOWN: Final = 2
 UNAVAILABLE: Final = 14
-# As the protocol has clients read an HTTP status, and limits by their own word.
+# Follows gRPC's HTTP-to-gRPC status mapping, with more specific codes for exceeded limits.
 _STATUSES: Final = {
     400: 13,  # INTERNAL
     401: 16,  # UNAUTHENTICATED
@@ -37,15 +37,16 @@ _STATUSES: Final = {
 
 def converses(block: bytes) -> bool:
     """
-    Whether a request may be a dialogue, by its fields: gRPC's, or Connect's, which has streams too.
+    Whether a request's headers indicate a streaming protocol (gRPC or Connect).
 
-    Then its client may wait for an answer before it says more, or say nothing for an hour.
+    The client of such a request may wait for a response before it sends more of the body, or stay
+    idle for a long time.
     """
     return b"application/grpc" in block or b"application/connect+" in block
 
 
 def is_call(head: RequestHead | None) -> bool:
-    """Whether a request is a call of gRPC's."""
+    """Whether a request has a gRPC Content-Type."""
     return head is not None and any(
         value.lower().startswith(b"application/grpc")
         for value in field_values(head.fields.block, b"content-type")
@@ -53,7 +54,7 @@ def is_call(head: RequestHead | None) -> bool:
 
 
 def status_fields(reply: Reply) -> Fields:
-    """Return what says in gRPC's terms what an answer of ours says by its status."""
+    """Return the `grpc-status` and `grpc-message` fields for a proxy-generated response."""
     message = quote(
         body_of(replace(reply, body=None)).strip(), safe=" !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
     )

@@ -1,8 +1,8 @@
 """
-Heads, between the fields of HTTP/2 and the lines of HTTP/1.1.
+Conversion between HTTP/2 field lists and HTTP/1.1 header sections.
 
-What came in HTTP/2 is written as HTTP/1.1 would have it, and read by the rules of `http1`. So
-what smuggles is one set, whoever speaks what, and all that follows knows one kind of head.
+Received HTTP/2 headers are serialised as HTTP/1.1 and parsed by `lb.http1`. Both protocols thus
+share one set of request smuggling checks, and later code handles one representation.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from lb.http1.identity import folded, tells_who
 from lb.http1.replies import REASONS
 from lb.http2.stream import is_length
 
-HTTP2: Final = 2  # What stands for the minor version of a head that came so.
+HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 Fields = list[tuple[bytes, bytes]]
 
-# What frames a message in HTTP/1.1, and means nothing here (RFC 9113 8.2.2).
+# Connection-specific fields, which HTTP/2 forbids (RFC 9113 8.2.2).
 _CONNECTIONS_OWN: Final = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
@@ -50,9 +50,17 @@ def read_request(
     whole: bool,
 ) -> RequestHead:
     """
-    Read a request's head; `whole`: it has no body. ClientError as for HTTP/1.1.
+    Convert the fields of an HTTP/2 request to a `RequestHead`.
 
-    `before`: the last one of the same connection, if any.
+    Args:
+        fields: The decoded fields, including pseudo-headers.
+        before: The previous request on this connection, if any.
+        line_max: The request line limit for the HTTP/1.1 parser.
+        fields_max: The header limit for the HTTP/1.1 parser.
+        whole: HEADERS had END_STREAM, so there is no body.
+
+    Raises:
+        ClientError: The request is malformed or exceeds a limit.
     """
     pseudo: dict[bytes, bytes] = {}
     lines = [b""]
@@ -92,19 +100,19 @@ def _host_line(pseudo: dict[bytes, bytes]) -> list[bytes]:
 
 
 def _framing_line(length: bytes | None, method: bytes, *, whole: bool) -> list[bytes]:
-    """Return what says in HTTP/1.1 where the body ends."""
+    """Return the HTTP/1.1 header that delimits the body, if one is needed."""
     if length is not None:
         if not is_length(length):
             raise ClientError(400, "malformed Content-Length")
         return [b"content-length: " + length]
     if not whole:
         return [b"transfer-encoding: chunked"]
-    # Some servers answer 411 where nothing is said.
+    # Some servers return 411 if these methods have no Content-Length.
     return [b"content-length: 0"] if method in _WITH_CONTENT else []
 
 
 def request_fields(block: bytes) -> Fields:
-    """Return what follows a request line, as HTTP/2 has it: without Host and what frames."""
+    """Convert HTTP/1.1 request headers to HTTP/2, without Host and connection-specific fields."""
     return [
         field
         for field in fields_of(block[:-4])
@@ -114,10 +122,10 @@ def request_fields(block: bytes) -> Fields:
 
 def metadata_of(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fields:
     """
-    Return those fields of a gRPC call that have `_` in their names: its metadata often do.
+    Return the request's fields that have `_` in their names, as gRPC metadata often does.
 
-    WSGI and CGI take `_` for `-`, also where they are reached by HTTP/2. So none passes that would
-    be there one of `others`, one of our own, or one that a plugin has `claimed`.
+    WSGI and CGI treat `_` as `-`, even behind HTTP/2. A field is therefore dropped if it would
+    collide with one of `others`, one that the proxy manages, or one that a plugin has `claimed`.
     """
     found = _UNDERSCORED.findall(head.fields.block)
     if not found:
@@ -132,9 +140,9 @@ def metadata_of(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fi
 
 
 def with_underscored(head: RequestHead, claimed: Iterable[str]) -> RequestHead:
-    """Return a head of which those fields go on as well that `metadata_of` finds."""
+    """Return a request that also forwards the fields that `metadata_of` allows."""
     options = b",".join(field_values(head.fields.block, b"connection")).decode("latin-1")
-    ended = [name.strip().lower() for name in options.split(",")]  # With this hop.
+    ended = [name.strip().lower() for name in options.split(",")]  # hop-by-hop fields
     found = metadata_of(head, fields_of(head.fields.kept), [*claimed, *ended])
     if not found:
         return head
@@ -150,7 +158,11 @@ def read_response(
     *,
     whole: bool,
 ) -> ResponseHead:
-    """Read a response's head; `whole`: it has no body. BackendError as for HTTP/1.1."""
+    """
+    Convert the fields of an HTTP/2 response to a `ResponseHead`.
+
+    `whole` means that HEADERS had END_STREAM. Raises BackendError if the response is malformed.
+    """
     status, sized = b"", False
     lines = [b""]
     for name, value in fields:
@@ -174,12 +186,12 @@ def read_response(
 
 
 def _has_more_lines(head: bytes, count: int) -> bool:
-    """Whether a CR or LF within a value would make more of a head than was put into it."""
+    """Whether a CR or LF in a value has injected lines beyond the expected `count`."""
     return head.count(b"\n") != count + 1 or head.count(b"\r") != count + 1
 
 
 def fields_of(lines: bytes) -> Fields:
-    """Return lines, each led by CRLF, as HTTP/2 has them."""
+    """Convert header lines, each preceded by CRLF, to HTTP/2 fields."""
     fields = []
     for line in lines[2:].split(b"\r\n") if lines else ():
         name, _, value = line.partition(b":")
@@ -188,13 +200,13 @@ def fields_of(lines: bytes) -> Fields:
 
 
 def trailers_of(lines: bytes) -> Fields:
-    """Return those of a body's trailers that may pass; each line ends with CRLF."""
+    """Convert CRLF-terminated trailer lines to fields, dropping those forbidden in trailers."""
     fields = fields_of(b"\r\n" + lines[:-2]) if lines else []
     return [field for field in fields if field[0] not in NOT_IN_TRAILERS]
 
 
 def lines_of(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """Return trailers as HTTP/1.1 has them, each line with its CRLF; ClientError 400."""
+    """Convert trailers to CRLF-terminated lines. Raises ClientError on CR, LF or NUL."""
     lines = [b"%b: %b\r\n" % field for field in fields]
     data = b"".join(lines)
     if data.count(b"\n") != len(lines) or data.count(b"\r") != len(lines) or b"\0" in data:

@@ -1,9 +1,9 @@
 """
-Header compression (RFC 7541): each end has a table of fields that the other has lately seen.
+HPACK header compression (RFC 7541).
 
-Names are judged as they come in full, so that a table has none that is wrong. Values are judged by
-who reads a head, which takes spaces around them off. They are against the rules (RFC 9113 8.2.1),
-and gRPC's libraries send them, since they write an error's text as it is.
+Names are validated when they arrive as literals, so the dynamic table never holds an invalid name.
+Values are validated later by the header parser, which strips surrounding whitespace. RFC 9113 8.2.1
+forbids that whitespace, but gRPC libraries send it when they copy an error message verbatim.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from lb.http2 import huffman
 
 Field = tuple[bytes, bytes]
 
-TABLE_BYTES_MAX: Final = 4096  # of each of the two tables
-FIELD_BYTES: Final = 32  # that each field counts for, beyond its octets
-REPEATED_BYTES_MAX: Final = 4096  # of a block that is kept in case that it comes again
+TABLE_BYTES_MAX: Final = 4096  # per dynamic table
+FIELD_BYTES: Final = 32  # overhead per entry (RFC 7541 4.1)
+REPEATED_BYTES_MAX: Final = 4096  # the largest block that is cached in case it repeats
 # Limits the CPU time for one block. A field, a table size update and 4 decoded bytes each count 1.
 WORK_MAX: Final = 256 * 1024
 _FIELD_MEMORY: Final = 96  # bytes that the objects of a field take in addition to FIELD_BYTES
@@ -46,17 +46,18 @@ _STATIC: Final[list[Field]] = [
     (name, value)
     for name, _, value in (each.partition(b"=") for each in (b"=|" + _FIRST_FIELDS).split(b"|"))
 ]
-_DYNAMIC: Final = len(_STATIC)  # the number of the newest field in a table
-BAD: Final[Field] = (b"", b"")  # stands for one that no message may have
-NAMES_MAX: Final = 1024  # that are known to be ones
+_DYNAMIC: Final = len(_STATIC)  # the index of the newest dynamic table entry
+BAD: Final[Field] = (b"", b"")  # replaces a field that has an invalid name
+NAMES_MAX: Final = 1024  # size of the cache of validated names
 _NAME: Final = re.compile(rb":?[!#$%&'*+\-.^_`|~0-9a-z]+")
 
-# What is another one each time would only drive out what comes again.
+# These values rarely repeat, so indexing them would only evict useful entries.
 _SELDOM_AGAIN: Final = frozenset(
     {b":path", b"age", b"content-length", b"content-range", b"etag", b"if-modified-since",
      b"if-none-match", b"last-modified", b"location", b"range", b"x-request-id"}
 )  # fmt: skip
-# In no table, here or further on: who can have fields added could guess them (RFC 7541 7.1.3).
+# Sent as never-indexed literals: an attacker who can add fields could otherwise guess their values
+# from the compressed size (RFC 7541 7.1.3).
 _SECRET: Final = frozenset({b"authorization", b"proxy-authorization", b"set-cookie"})
 _STATIC_NAMES: Final = {
     name: number for number, (name, _) in reversed(list(enumerate(_STATIC))) if number
@@ -66,7 +67,7 @@ _names: set[bytes] = {name for name, _ in _STATIC if name}
 
 
 def _learn(name: bytes) -> bool:
-    """Whether that may be a field's name."""
+    """Return whether `name` is a valid field name, and cache it if so."""
     if _NAME.fullmatch(name) is None:
         return False
     if len(_names) < NAMES_MAX and len(name) < 64:
@@ -75,7 +76,7 @@ def _learn(name: bytes) -> bool:
 
 
 class HpackError(Exception):
-    """A block that can't be read: from here on nobody knows what is in the table."""
+    """A decoding error. The state of the dynamic table is unknown afterwards."""
 
 
 class _OpenBlock:
@@ -98,7 +99,7 @@ class _OpenBlock:
 
 
 class Decoder:
-    """Reads what the other end has compressed."""
+    """Decodes the header blocks that one peer sends."""
 
     __slots__ = ("_block", "_bytes", "_count_max", "_entries_max", "_open", "_size_max", "_sizes",
                  "_table", "_table_max", "_whole_max", "repeated")  # fmt: skip
@@ -114,12 +115,12 @@ class Decoder:
         self._whole_max = min(entries_max, _INDEXABLE_BYTES_MAX)
         self._size_max = size_max
         self._count_max = count_max
-        self._table: list[Field] = []  # the newest last
-        self._sizes: deque[int] = deque()  # of these, as they came
+        self._table: list[Field] = []  # the dynamic table, newest entry last
+        self._sizes: deque[int] = deque()  # the entries' sizes as received
         self._bytes = 0
         self._table_max = TABLE_BYTES_MAX
-        self._block: bytes | None = None  # the last one, if it says the same again
-        self.repeated: tuple[Field, ...] | None = None  # its fields, the very same each time
+        self._block: bytes | None = None  # the last block, if it left the table unchanged
+        self.repeated: tuple[Field, ...] | None = None  # its fields; the same object on each repeat
         self._open: _OpenBlock | None = None
 
     @property
@@ -266,11 +267,11 @@ class Decoder:
         return found
 
     def _is_too_much(self, fields: list[Field], size: int) -> bool:
-        """Whether they are more than we take; `size`: of their block."""
+        """Whether `fields`, decoded from a block of `size` bytes, exceed a limit."""
         if len(fields) > self._count_max:
             return True
         if size + len(fields) * (TABLE_BYTES_MAX + FIELD_BYTES) <= self._size_max:
-            return False  # Whatever they are.
+            return False  # Within the limit even if every field is as large as the table.
         size = sum([len(name) + len(value) + FIELD_BYTES for name, value in fields])
         return size > self._size_max
 
@@ -282,7 +283,7 @@ class Decoder:
         return self._table[_DYNAMIC - 1 - number]
 
     def _literal(self, block: bytes, at: int, octet: int) -> tuple[Field, int]:
-        """Read a field that is written out, and remember it if it is to come again."""
+        """Read a literal field (RFC 7541 6.2), adding it to the table if it is to be indexed."""
         most = 0x3F if octet >= 0x40 else 0x0F
         number = octet & most
         at += 1
@@ -308,7 +309,7 @@ class Decoder:
             self._bytes += size
 
     def _evict(self, most: int) -> None:
-        """Forget the oldest, until the others have so many octets."""
+        """Evict the oldest entries until the table has at most `most` bytes."""
         gone = 0
         while self._sizes and self._bytes > most:
             self._bytes -= self._sizes.popleft()
@@ -328,7 +329,7 @@ class Decoder:
 
 
 def _number(block: bytes, at: int, number: int) -> tuple[int, int]:
-    """Read on where the first octet has no more room."""
+    """Read the rest of an integer whose prefix is full (RFC 7541 5.1); return it and its end."""
     for shift in range(0, 7 * _NUMBER_BYTES_MAX, 7):
         octet = block[at]
         at += 1
@@ -344,7 +345,7 @@ def _string(block: bytes, at: int) -> tuple[bytes, int]:
     at += 1
     if size == 0x7F:
         size, at = _number(block, at, 0x7F)
-    end = at + size  # Past the block's end is seen at its end.
+    end = at + size  # The caller detects a string that overruns the block.
     if first < 0x80:
         return block[at:end], end
     text = huffman.decode(block[at:end])
@@ -354,7 +355,7 @@ def _string(block: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _coded(number: int, most: int, first: int) -> bytes:
-    """Write a number from the lowest bits of an octet on; `most` is what these can hold."""
+    """Encode an integer (RFC 7541 5.1). `most` is the prefix mask, `first` the leading bits."""
     if number < most:
         return bytes((first | number,))
     octets = bytearray((first | most,))
@@ -372,23 +373,23 @@ _CODED_STATIC: Final = {
 
 
 class Encoder:
-    """Compresses for the other end. Texts stay as they are: what comes again is a number anyway."""
+    """Encodes header blocks. Uses no Huffman coding, as repeated fields are indexed anyway."""
 
     __slots__ = ("_added", "_bytes", "_last", "_last_block", "_least", "_numbers", "_order",
                  "_table_max")  # fmt: skip
 
     def __init__(self) -> None:
-        self._numbers: dict[Field, int] = {}  # how many had been added before
+        self._numbers: dict[Field, int] = {}  # each entry's insertion number
         self._order: deque[Field] = deque()
         self._added = 0
         self._bytes = 0
         self._table_max = TABLE_BYTES_MAX
-        self._least = -1  # that the table was since the last block, if it has changed
+        self._least = -1  # the smallest table size since the last block, or -1 if unchanged
         self._last: object = None
         self._last_block = b""
 
     def resize(self, size: int) -> None:
-        """Learn how large a table the other end keeps."""
+        """Apply the peer's SETTINGS_HEADER_TABLE_SIZE."""
         size = min(size, TABLE_BYTES_MAX)
         if size != self._table_max:
             self._least = size if self._least < 0 else min(size, self._least)
@@ -397,12 +398,13 @@ class Encoder:
             self._evict(size)
 
     def encode(self, fields: Iterable[Field]) -> bytes:
-        """Return a block. Who gives the very same object again has not changed it."""
+        """Return a header block. The result is cached by identity, so do not mutate `fields`."""
         if fields is self._last:
             return self._last_block
         added, pieces = self._added, []
         if self._least >= 0:
-            if self._least < self._table_max:  # Who reads forgets what we have (RFC 7541 4.2).
+            # The decoder must evict the same entries (RFC 7541 4.2).
+            if self._least < self._table_max:
                 pieces.append(_coded(self._least, 0x1F, 0x20))
             pieces.append(_coded(self._table_max, 0x1F, 0x20))
             self._least = -1
@@ -422,7 +424,7 @@ class Encoder:
         return block
 
     def _written(self, field: Field) -> bytes:
-        """Return a field written out; from here on most are a number."""
+        """Encode a literal field, indexing it unless it is sensitive, large or rarely repeated."""
         name, value = field
         size = len(name) + len(value) + FIELD_BYTES
         number = _STATIC_NAMES.get(name, 0)

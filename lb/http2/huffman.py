@@ -1,14 +1,14 @@
-"""HPACK's Huffman code (RFC 7541 5.2, appendix B), read an octet at a time."""
+"""A decoder for HPACK's Huffman code (RFC 7541 5.2, appendix B) that reads a byte per step."""
 
 from __future__ import annotations
 
 from itertools import accumulate
 from typing import Final
 
-TEXTS_MAX: Final = 2048  # that are remembered, and octets of each
+TEXTS_MAX: Final = 2048  # Limits of the cache of decoded strings: entries, and bytes per key.
 TEXT_BYTES_MAX: Final = 256
 
-# All octets of one length, in the order of their codes: each code is the one before plus one.
+# Symbols by code length in bits. The code is canonical: each is the previous one plus one.
 _BY_LENGTH: Final = {
     5: b"012aceiost",
     6: b" %-./3456789=A_bdfghlmnpru",
@@ -35,8 +35,8 @@ _BY_LENGTH: Final = {
 
 
 def _tree() -> list[tuple[int, int]]:
-    """Return for each place within a code where either bit leads: another, or -1 - octet."""
-    nodes = [[0, 0]]  # 0: no code goes on so
+    """Return the code tree. Each node has a child per bit: a node index, or -1 - symbol."""
+    nodes = [[0, 0]]  # A child of 0 means that no code continues this way.
     code = length = 0
     for bits, octets in _BY_LENGTH.items():
         for octet in octets:
@@ -57,13 +57,13 @@ _TREE: Final = _tree()
 
 
 class _Place(dict[int, tuple["_Place", bytes]]):
-    """Where one octet leads from a place within a code, and what is complete then."""
+    """A decoder state. Maps an input byte to the next state and the decoded bytes."""
 
     def __init__(self, node: int) -> None:
         self.node = node
 
     def __missing__(self, octet: int) -> tuple[_Place, bytes]:
-        """Find out; it fills as texts come, and has 65,536 entries in all places at most."""
+        """Compute a transition on first use. All states together have about 65,536 at most."""
         node, text = self.node, b""
         for at in range(7, -1, -1):
             node = _TREE[node][octet >> at & 1] if node >= 0 else _NOWHERE
@@ -78,13 +78,13 @@ class _Place(dict[int, tuple["_Place", bytes]]):
 
 _NOWHERE: Final = -1000
 _places: Final = {node: _Place(node) for node in (*range(len(_TREE)), _NOWHERE)}
-# A text is filled up with ones to a whole octet, which may lead so far.
+# Valid final states: a string is padded with up to seven 1 bits.
 _ENDS: Final = frozenset([0, *accumulate(range(7), lambda node, _: _TREE[node][1], initial=0)])
-_texts: dict[bytes, bytes] = {}  # Browsers of one kind say much the same.
+_texts: dict[bytes, bytes] = {}  # Clients of one kind send mostly the same strings.
 
 
 def decode(octets: bytes) -> bytes | None:
-    """Return a text; None where it is none."""
+    """Return the decoded string, or None if the encoding is invalid."""
     text = _texts.get(octets)
     if text is not None:
         return text

@@ -13,13 +13,13 @@ from typing import Final
 
 from lb.http2.engine import BACKEND_STREAMS_MAX
 
-RESETS_MAX = 100  # Not Final, as tests set it.
+RESETS_MAX = 100  # Not Final: tests patch it.
 RESETS_MIN: Final = 8  # The limit is not lowered below this for a backend that tolerates fewer.
-FORGOTTEN_S: Final = 30.0  # after the last reset
+FORGOTTEN_S: Final = 30.0  # The count expires this long after the last reset.
 
 
 class Resets:
-    """Counts those of both ends, because servers also count the resets that a peer provokes."""
+    """Counts RST_STREAM frames in both directions, as servers also count those a peer provokes."""
 
     __slots__ = ("_last_at", "count")
 
@@ -28,13 +28,13 @@ class Resets:
         self._last_at = 0.0
 
     def add(self, now: float) -> None:
-        """Count one more."""
+        """Count one reset."""
         self._expire(now)
         self.count += 1
         self._last_at = now
 
     def left(self, limit: int, streams_max: int, now: float) -> int:
-        """Return how many more are safe on a connection that takes `streams_max` streams."""
+        """Return how many more resets are safe if the backend allows `streams_max` streams."""
         self._expire(now)
         if streams_max < BACKEND_STREAMS_MAX:
             limit = min(limit, max(2 * streams_max, RESETS_MIN))

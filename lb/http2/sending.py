@@ -1,4 +1,4 @@
-"""What one end of a connection says: frames, fair to all streams, and windows for what comes."""
+"""The sending half of an HTTP/2 connection: framing, round-robin scheduling and flow control."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from lb.http2.stream import Stream
 from lb.http2.windows import FIRST_WINDOW, NEAR_WINDOW, STREAM_WINDOW_MAX, Promises
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-FRAME_BYTES_MAX: Final = 16 * 1024  # of one, either way: the least that each end takes
+FRAME_BYTES_MAX: Final = 16 * 1024  # in both directions; the minimum SETTINGS_MAX_FRAME_SIZE
 WINDOW_MAX: Final = 2**31 - 1
-OPEN_WINDOW: Final = 2**30  # of a backend's connection: what its streams may send is the bound
-FIRST_SENDS: Final = 65535  # octets, until the other end says otherwise
-GONE_MAX: Final = 1024  # streams that are no more, and still known
-AHEAD_MAX: Final = 64 * 1024  # octets that are in frames before somebody writes them
+OPEN_WINDOW: Final = 2**30  # connection window for backends; only the stream windows limit them
+FIRST_SENDS: Final = 65535  # default initial window size, in bytes (RFC 9113 6.9.2)
+GONE_MAX: Final = 1024  # closed streams that are remembered
+AHEAD_MAX: Final = 64 * 1024  # bytes that are framed ahead of `data_to_send`
 OBJECT_BYTES: Final = 64  # of memory that each piece in a queue takes in addition to its content
-READ_MIN: Final = 128  # octets that the other end reads at once, or more
+READ_MIN: Final = 128  # the fewest bytes that a peer is assumed to read per WINDOW_UPDATE
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, MORE = range(10)
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITIZED = 1, 1, 4, 8, 32
@@ -28,7 +28,7 @@ FRAME: Final = struct.Struct("!BHBBI")
 
 
 class EngineError(Exception):
-    """There is no such stream any more, or no more may be said: an event tells why."""
+    """The stream or connection no longer accepts frames. An event gives the reason."""
 
 
 def size_in_memory(fields: Sequence[Field]) -> int:
@@ -37,7 +37,7 @@ def size_in_memory(fields: Sequence[Field]) -> int:
 
 
 class Sender:
-    """The half of a connection that its owner speaks by."""
+    """Queues outgoing frames and tracks streams and windows. The base class of `Connection`."""
 
     __slots__ = (
         "_acks",
@@ -74,41 +74,41 @@ class Sender:
         self._server = server
         self._encoder = Encoder()
         self._events: list[Event] = []
-        self._gone: dict[int, bool] = {}  # of the latest, whether we have cut it short
-        self._last = 0  # stream that the other end has opened
-        self._next = 1  # that we open
-        self._last_taken = WINDOW_MAX  # later ones are refused
-        self._leaves = False  # One end does: with the last stream the connection ends.
+        self._gone: dict[int, bool] = {}  # recently closed streams: True if we aborted them
+        self._last = 0  # the highest stream ID that the peer has opened
+        self._next = 1  # the next stream ID that we open
+        self._last_taken = WINDOW_MAX  # Streams with higher IDs are refused.
+        self._leaves = False  # GOAWAY was sent or received: close after the last stream.
         self._closed = False
-        self._acks = 0  # that have not been written
-        self._odd = 0  # see `Connection`
+        self._acks = 0  # unwritten acknowledgements
+        self._odd = 0  # frames that made no progress; see `Connection._mind_odd`
         self._out: list[bytes | memoryview] = [] if server else [PREFACE]
         self._out_size = 0
-        self._ready: dict[int, Stream] = {}  # with octets that the other end has room for
+        self._ready: dict[int, Stream] = {}  # streams with queued data and an open send window
         self._first_sends = FIRST_SENDS
-        self.sends = FIRST_SENDS  # octets of all bodies that it has room for
-        self.queued = 0  # octets that wait for that
+        self.sends = FIRST_SENDS  # the connection's send window, in bytes
+        self.queued = 0  # body bytes queued on all streams
         self._queues_held = 0  # the sum of `Stream.held`
         self.sent = 0  # bytes of all bodies that have been put into frames
-        # Windows for what comes: see `windows`.
+        # Receive windows: see `lb.http2.windows`.
         self._promises = promises
         self._charged = 0
-        self.reach = STREAM_WINDOW_MAX  # what fits on the way to the other end, or may do so
+        self.reach = STREAM_WINDOW_MAX  # the estimated bandwidth-delay product, in bytes
         self.room = FIRST_SENDS
-        self.size = FIRST_WINDOW if server else OPEN_WINDOW  # which it is kept as large as
-        self.spare = 0  # octets that are held, and do not count
-        self._invited = 0  # octets that all streams have room for
+        self.size = FIRST_WINDOW if server else OPEN_WINDOW  # the target receive window
+        self.spare = 0  # buffered bytes that do not count against the window
+        self._invited = 0  # the sum of all streams' receive windows
         self.unread = 0
         said = b"".join(struct.pack("!HI", key, value) for key, value in settings.items())
         self._frame(SETTINGS, 0, 0, said)
         self.open_up()
 
     def data_to_send(self, amount: int = WINDOW_MAX) -> bytes:
-        """Return what is to be written: about so many octets, or less if that is all."""
+        """Return the bytes to write. Queued bodies are framed only up to about `amount` bytes."""
         out, ready = self._out, self._ready
         while ready and self._out_size < amount and self.sends > 0:
             number, stream = next(iter(ready.items()))
-            del ready[number]  # Each in turn sends a frame.
+            del ready[number]  # Round robin: one frame per stream.
             self._send_piece(stream)
         self._out = []
         self._out_size = self._acks = 0
@@ -124,7 +124,11 @@ class Sender:
     # Messages.
 
     def send_request(self, fields: Sequence[Field], *, end_stream: bool = False) -> int:
-        """Open a stream by a request's head, its method first; return its number."""
+        """
+        Open a stream and return its ID. `:method` must be the first field.
+
+        Raises EngineError if the connection is closed or shutting down.
+        """
         if self._leaves or self._closed:
             raise EngineError("no more streams can be opened")
         number = self._next
@@ -139,15 +143,15 @@ class Sender:
     def send_response(
         self, number: int, fields: Iterable[Field], *, end_stream: bool = False
     ) -> None:
-        """Begin a final answer."""
+        """Send the headers of a final response."""
         self._send_head(self._writable(number), fields, ends=end_stream)
 
     def send_informational_response(self, number: int, fields: Iterable[Field]) -> None:
-        """Send a 1xx."""
+        """Send an interim (1xx) response."""
         self._send_head(self._writable(number), fields, ends=False)
 
     def send_data(self, number: int, data: bytes | memoryview, *, end_stream: bool = False) -> None:
-        """Send more of a body, as the other end has room for it."""
+        """Send body bytes, queueing them if flow control requires it."""
         stream = self._writable(number)
         size = len(data)
         stream.ends = end_stream
@@ -155,7 +159,7 @@ class Sender:
         if 0 < size <= room and not stream.queued and self._out_size < AHEAD_MAX:
             self._send_frame(stream, data, size)
         elif size:
-            stream.queue.append(bytes(data))  # And not all that it was read with.
+            stream.queue.append(bytes(data))  # Copy, so a view does not pin its whole buffer.
             stream.queued += size
             self.queued += size
             self._hold(stream, size + OBJECT_BYTES)
@@ -165,7 +169,7 @@ class Sender:
             self._send_frame(stream, b"", 0)
 
     def send_trailers(self, number: int, fields: Iterable[Field]) -> None:
-        """End a message by these."""
+        """End a message with trailers, after any queued body bytes."""
         stream = self._writable(number)
         stream.ends = True
         if stream.queued:
@@ -175,17 +179,17 @@ class Sender:
             self._send_head(stream, fields, ends=True)
 
     def end_stream(self, number: int) -> None:
-        """End a message."""
+        """Send END_STREAM after any queued body bytes."""
         self.send_data(number, b"", end_stream=True)
 
     def reset_stream(self, number: int, code: int) -> None:
-        """End a stream before its time."""
+        """Send RST_STREAM, unless the stream is already closed."""
         if (stream := self.streams.get(number)) is not None:
             self._cut(stream, code)
 
     @property
     def unsent(self) -> int:
-        """Octets that nobody has written yet: bodies that wait, and frames."""
+        """The bytes not yet written, in queued bodies and in frames."""
         return self.queued + self._out_size
 
     @property
@@ -219,7 +223,7 @@ class Sender:
         self._queues_held += size
 
     def queued_body_size(self, number: int | None = None) -> int:
-        """Return how many octets wait for the other end, of one body or of all."""
+        """Return the queued body bytes of stream `number`, or of all streams if it is None."""
         if number is None:
             return self.queued
         stream = self.streams.get(number)
@@ -247,10 +251,10 @@ class Sender:
             self._ended(stream)
 
     def _send_piece(self, stream: Stream) -> None:
-        """Send what fits into a frame and both windows."""
+        """Send one DATA frame, as large as the stream and connection windows allow."""
         size = min(stream.queued, stream.sends, self.sends, FRAME_BYTES_MAX)
         if size <= 0:
-            return  # Until its window opens.
+            return  # A window update makes the stream ready again.
         queue = stream.queue
         pieces: list[bytes | memoryview] = []
         missing = size
@@ -278,7 +282,8 @@ class Sender:
         self.sends -= size
         stream.sent += size
         self.sent += size
-        # The other end says what it has read, as it reads it: Go's servers in pieces of 512 octets.
+        # Allow for the WINDOW_UPDATE frames that this data causes. Go servers send one per 512
+        # bytes.
         self._odd -= 4 + 2 * size // READ_MIN
         ends = stream.ends and not stream.queued
         self._frame(DATA, END_STREAM if ends and stream.trailers is None else 0, stream.id, piece)
@@ -292,7 +297,7 @@ class Sender:
         if stream.whole:
             self._close(stream, 0)
 
-    # Ends.
+    # Closing streams and the connection.
 
     def _cut(self, stream: Stream, code: int, why: str = "") -> None:
         self._frame(RESET, 0, stream.id, code.to_bytes(4, "big"))
@@ -323,7 +328,7 @@ class Sender:
             del gone[next(iter(gone))]
 
     def _rest(self) -> None:
-        """Keep no large window for who sends nothing; say goodbye once that was the last."""
+        """After the last stream closes, shrink a client's window and finish a pending shutdown."""
         if self._server and self._charged:
             self.size = FIRST_WINDOW
             self._settle()
@@ -332,7 +337,7 @@ class Sender:
             self._events.append(ConnectionClosed(ErrorCode.NO_ERROR))
 
     def send_shutdown_notice(self) -> None:
-        """Say that we are leaving, while requests may be on their way."""
+        """Send the first GOAWAY of a graceful shutdown, which refuses no stream (RFC 9113 6.8)."""
         self._say_goodbye(WINDOW_MAX, ErrorCode.NO_ERROR)
 
     def send_goaway(self, code: int = ErrorCode.NO_ERROR) -> None:
@@ -345,29 +350,33 @@ class Sender:
 
     def terminate_connection(self, code: int = ErrorCode.NO_ERROR, untouched: int = 0) -> None:
         """
-        Say why, and nothing more.
+        Send GOAWAY and close immediately.
 
-        `untouched`: the first stream that nobody has worked on, nor on any later one. They may be
-        asked for elsewhere.
+        If `untouched` is nonzero, that stream and all later ones are reported as unprocessed, so
+        the client can safely retry them.
         """
         if not self._closed:
             self._say_goodbye(max(untouched - 2, 0) if untouched else self._last, code)
             self._closed = True
 
     def ping(self) -> None:
-        """Ask whether the other end is there."""
+        """Send a PING to check that the peer is alive."""
         self._frame(PING, 0, 0, bytes(8))
 
     def _say_goodbye(self, last: int, code: int, why: str = "") -> None:
         if self._closed:
             raise EngineError("the connection has ended")
-        last = min(last, self._last_taken)  # It must never grow (RFC 9113 6.8).
+        last = min(last, self._last_taken)  # The last stream ID must not increase (RFC 9113 6.8).
         self._frame(GOAWAY, 0, 0, struct.pack("!II", last, code) + why.encode())
 
-    # Windows for what comes.
+    # Receive windows.
 
     def acknowledge_received_data(self, octets: int, number: int, *, flows: bool = True) -> None:
-        """Let the other end send as much more; `flows`: they were taken as they came."""
+        """
+        Return `octets` consumed bytes to the receive windows of stream `number` and the connection.
+
+        `flows` means that the bytes were consumed as they arrived, so the windows may grow.
+        """
         stream = self.streams.get(number)
         if stream is None:
             return
@@ -381,7 +390,7 @@ class Sender:
         self.open_up()
 
     def widen(self, number: int) -> None:
-        """Have more of a body come before we have read what came, if its sender is far away."""
+        """Grow a stream's receive window before its data is consumed, if the latency is high."""
         if self.reach > NEAR_WINDOW and (stream := self.streams.get(number)) is not None:
             self._widen(stream)
             self._invite(stream, at_least=1)
@@ -389,17 +398,17 @@ class Sender:
             self.open_up()
 
     def _widen(self, stream: Stream) -> None:
-        """Have a window be as large as the way is long, unless the rest is on its way anyhow."""
+        """Grow a stream window to the bandwidth-delay product, unless the body already fits."""
         more = self.reach - stream.size
         if more > 0 and not 0 <= stream.expected <= stream.came + stream.room:
-            if not self._server:  # A client's connection has a window that counts.
+            if not self._server:  # For clients, the connection window is charged instead.
                 more = self._promises.take(more)
                 stream.extra += more
                 self._charged += more
             stream.size += more
 
     def _widen_all(self) -> None:
-        """Have a client's window for all bodies be as large as the way is long."""
+        """Grow a client's connection window to the bandwidth-delay product."""
         more = min(self.reach, self._invited) - self.size
         if self._server and more > 0:
             more = self._promises.take(more)
@@ -407,36 +416,38 @@ class Sender:
             self._charged += more
 
     def _invite(self, stream: Stream, at_least: int) -> None:
-        """Tell the other end that there is room, where that is worth a frame."""
+        """
+        Send a stream WINDOW_UPDATE if it adds `at_least` bytes or covers the rest of the body.
+        """
         more = stream.size - stream.unread - stream.room
         if stream.expected >= 0 and (rest := stream.expected - stream.came - stream.room) <= more:
-            more, at_least = rest, 1  # No other frame follows.
+            more, at_least = rest, 1  # This is the last update that the body needs.
         if more >= at_least and not stream.whole:
             stream.room += more
             self._invited += more
             self._frame(WINDOW, 0, stream.id, more.to_bytes(4, "big"))
 
     def open_up(self) -> None:
-        """Have the connection's window be as large as it should."""
+        """Send a connection WINDOW_UPDATE if the window is far enough below its target."""
         more = self.size + self.spare - self.unread - self.room
         at_least = self.size // 4
         if self._charged and self._server:
             rest = self._invited + FIRST_WINDOW - self.room
             if rest <= more:
-                more, at_least = rest, 1  # What streams have no room for would never come.
+                more, at_least = rest, 1  # Credit beyond the stream windows would go unused.
         if more >= at_least or self.room <= 0 < more:
             self.room += more
             self._frame(WINDOW, 0, 0, more.to_bytes(4, "big"))
 
     def _settle(self) -> None:
-        """Give back what has been promised to a client, and used."""
+        """Return to the worker's budget the window growth that the client can no longer use."""
         charged = max(0, max(self.size, self.room) - FIRST_WINDOW)
         if charged < self._charged:
             self._promises.left += self._charged - charged
             self._charged = charged
 
     def release(self) -> None:
-        """Give back all: nothing comes any more."""
+        """Close, and return all window growth to the worker's budget."""
         self._closed = True
         self._promises.left += self._charged
         self._charged = 0

@@ -1,4 +1,4 @@
-"""One stream of a connection, and the rules for the heads of its messages (RFC 9113 8)."""
+"""Per-stream state, and validation of HTTP/2 header and trailer sections (RFC 9113 8)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from lb.http2.events import Headers
 from lb.http2.hpack import Field
 from lb.http2.windows import FIRST_WINDOW
 
-# Octets of one message that wait for the other end, and with which a source is told to stop.
+# When this many bytes of one body are queued for the peer, the body's source is paused.
 QUEUED_MAX: Final = 32 * 1024
-UNKNOWN: Final = -1  # how long a body is
+UNKNOWN: Final = -1  # an unknown body length
 
 _PSEUDO: Final = frozenset({b":authority", b":method", b":path", b":scheme"})
-# What belongs to a connection of HTTP/1.1, and what nobody may have: see `hpack.BAD`.
+# Connection-specific fields, and the empty name that marks an invalid one (`hpack.BAD`).
 _NEVER: Final = frozenset(
     {b"", b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
@@ -25,7 +25,7 @@ _WITHOUT_BODY: Final = frozenset({b"204", b"304"})
 
 
 class Stream:
-    """What is on its way, in both directions."""
+    """The message and flow-control state of one stream, in both directions. Sizes are in bytes."""
 
     __slots__ = ("began", "came", "ended", "ends", "expected", "extra", "held", "id", "is_head",
                  "offset", "queue", "queued", "room", "sends", "sent", "size", "trailers", "unread",
@@ -33,53 +33,53 @@ class Stream:
 
     def __init__(self, number: int, sends: int, *, whole: bool) -> None:
         self.id = number
-        self.began = whole  # the head of the other end's message has come
-        self.whole = whole  # all of it has
-        self.expected = UNKNOWN  # octets of its body
-        self.came = 0  # of these
+        self.began = whole  # The peer's (final) headers have arrived.
+        self.whole = whole  # The peer has sent END_STREAM.
+        self.expected = UNKNOWN  # the body length that the peer declared
+        self.came = 0  # body bytes received
         self.unread = 0
-        self.room = 0 if whole else FIRST_WINDOW  # for more of it, as the other end knows
-        self.size = FIRST_WINDOW  # which is kept so large
-        self.extra = 0  # of that, promised by the worker
-        self.is_head = False  # it asks for no body
-        self.sends = sends  # octets that the other end has room for
-        self.queue: deque[bytes] = deque()  # of our message: see QUEUED_MAX
+        self.room = 0 if whole else FIRST_WINDOW  # the remaining receive window
+        self.size = FIRST_WINDOW  # the target receive window
+        self.extra = 0  # the part of `size` that is charged to the worker's budget
+        self.is_head = False  # a HEAD request, whose response has no body
+        self.sends = sends  # the send window
+        self.queue: deque[bytes] = deque()  # outgoing body; see QUEUED_MAX
         self.queued = 0
         self.offset = 0  # bytes of the queue's first piece that have been sent
         self.held = 0  # bytes of memory that the queue and the trailers occupy
         self.sent = 0  # bytes of our body that have been put into frames
-        self.trailers: list[Field] | None = None  # that come behind these
-        self.ends = False  # nothing is to follow
-        self.ended = False  # and that has been said
+        self.trailers: list[Field] | None = None  # sent after the queue drains
+        self.ends = False  # The owner has ended the outgoing message.
+        self.ended = False  # END_STREAM has been sent.
 
     def lacks(self) -> bool:
-        """Whether a body has fewer or more octets than its head said."""
+        """Whether the received body contradicts its Content-Length (RFC 9113 8.1.1)."""
         expected = self.expected
         return expected >= 0 and (self.came > expected or (self.whole and self.came != expected))
 
 
 def _length(value: bytes) -> int:
-    """Return what a Content-Length says; see `is_length`."""
+    """Parse a Content-Length value, or return UNKNOWN if `is_length` rejects it."""
     return int(value) if is_length(value) else UNKNOWN
 
 
 def is_length(value: bytes) -> bool:
     """
-    Whether a Content-Length is one, to the letter.
+    Whether a Content-Length value is strictly a decimal number of at most 18 digits.
 
-    Who reads it as HTTP/1.1 forgives blanks and repetitions. Nobody would compare such a length
-    with the body's, and what is beyond it would be another request to a backend.
+    The HTTP/1.1 parser tolerates whitespace and repeated values. Such a length would not be checked
+    against the DATA frames, so a backend could read the excess as a smuggled request.
     """
     return value.isdigit() and len(value) < 19
 
 
 def request_length(fields: Headers) -> int:
-    """Return how long a request's body is, if its head says so; ValueError: it is malformed."""
+    """Validate request headers; return the Content-Length or UNKNOWN. Raises ValueError."""
     said = dict(fields)
     if len(said) == len(fields) and said.keys().isdisjoint(_ODD):
         named = said.get(b":method", b"CONNECT") != b"CONNECT" and b":scheme" in said
         if named and said.get(b":path") and _IN_ORDER.match(b"\n".join(said) + b"\n"):
-            return UNKNOWN  # As most are, and quickly seen.
+            return UNKNOWN  # Fast path for the common case.
     pseudo: dict[bytes, bytes] = {}
     length, regular = UNKNOWN, False
     for name, value in fields:
@@ -101,7 +101,7 @@ def request_length(fields: Headers) -> int:
 
 
 def response_length(fields: Headers) -> tuple[bytes, int]:
-    """Return a response's status, and the length of its body; ValueError: it is malformed."""
+    """Validate response headers; return the status and body length. Raises ValueError."""
     name, status = fields[0] if fields else (b"", b"")
     if name != b":status" or len(status) != 3 or not status.isdigit() or status == b"101":
         raise ValueError("the response has no valid :status")
@@ -123,6 +123,6 @@ def _odd(name: bytes, value: bytes, length: int) -> int:
 
 
 def check_trailers(fields: Headers) -> None:
-    """ValueError: they are malformed."""
+    """Raise ValueError if trailers have a pseudo-header, invalid or connection-specific field."""
     if any(name in _NEVER or name[:1] == b":" for name, _ in fields):
         raise ValueError("a trailer is not allowed in HTTP/2")

@@ -1,25 +1,25 @@
 """
-How many octets of bodies others may have on their way to us.
+Sizing of receive flow-control windows (RFC 9113 5.2).
 
-A window is what a peer may send before it hears that we have read: from 100 ms away that is its
-speed. So it grows where it is used up, by as much as fits on the way; all that is promised beyond
-the first windows, on all connections of a worker, has one bound.
+A peer can send one window per round trip, so the window limits throughput on a high-latency link. A
+window that gets used up therefore grows to the bandwidth-delay product. The total growth beyond the
+initial windows is limited across all connections of a worker.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-FIRST_WINDOW: Final = 64 * 1024  # of each stream, and each client's connection
+FIRST_WINDOW: Final = 64 * 1024  # initial size, per stream and per client connection
 STREAM_WINDOW_MAX: Final = 8 * 1024 * 1024
-PROMISED_BYTES_MAX: Final = 64 * 1024 * 1024  # by one worker, beyond the first windows
-SHARES: Final = 8  # of what is left one stream has one at most, so that others find some
-NEAR_WINDOW: Final = 1024 * 1024  # for those beside us, and until we know how far it is
-RATE: Final = 400 * 1024 * 1024  # octets a second that one stream may come by
+PROMISED_BYTES_MAX: Final = 64 * 1024 * 1024  # per worker, beyond the initial windows
+SHARES: Final = 8  # One grant takes at most 1/SHARES of the remainder, leaving some for others.
+NEAR_WINDOW: Final = 1024 * 1024  # for nearby peers, and until the round-trip time is known
+RATE: Final = 400 * 1024 * 1024  # target throughput of one stream, in bytes per second
 
 
 class Promises:
-    """What is left of a worker's."""
+    """A worker's remaining budget for window growth, in bytes."""
 
     __slots__ = ("left",)
 
@@ -27,7 +27,7 @@ class Promises:
         self.left = PROMISED_BYTES_MAX
 
     def take(self, octets: int) -> int:
-        """Return how many octets more may be promised."""
+        """Reserve up to `octets` bytes and return the amount granted, which may be 0."""
         octets = min(octets, self.left // SHARES)
         if octets < FIRST_WINDOW:
             return 0
@@ -35,9 +35,9 @@ class Promises:
         return octets
 
 
-OF_THIS_WORKER: Final = Promises()  # which is a process
+OF_THIS_WORKER: Final = Promises()  # Each worker is a separate process.
 
 
 def window_for(seconds: float) -> int:
-    """Return how large a window keeps a stream going whose other end is so far, there and back."""
+    """Return the window size, in bytes, for a round-trip time of `seconds`."""
     return max(NEAR_WINDOW, min(int(seconds * RATE), STREAM_WINDOW_MAX))

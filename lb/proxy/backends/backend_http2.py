@@ -1,9 +1,9 @@
 """
-HTTP/2 with a backend: a connection, and the exchanges that share it as streams.
+An HTTP/2 connection to a backend, and the streams that exchanges open on it.
 
-What real servers do shaped this. Streams are opened once SETTINGS have come, and never more than
-those allow: one too many ends the whole connection on some. Pings are punished by gRPC's servers,
-so an idle connection is never asked whether it lives.
+Two rules follow from the behaviour of real servers. Streams are opened only after the backend's
+SETTINGS arrive and never beyond its limit, because some servers close the connection on one excess
+stream. Idle connections are never pinged, because gRPC servers penalise that.
 """
 
 from __future__ import annotations
@@ -50,22 +50,23 @@ if TYPE_CHECKING:
     from lb.proxy.bodies.request_body import RequestBody
     from lb.proxy.running import RunningExchange
 
-SILENT_S: Final = 330.0  # with open streams, until we ask: four pings within 5 minutes are punished
+# Silence with open streams before a PING is sent. gRPC servers penalise four pings in 5 minutes.
+SILENT_S: Final = 330.0
 
 # A connection is presumed dead if it has been silent for this long since its first unanswered
-# write, and a request on it has been given up. Not Final, as tests set it.
+# write, and a request on it has been abandoned. Not Final: tests patch it.
 DOUBT_S = 3.0
 INTERIM_BYTES_MAX: Final = 128 * 1024  # of the 1xx responses that are forwarded for one request
 PIECE_MIN: Final = 4096  # bytes of a response that are queued at a time for a slow client
-HEADS_SURELY_TAKEN: Final = 4096  # octets
-HEADS_USUALLY_TAKEN: Final = 8192  # by those who do not say how much they take
-# That one connection carries. After 1,000 hypercorn ends it with all that runs, and nginx with more
-# grace; who stays below never meets that.
+HEADS_SURELY_TAKEN: Final = 4096  # Request headers up to this many bytes skip the size check.
+HEADS_USUALLY_TAKEN: Final = 8192  # bytes accepted by most backends that advertise no limit
+# Streams per connection. After 1,000, Hypercorn closes the connection and fails its open streams,
+# and nginx closes it gracefully. Staying below that avoids both.
 STREAMS_CARRIED_MAX: Final = 900
 
 
 class Http2BackendConnection(Http2Socket):
-    """Stands between a pool's backend and the streams that run on it. Nothing in it awaits."""
+    """The asyncio protocol between a backend's socket and its streams. No method awaits."""
 
     __slots__ = ("_asked", "_block", "_fields", "_head_said", "_heard", "_longest", "_poll",
                  "_resets", "_said_goodbye", "_scheme", "_streams_max",
@@ -75,28 +76,28 @@ class Http2BackendConnection(Http2Socket):
     def __init__(self, pool: Http2Pool, loop: asyncio.AbstractEventLoop, expires: float) -> None:
         super().__init__(engines.with_backend(), loop)
         self.streams: dict[int, Http2BackendStream] = {}
-        self.lagging: set[Http2BackendStream] = set()  # whose requests wait for the backend
-        self.head: ResponseHead | None = None  # the last response's, to compare with
-        self.expires = expires  # too old for new streams after this
-        self.quiet_since = NEVER  # while no stream is open
+        self.lagging: set[Http2BackendStream] = set()  # streams whose request body is blocked
+        self.head: ResponseHead | None = None  # the previous response headers, for reuse
+        self.expires = expires  # No new streams are opened after this monotonic time.
+        self.quiet_since = NEVER  # when the connection became idle
         self.deadline = NEVER
-        self.head_max = pool.head_max(monotonic())  # that the backend takes
-        self._head_said = 0  # by the backend itself
-        self._longest: tuple[int, Http2BackendStream] | None = None  # the last of the long heads
+        self.head_max = pool.head_max(monotonic())  # the backend's header size limit, in bytes
+        self._head_said = 0  # the limit from its SETTINGS, or 0
+        self._longest: tuple[int, Http2BackendStream] | None = None  # the last large-header request
         self.pool = pool
         self._poll = select.poll()
         self._scheme = b"http"
-        self._streams_max = -1  # until the backend's SETTINGS come
+        self._streams_max = -1  # -1 until the backend's SETTINGS arrive
         self._heard = 0.0
         self._unanswered_since = NEVER  # the first write of a request since `_heard`
         self.doubted_at = NEVER  # see DOUBT_S
         self._resets = Resets()
-        self._asked = False  # whether it is there
+        self._asked = False  # A liveness PING is outstanding.
         self._said_goodbye = False
-        self._block = b""  # what the last request said, to compare with
+        self._block = b""  # the previous request headers, to reuse `_fields`
         self._fields: Fields = []
 
-    # Called by the loop.
+    # asyncio protocol callbacks.
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -135,7 +136,7 @@ class Http2BackendConnection(Http2Socket):
         return False  # The transport closes itself, connection_lost follows.
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._transport is not None:  # Else it never stood, and who dials knows why.
+        if self._transport is not None:  # Otherwise connecting failed, and the caller reports it.
             self._lose(
                 "the backend reset the connection" if error else "the backend closed the connection"
             )
@@ -148,7 +149,7 @@ class Http2BackendConnection(Http2Socket):
         self.write()
 
     def on_deadline(self, now: float) -> None:
-        """Be idle no longer, or ask a backend that has been silent with open streams."""
+        """Close an idle connection, or ping a backend that is silent with open streams."""
         if now >= self.doubted_at:
             self.pool.learn_silence(self._unanswered_since)
         if not self.streams:
@@ -166,7 +167,7 @@ class Http2BackendConnection(Http2Socket):
     # Called by the pool.
 
     def takes(self, now: float) -> bool:
-        """Whether one more exchange may begin here."""
+        """Whether a new stream may be opened. `now` is monotonic time."""
         pool = self.pool
         if now >= self.doubted_at:
             pool.learn_silence(self._unanswered_since)
@@ -179,7 +180,7 @@ class Http2BackendConnection(Http2Socket):
             and (not self._resets.count or self._resets_left(now) > len(self.streams))
             and len(self.streams) < pool.resets_max
             and not self.backlogged
-            and self.engine.sends > 0  # Else a body waits for what others' handlers do not read.
+            and self.engine.sends > 0  # Otherwise a body would wait behind others' unread data.
             and (bool(self.streams) or self._is_there())
         )
 
@@ -192,17 +193,17 @@ class Http2BackendConnection(Http2Socket):
         return self._resets.left(self.pool.resets_max, self._streams_max, now)
 
     def _is_there(self) -> bool:
-        """Ask the kernel: what has ended in this turn of the loop would lose a request."""
+        """Poll the socket to detect a close that the event loop has not reported yet."""
         return not self._poll.poll(0) or has_unread(self._transport)
 
     def close(self) -> None:
-        """Say goodbye and close; streams that run are reset."""
+        """Send GOAWAY and close. Open streams fail."""
         if not self.end_reason and self._transport is not None:
             try:
                 self.engine.terminate_connection()
                 self._transport.write(self.engine.data_to_send())
             except EngineError:
-                pass  # It has said so already.
+                pass  # GOAWAY was already sent.
             self._end("Accord closed the connection")
 
     # Called by streams.
@@ -213,7 +214,7 @@ class Http2BackendConnection(Http2Socket):
 
     @property
     def has_parted(self) -> bool:
-        """Whether the backend has answered here, and then said goodbye."""
+        """Whether the backend has sent both a response and a GOAWAY on this connection."""
         return self._said_goodbye and self.head is not None
 
     def wrote(self, now: float) -> None:
@@ -221,7 +222,7 @@ class Http2BackendConnection(Http2Socket):
         self._unanswered_since = min(self._unanswered_since, now)
 
     def given_up(self) -> None:
-        """Note that a request was given up: see DOUBT_S."""
+        """Note that a request was abandoned: see DOUBT_S."""
         self.doubted_at = self._unanswered_since + DOUBT_S
 
     def soon(self, action: Callable[[], None]) -> None:
@@ -238,29 +239,29 @@ class Http2BackendConnection(Http2Socket):
         self.pool.watch(stream)
 
     def fail_soon(self, stream: Http2BackendStream) -> None:
-        """Tell an exchange, once it has begun, that nobody takes its request."""
+        """Fail a stream as unprocessed in the next loop iteration, after `begin` has returned."""
         self._loop.call_soon(
             stream.fail, Failure.UNPROCESSED, "the backend is closing the connection (GOAWAY)"
         )
 
     def refuse_soon(self, exchange: RunningExchange) -> None:
-        """Answer a request that would end the connection, or at least its stream."""
+        """Schedule a 431 response for a request whose headers exceed the backend's limit."""
         detail = f"the request headers exceed the backend's limit ({self.head_max} bytes)"
         self._loop.call_soon(exchange.end_early, Reply(431, "too_large", detail))
 
     def sent_long_head(self, size: int, stream: Http2BackendStream) -> None:
-        """Remember who may have to answer for what the backend does next."""
+        """Remember a request with large headers, in case the backend rejects it."""
         if not self._head_said:
             self._longest = size, stream
 
     def meets_calm(self, now: float, whose: Http2BackendStream | None = None) -> None:
         """
-        Learn that something was too much for the backend: a long head, if one has no answer yet.
+        Handle ENHANCE_YOUR_CALM: blame the last large-header request if it has no response yet.
 
-        `whose`: the stream that it was said of, if not of all.
+        `whose` is the stream that was reset, or None for a GOAWAY.
 
-        Tomcat does not say what it takes, and ends a connection for a head of twice that. Sent
-        again, the same request would end what others have running on the next one.
+        Tomcat advertises no header limit, and closes the connection on headers of twice its limit.
+        Retrying that request would also fail the other streams on the next connection.
         """
         if self._longest is not None and whose in (None, self._longest[1]):
             size, stream = self._longest
@@ -270,19 +271,19 @@ class Http2BackendConnection(Http2Socket):
                 stream.refuse_head()
 
     def learn_head_max(self, size: int) -> None:
-        """Go by what one of us has learnt, unless the backend itself says what it takes."""
+        """Adopt a header size limit that the pool inferred, unless the backend advertised one."""
         if not self._head_said:
             self.head_max = size
 
     def request_fields(self, head: RequestHead, block: bytes, request_id: bytes) -> Fields:
-        """Return a request's head as HTTP/2 has it; `block` is what follows its first line."""
+        """Return a request's HTTP/2 fields. `block` holds the HTTP/1.1 header lines."""
         if block != self._block:
             self._block, self._fields = block, request_fields(block)
         return [(b":method", head.method), (b":scheme", self._scheme), (b":path", head.target),
                 (b"x-request-id", request_id), *self._fields]  # fmt: skip
 
     def finished(self, stream: Http2BackendStream, now: float) -> None:
-        """Learn that a stream is no more."""
+        """Remove a closed stream and notify the pool."""
         self.streams.pop(stream.id, None)
         self.lagging.discard(stream)
         self.pool.unwatch(stream)
@@ -290,7 +291,7 @@ class Http2BackendConnection(Http2Socket):
             self.pool.rested(self, now)
         self.pool.has_room()
 
-    # Within.
+    # Internal helpers.
 
     def _take(self, events: list[happened.Event], now: float) -> None:
         for event in events:
@@ -314,15 +315,15 @@ class Http2BackendConnection(Http2Socket):
                 self.learn_distance(event, now)
 
     def _take_goaway(self, code: int, now: float) -> None:
-        self.expires = 0.0  # Streams above its last id are closed as refused ones.
+        self.expires = 0.0  # The engine closes streams above the last stream ID as refused.
         self._said_goodbye = True
         if code == ErrorCode.ENHANCE_YOUR_CALM:
             self.meets_calm(now)
-        if code and (limit := self._resets.lower_limit()):  # Servers use various codes for it.
+        if code and (limit := self._resets.lower_limit()):  # The error code varies by server.
             self.pool.learn_resets_max(limit, now)
 
     def _adopt(self, settings: Mapping[int, int], now: float) -> None:
-        """Go by what the backend takes."""
+        """Apply the backend's stream and header size limits."""
         before = self._streams_max
         streams_max = settings.get(Setting.MAX_CONCURRENT_STREAMS)
         if (head_max := settings.get(Setting.MAX_HEADER_LIST_SIZE)) is not None:
@@ -339,14 +340,14 @@ class Http2BackendConnection(Http2Socket):
             stream.look()
 
     def _lose(self, why: str) -> None:
-        """Learn that the backend has ended the connection, or does not keep to HTTP/2."""
+        """Close because the backend disconnected, stopped responding or violated the protocol."""
         if not self.end_reason:
             if not self.streams:
                 self.pool.ended_early(self)
             self._end(why)
 
     def _end(self, why: str) -> None:
-        """Have all streams end with the connection."""
+        """Close the socket and fail all open streams."""
         self.end_reason = why
         self.deadline = NEVER
         self.engine.release()
@@ -359,12 +360,12 @@ class Http2BackendConnection(Http2Socket):
         self.pool.gone(self, why)
         for stream in streams.values():
             self.pool.unwatch(stream)
-            # A server that has said goodbye should let these end, and not all do, or not for long.
+            # A server should finish open streams after GOAWAY, but some close early.
             stream.fail(Failure.STALE if self._said_goodbye else Failure.RESET, why)
 
 
 class Http2BackendStream(Backend):
-    """One exchange on a connection to a backend."""
+    """One request on an HTTP/2 backend connection, presented to an exchange as a `Backend`."""
 
     __slots__ = (
         "_body", "_connection", "_exchange", "_head", "_held", "_interim_bytes", "_is_call",
@@ -381,15 +382,15 @@ class Http2BackendStream(Backend):
         self.deadline = NEVER
         self._connection = connection
         self._exchange: RunningExchange | None = None
-        self._head: ResponseHead | None = None  # the response's, once it has come
-        self._body: ChunkedBody | None = None  # the response's, from then on
-        self._is_call = False  # of gRPC's or its like
-        self._whole = False  # all of the request has been sent
-        self._written_at = 0.0  # when the last of it was
-        self._paused = False  # in reading: the client is slow
+        self._head: ResponseHead | None = None  # the response headers, once received
+        self._body: ChunkedBody | None = None  # the response body, set with `_head`
+        self._is_call = False  # a gRPC or Connect call
+        self._whole = False  # The whole request has been sent.
+        self._written_at = 0.0  # when request data was last sent
+        self._paused = False  # Reading is paused because the client is slow.
         self._paused_at = 0.0
-        self._unread = 0  # octets that its client has not taken: the window lacks them
-        self._held = b""  # of these, the last ones: see `_hold`
+        self._unread = 0  # response bytes buffered for the client and not returned to the window
+        self._held = b""  # the most recent of those bytes: see `_hold`
         self._interim_bytes = 0
         self._response_s = response_s
         self._stall_s = stall_s
@@ -423,7 +424,7 @@ class Http2BackendStream(Backend):
                 connection.sent_long_head(size, self)
         try:
             self.id = connection.engine.send_request(fields, end_stream=body is None)
-        except EngineError:  # Its GOAWAY has just come.
+        except EngineError:  # A GOAWAY has just arrived.
             connection.fail_soon(self)
             return
         connection.streams[self.id] = self
@@ -434,7 +435,7 @@ class Http2BackendStream(Backend):
         connection.watch(self)
         if body is None:
             self._whole = True
-            # Who waits for news has no use for a large window, and we have none without room.
+            # Server-sent events need no large window, and a large window needs free memory.
             if b"event-stream" not in block and exchange.reads_ahead:
                 connection.engine.widen(self.id)
             self.deadline = now + self._response_s
@@ -442,7 +443,7 @@ class Http2BackendStream(Backend):
         else:
             self.send(body.begin(), body)
             if head.fields.expects_continue:
-                self.deadline = NEVER  # Its client waits for a word, and not for long.
+                self.deadline = NEVER  # The client is briefly waiting for 100 Continue.
 
     def send(self, payload: Octets, body: RequestBody) -> None:
         connection = self._connection
@@ -459,7 +460,7 @@ class Http2BackendStream(Backend):
                 if engine.queued_body_size(self.id) > QUEUED_MAX:
                     self._clog()
         except EngineError:
-            return  # It has been closed, which is the next thing that we learn.
+            return  # The stream is closed; a StreamClosed event follows.
         connection.write_soon()
         self._written_at = monotonic()
         connection.wrote(self._written_at)
@@ -486,14 +487,14 @@ class Http2BackendStream(Backend):
         return 0 if stream is None else stream.held
 
     def relay(self, data: bytes) -> None:
-        """No tunnel leads through a stream: nobody asks for one."""
+        """Do nothing: HTTP/2 streams are never used as tunnels."""
 
     def await_request(self) -> None:
         self._whole = False
         self._set_clock()
 
     def end_writing(self) -> None:
-        # There is no half of a stream to end but with its request, which is whole.
+        # The request is complete, so the stream is already half-closed.
         self._connection.given_up()
         self._stall_s = min(self._stall_s, self._connection.stall_timeout)
         if self.deadline != NEVER:
@@ -501,7 +502,7 @@ class Http2BackendStream(Backend):
             self.deadline = min(self.deadline, monotonic() + patience)
 
     def keep_alive(self) -> None:
-        """The connection looks after itself."""
+        """Do nothing: the connection does its own liveness checks."""
 
     def pause_reading(self) -> None:
         if not self._paused:
@@ -518,7 +519,7 @@ class Http2BackendStream(Backend):
         self._set_clock()
 
     def release(self, exchange: RunningExchange, now: float) -> None:
-        """A stream has ended by itself, and its connection has others."""
+        """Do nothing: the stream closes on its own, and the connection stays in the pool."""
 
     def close(self) -> None:
         self._exchange = None
@@ -530,7 +531,7 @@ class Http2BackendStream(Backend):
     # Called by the connection.
 
     def take(self, event: happened.StreamEvent, now: float) -> None:
-        """Take what came for this stream."""
+        """Handle an event for this stream."""
         if isinstance(event, happened.DataReceived):
             self._take_data(event.data, now, last=event.end_stream)
             return
@@ -555,14 +556,14 @@ class Http2BackendStream(Backend):
         exchange.interim(read_response(fields, None, exchange.method, whole=True))
 
     def _take_end(self, event: happened.StreamClosed, now: float) -> None:
-        """Learn that the stream is no more."""
+        """Handle the closing of the stream, and fail the exchange if it is unfinished."""
         if event.error_code == ErrorCode.ENHANCE_YOUR_CALM:
             self._connection.meets_calm(now, self)
         if event.error_code:
             self._connection.count_reset(event.error_code, now)
         self._connection.finished(self, now)
         if self._exchange is not None and self._exchange.method == b"HEAD" and self.answered:
-            self._end(now)  # It sent a body all the same (granian), which is an error.
+            self._end(now)  # Tolerate a body in a response to HEAD, which Granian sends.
         elif event.why:
             self.fail(Failure.BAD_RESPONSE, event.why)
         else:
@@ -587,9 +588,9 @@ class Http2BackendStream(Backend):
         connection.head = self._head = head
         if not self._is_call:
             exchange.brought_page()
-        self._body = body = ChunkedBody()  # For its trailers: a frame says where it ends.
+        self._body = body = ChunkedBody()  # Only stores trailers; END_STREAM ends the body.
         self.deadline = now + self._stall_s
-        # Many a server ends these by an empty frame of its own (Hypercorn, granian).
+        # Some servers (Hypercorn, Granian) end bodiless responses with an empty DATA frame.
         bare = whole or exchange.method == b"HEAD" or head.status in BODILESS
         exchange.response_started(head, None if bare else body, b"", now)
         if whole:
@@ -631,20 +632,20 @@ class Http2BackendStream(Backend):
                 self._exchange.trailed(trailers)
 
     def _end(self, now: float) -> None:
-        """The response is whole."""
+        """Report the complete response to the exchange."""
         exchange, self._exchange = self._exchange, None
-        self.deadline = now + ANSWER_S  # For what it has not read of the request.
+        self.deadline = now + ANSWER_S  # Limits the wait for the rest of the request to be read.
         self._give_back()
         if exchange is not None:
             exchange.response_ended(now, reusable=True)
 
     @property
     def answered(self) -> bool:
-        """Whether the response's head has come."""
+        """Whether the final response headers have arrived."""
         return self._body is not None
 
     def look(self) -> None:
-        """See whether the backend has caught up, after some of the request was written."""
+        """After a write, resume the request body if its queue has drained."""
         if self._connection.engine.queued_body_size(self.id) < QUEUE_LOW:
             self.clogged = False
             self._connection.lagging.discard(self)
@@ -653,7 +654,7 @@ class Http2BackendStream(Backend):
                 self._exchange.release_request()
 
     def fail(self, failure: Failure, why: str) -> None:
-        """Have the exchange go elsewhere, or end."""
+        """Report a failure to the exchange, which retries or ends."""
         self._flush()
         exchange, self._exchange = self._exchange, None
         self.deadline = NEVER
@@ -661,7 +662,7 @@ class Http2BackendStream(Backend):
             exchange.backend_failed(failure, why)
 
     def on_deadline(self, now: float) -> None:
-        """Give up waiting for the response, or for more of it."""
+        """Time out the wait for the response headers or body, unless it may be extended."""
         what = "response_header" if self._body is None else "stall"
         exchange = self._exchange
         more = 0.0 if exchange is None else more_patience(exchange, self._head, self._stall_s)
@@ -676,26 +677,26 @@ class Http2BackendStream(Backend):
             exchange.backend_failed(Failure.TIMEOUT, f"the upstream's timeouts.{what} expired")
 
     def refuse(self, why: str) -> None:
-        """Give up a stream whose answer is none."""
+        """Cancel the stream because its response is invalid."""
         exchange = self._exchange
         self.close()
         if exchange is not None:
             exchange.backend_failed(Failure.BAD_RESPONSE, why)
 
     def refuse_head(self) -> None:
-        """Have the client told that its head is too long."""
+        """Detach the exchange and return 431 to its client."""
         exchange, self._exchange = self._exchange, None
         self.deadline = NEVER
         if exchange is not None:
             self._connection.refuse_soon(exchange)
 
     def _give_back(self, *, flows: bool = False) -> None:
-        """Let the backend send as much as its client has held up."""
+        """Return the buffered response bytes to the backend's flow-control window."""
         unread, self._unread = self._unread, 0
         self._connection.acknowledge(self.id, unread, flows=flows)
 
     def _set_clock(self) -> None:
-        """Set the backend's clock: it runs once it has all that it needs, or does not read."""
+        """Set the deadline. The response timeout runs once the request is sent or blocked."""
         if self._body is not None:
             self.deadline = NEVER if self._paused else monotonic() + self._stall_s
         else:

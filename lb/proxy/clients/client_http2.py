@@ -1,9 +1,9 @@
 """
-One client's HTTP/2 connection: what its streams share.
+A client's HTTP/2 connection: the state that its streams share.
 
-Frames, HPACK and windows are the engine's; a request and its answer are `Http2Stream`'s. Here is
-the socket, written to once in a turn of the loop however many streams have something to say; how
-a connection says goodbye; and what ends one that is silent, floods us or does not read.
+`lb.http2` handles frames, HPACK and flow control, and `Http2Stream` handles one request. This
+module batches the writes of all streams into one per event loop iteration, performs graceful
+shutdown (GOAWAY), and closes connections that are silent, flood the proxy or stop reading.
 """
 
 from __future__ import annotations
@@ -51,25 +51,25 @@ if TYPE_CHECKING:
 
 STREAM_BYTES: Final = 2048  # of memory, for the objects of a stream that waits for its client
 TIGHT_WRITE_BYTES: Final = 32 * 1024  # are written at a time while the budget is tight
-# Octets of uploads that are held and spare the others: all that wait for a backend, or one that
-# has its backend could wait for these.
+# Maximum bytes of buffered uploads that do not count against the connection window. It covers all
+# streams that wait for a backend, which could otherwise block a stream that already has one.
 HELD_MAX: Final = engines.STREAMS_MAX * FIRST_WINDOW
-LOOKED_AT_ONCE: Final = 64 * 1024  # octets: a thousand of requests that are all taken back
-SILENT_S: Final = 60.0  # with open streams, until we ask whether the client is there
-NOTICE_S: Final = 1.0  # that we wait for a moment without streams, before each word of goodbye
-LEAVES_S: Final = 10.0  # until no more streams are taken from who has not understood
-# How Python's `h2` begins, which knows no way to go on after a goodbye: by the values that hold
-# anyhow, of table, window and frame.
+LOOKED_AT_ONCE: Final = 64 * 1024  # bytes parsed per batch: about 1,000 cancelled requests
+SILENT_S: Final = 60.0  # of silence with open streams before a PING is sent
+NOTICE_S: Final = 1.0  # wait for a moment without open streams before each GOAWAY
+LEAVES_S: Final = 10.0  # from the shutdown notice until new streams are refused
+# The SETTINGS fingerprint of Python's `h2`, which cannot continue after a GOAWAY. It explicitly
+# sends the defaults of HEADER_TABLE_SIZE, INITIAL_WINDOW_SIZE and MAX_FRAME_SIZE.
 FRAIL: Final = ((1, 4096), (4, 65535), (5, 16384))
-HOLD_S: Final = 2.0  # that such a client's next requests wait for those that run,
-HOLD_EVERY_S: Final = 10.0  # so often,
-SETTLE_S: Final = 0.5  # that it has to send all of what it asks for next: a part would be lost
-FRAIL_S: Final = 45.0  # and for how long we try: longer than an upgrade's drain usually is
-PARTS_S: Final = 2.0  # that a client has to close after our last word
-# Of silence between an answer and the reset of a request that is not whole: more of it may come
-# only once the client has heard that it has room, a round trip later.
+HOLD_S: Final = 2.0  # While draining, such a client's new requests are held for this long.
+HOLD_EVERY_S: Final = 10.0  # interval between those holds
+SETTLE_S: Final = 0.5  # time for it to finish sending requests; a partial one would be lost
+FRAIL_S: Final = 45.0  # how long to keep trying: longer than the usual drain of an upgrade
+PARTS_S: Final = 2.0  # time for the client to close after the final GOAWAY
+# Silence after a complete response before an unfinished request is reset. More of the request may
+# arrive only after a WINDOW_UPDATE, one round trip later.
 PARTING_S = 1.0
-PARTING_MAX_S: Final = 5.0  # in all, while more of it comes
+PARTING_MAX_S: Final = 5.0  # total wait if the request body keeps arriving
 # A reset costs one token of `engine.RESETS` at first, and nothing once its request has run for this
 # long: from then on the limit on concurrent streams keeps the rate down.
 SOON_S: Final = 0.1
@@ -82,7 +82,7 @@ def _sent_of(stream: Http2Stream) -> int:
 
 
 class Http2Connection(Http2Socket):
-    """Stands between one client's socket and its streams. Nothing in it awaits."""
+    """The asyncio protocol between a client's socket and its streams. No method awaits."""
 
     __slots__ = (
         "_account",
@@ -129,12 +129,12 @@ class Http2Connection(Http2Socket):
     )  # fmt: skip
 
     def __init__(self, server: Server, before: ClientConnection) -> None:
-        """`before`: what the connection was until we knew what it speaks."""
+        """Take over from `before`, which handled the connection until HTTP/2 was detected."""
         now = monotonic()
         engine = engines.with_client(before.listener.limits.header_size)
         super().__init__(engine, server.worker.loop)
-        self._held = 0  # octets that exchanges have not taken yet
-        self._unsent = 0  # of answers, as the worker knows
+        self._held = 0  # request body bytes that exchanges have not consumed
+        self._unsent = 0  # queued response bytes, as last charged to the worker
         self._account = ClientAccount(now)
         self.header_bytes = self.body_bytes = 0  # the sums over all streams
         self.forwarded = 0  # bytes of request bodies that backends took without delay
@@ -149,25 +149,25 @@ class Http2Connection(Http2Socket):
         self.ends: Ends | None = before.ends
         self.info: ClientInfo = before.info
         self.streams: dict[int, Http2Stream] = {}
-        self.lagging: set[Http2Stream] = set()  # whose answers wait for the client, or are over
+        self.lagging: set[Http2Stream] = set()  # streams with a blocked or finished response
         self.deadline = NEVER
-        # At most STREAMS_MAX, each with what has come behind its head.
+        # Requests not yet started (at most STREAMS_MAX), each with its headers and later events.
         self._waiting: dict[Http2Stream, tuple[HttpFields, list[Event]]] = {}
-        self._greeted = False  # the client's SETTINGS have come
-        self._frail = False  # A goodbye costs it all that runs.
-        self._holds = False  # So its next requests wait until nothing does.
-        self._heard = now  # when a frame last came, or a stream ended
+        self._greeted = False  # The client's SETTINGS have arrived.
+        self._frail = False  # A GOAWAY makes this client fail its in-flight requests.
+        self._holds = False  # New requests are held until none is in flight: see `_part`.
+        self._heard = now  # when a frame last arrived or the last stream closed
         self._idle_since = now  # when the last stream ended
-        self._partial = False  # octets came since, and no whole frame
-        self._asked = False  # whether it is there
+        self._partial = False  # Only an incomplete frame has arrived since `_heard`.
+        self._asked = False  # A liveness PING is outstanding.
         self._unread = UNKNOWN
         self._draining_since = now if before.draining or before.refusal else NEVER
         self._noticed_at = NEVER
-        self._patience = float(engines.NUISANCES[0])  # with what serves nobody
+        self._patience = float(engines.NUISANCES[0])  # tokens left for control frames and the like
         self._resets = float(engines.RESETS[0])  # tokens that are left
         self._tried_at = self._reset_at = now
         self._calmed = False  # It has been sent a GOAWAY for too many resets.
-        # The last request's head and the last answer's, to compare with.
+        # The previous request and response headers, cached because they often repeat.
         self._fields: HttpFields = ()
         self._whole = False
         self._host: bytes | None = None
@@ -177,25 +177,25 @@ class Http2Connection(Http2Socket):
 
     @property
     def peer(self) -> str:
-        """Whose connection it is."""
+        """The client's address."""
         return self.info.address
 
     @property
     def exchanges(self) -> tuple[RunningExchange, ...]:
-        """What runs for this client."""
+        """The client's in-flight exchanges."""
         return tuple(each.exchange for each in self.streams.values() if each.exchange is not None)
 
     @property
     def silent(self) -> bool:
-        """Whether there is nothing to do for it."""
+        """Whether the connection is open with no streams and no blocked writes."""
         return not (self.streams or self.clogged or self.end_reason)
 
     @property
     def has_asked(self) -> bool:
-        """Whether it ever sent a request."""
+        """Whether the client has ever sent a request."""
         return self._host is not None
 
-    # Called by the loop.
+    # asyncio protocol callbacks.
 
     def connection_made(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -210,7 +210,7 @@ class Http2Connection(Http2Socket):
             self.write()
 
     def data_received(self, data: bytes) -> None:
-        if len(data) > LOOKED_AT_ONCE:  # Else who floods would be stopped after thousands.
+        if len(data) > LOOKED_AT_ONCE:  # Parse in batches, so that a flood is stopped early.
             for at in range(0, len(data), LOOKED_AT_ONCE):
                 self._look_at(data[at : at + LOOKED_AT_ONCE])
         else:
@@ -266,7 +266,7 @@ class Http2Connection(Http2Socket):
         self.write()
 
     def on_deadline(self, now: float) -> None:
-        """Give up waiting for the client: what for depends on where we stand."""
+        """Handle the timeout that applies in the connection's current state."""
         timeouts = self.listener.timeouts
         wait = timeouts.header if self._partial or not self._greeted else timeouts.idle
         if self.end_reason in BLAMED:
@@ -297,7 +297,7 @@ class Http2Connection(Http2Socket):
     # Events.
 
     def _without_withdrawn(self, events: list[Event], now: float) -> list[Event]:
-        """Leave out requests that were taken back before we saw them: no backend hears of those."""
+        """Drop requests that were opened and reset in one batch, so they never reach a backend."""
         codes = {
             each.stream_id: each.error_code
             for each in events
@@ -378,9 +378,9 @@ class Http2Connection(Http2Socket):
 
     def _has_room(self) -> bool:
         """
-        Whether so little waits for the client that it may have more.
+        Whether little enough is queued for the client to start another request.
 
-        What it does not read of one answer keeps no other from it, as long as the worker has room.
+        An unread response does not block other requests while the worker has buffer space.
         """
         self._report()
         unsent = self.engine.unsent + self._transport.get_write_buffer_size()
@@ -395,7 +395,7 @@ class Http2Connection(Http2Socket):
         return unsent < (SHARE_BYTES_MAX if flows else self.worker.budget.share)
 
     def _forget(self, number: int, code: int, now: float) -> None:
-        """Count a stream that is no more, and have its exchange end if it runs."""
+        """Remove a closed stream, count its reset if any, and abort its exchange."""
         stream = self.streams.pop(number, None)
         if stream is None:
             return
@@ -429,7 +429,7 @@ class Http2Connection(Http2Socket):
         self.write_soon()
 
     def _bear(self, cost: float, now: float) -> None:
-        """Put up with what serves nobody, as long as it is not too much."""
+        """Charge `cost` tokens for unproductive input, and close if the bucket is empty."""
         burst, rate = engines.NUISANCES
         self._patience = min(self._patience + (now - self._tried_at) * rate, burst) - cost
         self._tried_at = now
@@ -437,7 +437,7 @@ class Http2Connection(Http2Socket):
             self.end("enhance_your_calm")
 
     def _rest(self, now: float) -> None:
-        """No stream is open."""
+        """Update the deadline after the last stream has closed."""
         self._heard = self._idle_since = now
         if self._draining_since != NEVER:
             self.deadline = min(self.deadline, now)
@@ -453,7 +453,7 @@ class Http2Connection(Http2Socket):
         self.worker.deadlines.forget(stream)
 
     def read_head(self, fields: HttpFields, *, whole: bool) -> RequestHead:
-        """Read a request's head: mostly it is like the one before. ClientError."""
+        """Parse request headers, reusing the previous result if equal. Raises ClientError."""
         head = self._head
         if head is None or whole is not self._whole or fields != self._fields:
             limits = self.listener.limits
@@ -462,14 +462,14 @@ class Http2Connection(Http2Socket):
                 raise ClientError(431, "the request headers are too large", "limits.header_size")
             if head.fields.host != self._host:
                 self._judge_host(head.fields.host or b"")
-            if len(head.octets) <= HEAD_REMEMBERED_MAX:  # Else each idle connection holds it.
+            if len(head.octets) <= HEAD_REMEMBERED_MAX:  # Idle connections would retain large ones.
                 self._head, self._fields, self._whole = head, fields, whole
             else:
                 self._head, self._fields = None, ()
         return head
 
     def _judge_host(self, host: bytes) -> None:
-        """Have browsers that join sites on one connection ask again where that is wrong."""
+        """Raise a 421 if a browser coalesced this host onto the wrong TLS connection."""
         transport = self._transport.get_extra_info("tls")
         tls = self.server.tls_of(self.listener)
         name = host.decode("ascii").lower().partition(":")[0]
@@ -478,13 +478,13 @@ class Http2Connection(Http2Socket):
         self._host = host
 
     def response_fields(self, head: ResponseHead) -> tuple[Fields, int]:
-        """Return a response's head as HTTP/2 has it, and its size."""
+        """Return a response's HTTP/2 fields and their size in bytes."""
         fields = head.fields
         length = fields.length if head.status != 204 else -1
         key = (head.status, fields.kept, length, b"" if fields.dated else self.worker.date)
         if key != self._answer_key:
             answer = [(b":status", b"%d" % head.status), *fields_of(fields.kept)]
-            # To gRPC's clients all that comes with a status is metadata of the service's.
+            # gRPC clients treat every field next to grpc-status as service metadata.
             if length > 0 or (length == 0 and b"\r\ngrpc-status:" not in fields.kept):
                 answer.append((b"content-length", b"%d" % length))
             if not fields.dated:
@@ -494,29 +494,35 @@ class Http2Connection(Http2Socket):
         return self._answer
 
     def hold(self, octets: int) -> None:
-        """Have what one stream does not read keep no other from sending, if the worker has room."""
+        """
+        Adjust the buffered request bytes by `octets`, which may be negative.
+
+        While the worker has buffer space, these bytes do not count against the connection window,
+        so one blocked upload does not stall the others.
+        """
         self._held += octets
         self.worker.room -= octets
         engine = self.engine
-        # Those that are held may wait for one that goes on: it is never to wait for them.
+        # Blocked streams may be waiting for a flowing one, which must never wait for them.
         grows = self.worker.room > 0 or any(each.flows for each in self.streams.values())
         engine.spare = min(self._held, HELD_MAX if grows else engine.spare)
         engine.open_up()
         self.write_soon()
 
     def finished(self, stream: Http2Stream) -> None:
-        """Learn that a stream's answer is given: once it is written, nothing keeps the stream."""
+        """Note that a response is complete, so its stream can close once it is written."""
         if stream.id in self.streams:
             self.lagging.add(stream)
             self.write_soon()
 
     def part_soon(self, stream: Http2Stream) -> None:
         """
-        Reset a stream whose answer is out, though its request may go on.
+        Schedule RST_STREAM for a stream whose response is sent but whose request is unfinished.
 
-        The curl of Debian 12, and git with it, finds no answer where both come in one go. Java's
-        HttpClient before 21 reads the answer only once it has sent everything, and would wait for
-        room that a stream has no more; who understands an answer stops by itself.
+        The reset is delayed for two clients. Debian 12's curl (and thus git) loses the response if
+        both arrive together. Java's HttpClient before 21 reads the response only after sending the
+        whole request, and would wait forever for window on a reset stream. Clients that understand
+        an early response stop sending on their own.
         """
         self.lagging.discard(stream)
         self._loop.call_later(PARTING_S, self._part_from, stream, monotonic() + PARTING_MAX_S)
@@ -549,7 +555,7 @@ class Http2Connection(Http2Socket):
         return size + self.header_bytes + self.body_bytes + len(self.lagging) * STREAM_BYTES
 
     def _report(self) -> list[Account]:
-        """Tell the budget what is held now; return the accounts that it has shed."""
+        """Report current memory use to the budget; return the accounts that it shed."""
         size = self._measure()
         if size <= UNCOUNTED_BYTES_MAX and not self._account.held:
             return []
@@ -635,11 +641,11 @@ class Http2Connection(Http2Socket):
         if self._waiting:
             self._begin_waiting()
         if self.lagging and not self.clogged:
-            # Where there is not room for all, the responses that have had the least go first.
+            # If space is short, the responses that have sent the least go first.
             for stream in sorted(self.lagging, key=_sent_of):
                 if stream.look():
                     self._throttle()
-            if not self._writes:  # Else the end of an answer may not be out yet.
+            if not self._writes:  # Otherwise the end of a response may still be unwritten.
                 now = monotonic()
                 for stream in tuple(self.lagging):
                     stream.part(now)
@@ -660,18 +666,18 @@ class Http2Connection(Http2Socket):
             self.end("drain")
 
     def _is_untouched(self) -> bool:
-        """Whether all that it has asked for is here, and nobody has begun with any of it."""
+        """Whether all open requests are fully received and none has been started."""
         streams, waiting = self.engine.streams, self._waiting
         return len(self.streams) == len(waiting) and all(each.whole for each in streams.values())
 
     def _catch_up(self, events: list[Event], now: float) -> None:
-        """Take what came while its request waited."""
+        """Process the events that arrived while a request was waiting to start."""
         if events:
             self.hold(-sum(len(each.data) for each in events if isinstance(each, DataReceived)))
             self._take(events, now)
 
     def _cut_unless_it_reads(self, now: float) -> None:
-        """Go on waiting for a client that takes what we wrote, however slowly."""
+        """Abort the connection unless the client has read `PROGRESS_BYTES_MIN` more bytes."""
         unread = unacknowledged(self._transport)
         if unread and (self._unread == UNKNOWN or self._unread - unread >= PROGRESS_BYTES_MIN):
             self._unread = unread
@@ -680,7 +686,7 @@ class Http2Connection(Http2Socket):
             self.deadline = NEVER
             self._transport.abort()
 
-    # Called by the listener, and by editions.
+    # Called by the listener and on config changes.
 
     @property
     def draining(self) -> bool:
@@ -693,48 +699,48 @@ class Http2Connection(Http2Socket):
 
     @property
     def idle(self) -> bool:
-        """Whether nothing runs, and no goodbye was said."""
+        """Whether the connection has no streams and has not begun to shut down."""
         return not self.streams and self._noticed_at == NEVER and not self.end_reason
 
     def drain(self) -> None:
-        """Have the client take its requests elsewhere after the next one, or those that run."""
+        """Start a graceful shutdown now if streams are open, or else after the next request."""
         if self._draining_since == NEVER:
             self._draining_since = monotonic()
             if self.streams:
                 self.deadline = min(self.deadline, self._draining_since)
 
     def leave(self) -> None:
-        """Have the client take its next requests elsewhere; close once none runs."""
+        """Start a graceful shutdown now, and close once no request is in flight."""
         self.drain()
         if self._noticed_at == NEVER:
             self.deadline = min(self.deadline, monotonic())
 
     def adopt(self, listener: Listener) -> None:
-        """Go by this from the next request on."""
+        """Use this listener config for subsequent requests."""
         self.listener = listener
         self._head, self._fields = None, ()
 
     def kill(self, end: str) -> None:
-        """Close now, whatever runs."""
+        """Close immediately. In-flight requests get the outcome `end`."""
         if self.end_reason or self.clogged:
             self._lose(end)
-            self._transport.abort()  # It does not read our last words.
+            self._transport.abort()  # The client would not read a GOAWAY.
         else:
             self.end(end, lost=end)
             self._transport.close()
 
-    # Ending.
+    # Shutdown.
 
     def _part(self, now: float) -> None:
         """
-        Say goodbye in two steps: that we are leaving, then which streams were the last.
+        Advance the graceful shutdown: a notice GOAWAY, then one with the last stream ID.
 
-        In between a client's next requests may be on their way (RFC 9113 6.8). Some clients lose
-        what runs at any GOAWAY, so we wait a little for a moment in which nothing does. To those
-        that are known for it we say one word, in such a moment, and make it come: what they ask for
-        meanwhile is begun by nobody, and they ask again elsewhere.
+        Requests may be in transit between the two (RFC 9113 6.8). Some clients fail their in-flight
+        requests on any GOAWAY, so each one waits briefly for a moment without streams. Clients
+        known to do so (`FRAIL`) get a single GOAWAY in such a moment. To create that moment, their
+        new requests are held and then reported as unprocessed, so the client can retry them.
         """
-        self.deadline = monotonic() + TICK_S  # Who makes room says that it is for ever later.
+        self.deadline = monotonic() + TICK_S  # Not from `now`: eviction passes a far-future time.
         passed = now - self._draining_since
         tries = self._frail and passed < FRAIL_S
         self._holds = tries and (not self.streams or passed % HOLD_EVERY_S < HOLD_S)
@@ -743,7 +749,7 @@ class Http2Connection(Http2Socket):
         elif self._noticed_at == NEVER:
             if not self.streams or now >= self._draining_since + NOTICE_S:
                 self._noticed_at = now
-                with suppress(EngineError):  # It has said goodbye itself.
+                with suppress(EngineError):  # The connection is already closed.
                     self.engine.send_shutdown_notice()
                 self.write()
         elif now >= self._noticed_at + NOTICE_S and not self.streams:
@@ -751,11 +757,11 @@ class Http2Connection(Http2Socket):
         elif now >= self._noticed_at + LEAVES_S:
             with suppress(EngineError):
                 self.engine.send_goaway()
-            self.deadline = NEVER  # The engine says when the last stream has ended.
+            self.deadline = NEVER  # The engine reports when the last stream closes.
             self.write()
 
     def end(self, why: str, lost: str = "client_closed") -> None:
-        """Take no more frames; close once the client has heard why. `lost`: how what runs ends."""
+        """Send GOAWAY and close. In-flight requests get the outcome `lost`."""
         if self.end_reason:
             return
         code = ErrorCode.NO_ERROR
@@ -766,7 +772,7 @@ class Http2Connection(Http2Socket):
             self.engine.terminate_connection(code, untouched)
             last = self.engine.data_to_send(0 if why in BLAMED else WINDOW_MAX)
         except EngineError:
-            last = b""  # It has said so already.
+            last = b""  # GOAWAY was already sent.
         self._leave(why, last)
         self._lose(lost)
         self._report()
@@ -783,10 +789,11 @@ class Http2Connection(Http2Socket):
         if why in BLAMED:
             transport.close()
         elif not transport.is_closing():
-            transport.write_eof()  # What it has sent meanwhile would else cost it our last word.
+            # Closing with unread input could make the client lose the GOAWAY.
+            transport.write_eof()
 
     def _lose(self, end: str) -> None:
-        """Have all exchanges end: nobody waits for them any more."""
+        """Abort all exchanges with the outcome `end`, and free their buffers."""
         streams, self.streams = self.streams, {}
         self.lagging.clear()
         self._waiting.clear()

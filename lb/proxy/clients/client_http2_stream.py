@@ -1,8 +1,7 @@
 """
-One stream of a client's HTTP/2 connection: a request and its answer, as an exchange sees them.
+One stream of a client's HTTP/2 connection, presented to an exchange as a `Client`.
 
-What several streams share (the socket, the order in which they write, floods, goodbyes) is
-`client_http2`.
+State that streams share (the socket, write order, flood limits, GOAWAY) is in `client_http2`.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ HEADER_COPIES: Final = 4  # the whole head, its field block, the kept fields, th
 
 
 class Http2Stream(Client):
-    """Stands between a stream and its exchange."""
+    """Adapts one HTTP/2 stream to the `Client` interface that an exchange uses."""
 
     __slots__ = (
         "_answered", "_body", "_connection", "_converses", "_held", "_held_at", "_request",
@@ -51,21 +50,21 @@ class Http2Stream(Client):
         self.clogged = False
         self.deadline = NEVER
         self._request: RequestHead | None = None
-        self._whole = whole  # the request's end has come
+        self._whole = whole  # The whole request has arrived.
         self._trailers = b""
-        self._held = False  # by the exchange: the backend is slow
+        self._held = False  # The exchange has paused the request body: the backend is slow.
         self._held_at = 0.0
-        self._unread = 0  # octets of the request that the exchange holds: the window lacks them
+        self._unread = 0  # request bytes buffered by the exchange and not returned to the window
         self._awaits_silence = False
         self._due = NEVER
-        self._converses = False  # It may say nothing for long.
-        self._body: BodyReader | None = None  # the response's
-        self._answered = False  # the response's end is written, or queued
+        self._converses = False  # A streaming call, which may be idle for a long time.
+        self._body: BodyReader | None = None  # the response body
+        self._answered = False  # The end of the response is written or queued.
         self._sent = self._sent_by_all = 0  # body bytes when the stall timeout last started
         self.header_bytes = self.body_bytes = 0  # of the request, as charged to the budget
         self.is_shed = False
-        self._unseen = 0  # at most so many are queued now
-        self.goes_on = False  # More of the request has come, though nobody reads it.
+        self._unseen = 0  # upper bound on the queued response bytes
+        self.goes_on = False  # More of the request body has arrived and was discarded.
 
     @property
     def trailers(self) -> bytes:
@@ -73,7 +72,7 @@ class Http2Stream(Client):
 
     @property
     def flows(self) -> bool:
-        """Whether a backend takes more of the request as it comes."""
+        """Whether a backend is consuming the request body as it arrives."""
         exchange = self.exchange
         return not (self._whole or self._held) and exchange is not None and exchange.has_backend
 
@@ -118,28 +117,28 @@ class Http2Stream(Client):
         connection = self._connection
         return not connection.clogged and connection.engine.is_open(self.id, PROGRESS_BYTES_MIN)
 
-    # Called by the connection: what the client sends.
+    # Called by the connection: input from the client.
 
     def begin(self, fields: HttpFields, now: float) -> None:
-        """Take the request's head, and have it answered."""
+        """Parse the request headers and start an exchange, or send an error response."""
         connection = self._connection
         try:
             head = self._request = connection.read_head(fields, whole=self._whole)
             if len(head.octets) > ORDINARY_HEADER_BYTES:
                 self.charge(HEADER_COPIES * (len(head.octets) - ORDINARY_HEADER_BYTES), 0)
             if not head.fields.length:
-                self._whole = True  # Whatever frame is still to say so.
+                self._whole = True  # No body, even if END_STREAM has not arrived yet.
             if not self._whole:
                 self._converses = grpc.converses(head.fields.block)
                 connection.watch(self)
-                if not head.fields.expects_continue:  # Else it waits for the backend.
+                if not head.fields.expects_continue:  # Otherwise the client awaits 100 Continue.
                     self._await_body()
             connection.server.open_exchange(self, head, now)
         except ClientError as error:
             self.refuse(fields, self.reply_to(error), now)
 
     def refuse(self, fields: HttpFields, reply: Reply, now: float) -> None:
-        """Answer what is not to go on."""
+        """Respond with `reply` instead of forwarding the request."""
         head = self._request
         if head is None:
             said = dict(fields)
@@ -148,7 +147,7 @@ class Http2Stream(Client):
         self._connection.server.answer(self, head, now, reply)
 
     def take(self, payload: bytes, *, whole: bool) -> None:
-        """Take octets of the request's body."""
+        """Pass request body bytes to the exchange. `whole` marks the end of the body."""
         if not payload and not whole:
             return  # An empty frame is no progress, so it must not renew any timeout.
         exchange, known = self.exchange, self._whole
@@ -172,12 +171,12 @@ class Http2Stream(Client):
         else:
             if exchange.has_backend:
                 self._connection.forwarded += len(payload)
-            # Only what goes on may come in larger numbers.
+            # Grow the window only for a body that is being forwarded.
             self._connection.acknowledge(self.id, len(payload), flows=exchange.has_backend)
         self.count_body()
 
     def take_trailers(self, fields: HttpFields) -> None:
-        """Take what ends the request's body."""
+        """Store the request trailers and end the body."""
         if self.exchange is not None:
             try:
                 self._trailers = lines_of(fields)
@@ -188,7 +187,7 @@ class Http2Stream(Client):
         self.take(b"", whole=True)
 
     def closed(self) -> None:
-        """Learn that the stream is no more, by its end or before it."""
+        """Clean up after the stream has closed, and abort its exchange if it is still running."""
         self.deadline = NEVER
         self._connection.unwatch(self)
         self._give_back()
@@ -218,12 +217,12 @@ class Http2Stream(Client):
         return True
 
     def part(self, now: float) -> None:
-        """End a stream whose answer is out, though its request may go on; all is written now."""
+        """After a write, schedule the reset of an answered stream, or time its unsent rest."""
         if not self._answered or self.clogged:
             return
         queued = self._connection.engine.queued_body_size(self.id)
         if not queued:
-            self._connection.part_soon(self)  # Nobody reads what the request still lacks.
+            self._connection.part_soon(self)  # The rest of the request is not needed.
         elif self.deadline == NEVER:
             self._await_reading(now)
 
@@ -248,7 +247,7 @@ class Http2Stream(Client):
         )
 
     def on_deadline(self, now: float) -> None:
-        """Give up waiting for the client: to read, or to send more."""
+        """Handle a timeout while waiting for the client to read or to send more."""
         self.deadline = NEVER
         exchange = self.exchange
         if self.clogged or exchange is None:
@@ -264,11 +263,11 @@ class Http2Stream(Client):
         else:
             self.give_up_body(exchange, now)
 
-    # Called by the exchange: its response.
+    # Called by the exchange: the response.
 
     def send_interim(self, head: ResponseHead) -> int:
         if self._connection.clogged and head.status != 100:
-            return 0  # Nobody reads it now, and it may be left out.
+            return 0  # The client is not reading, and this response is optional.
         fields = [(b":status", b"%d" % head.status), *fields_of(head.fields.kept)]
         return self._interim(fields)
 
@@ -279,7 +278,7 @@ class Http2Stream(Client):
         try:
             self._connection.engine.send_informational_response(self.id, fields)
         except EngineError:
-            return 0  # It has been closed, which is the next thing that we learn.
+            return 0  # The stream is closed; a StreamClosed event follows.
         self._connection.write_soon()
         return sum(len(name) + len(value) for name, value in fields)
 
@@ -287,7 +286,7 @@ class Http2Stream(Client):
         self, request: RequestHead, head: ResponseHead, body: BodyReader | None, payload: Octets
     ) -> int:
         if head.status == 401 and _logs_in_connections(head):
-            self._reset(ErrorCode.HTTP_1_1_REQUIRED)  # Others share ours.
+            self._reset(ErrorCode.HTTP_1_1_REQUIRED)  # Other requests share this connection.
             return 0
         connection = self._connection
         fields, size = connection.response_fields(head)
@@ -371,17 +370,17 @@ class Http2Stream(Client):
         raise OurError("an HTTP/2 request cannot switch protocols")
 
     def keep_alive(self) -> None:
-        """The connection asks by itself."""
+        """Do nothing: the connection sends its own PING frames."""
 
     def end_after_this(self) -> None:
-        """Other streams of the connection have nothing to do with this one's end."""
+        """Do nothing: the end of one stream must not close a shared connection."""
 
     def finished(self, now: float) -> None:
         self.exchange = None
         if self.logins is not None:
             self.logins.close()
         if not self.clogged:
-            self.deadline = NEVER  # It was for more of the request.
+            self.deadline = NEVER  # The deadline was for the request body.
         self._give_back()
         self._drop_request()
         self._connection.finished(self)
@@ -407,10 +406,10 @@ class Http2Stream(Client):
         else:
             self._reset(ErrorCode.INTERNAL_ERROR)
 
-    # Called by the exchange: its request.
+    # Called by the exchange: the request.
 
     def give_early(self) -> None:
-        """Nothing comes with a head: frames follow it."""
+        """Do nothing: in HTTP/2 the body always arrives in separate DATA frames."""
 
     def hold(self) -> None:
         if not self._whole:
@@ -449,7 +448,7 @@ class Http2Stream(Client):
     def met_limit(self, limit: str) -> None:
         self._connection.connection_limits.met(limit)
 
-    # Within.
+    # Internal helpers.
 
     def _drop_request(self) -> None:
         """Free the request: the stream may stay open for long if its response is not read."""
@@ -459,7 +458,7 @@ class Http2Stream(Client):
             self.charge(0, 0)
 
     def _give_back(self, *, flows: bool = False) -> None:
-        """Let the client send as much as we held."""
+        """Return the buffered request bytes to the client's flow-control window."""
         unread, self._unread = self._unread, 0
         if unread:
             if flows:
@@ -483,5 +482,5 @@ class Http2Stream(Client):
 
 
 def _logs_in_connections(head: ResponseHead) -> bool:
-    """Whether a challenge asks for a login that is a connection's (RFC 4559 6)."""
+    """Whether WWW-Authenticate asks for connection-based authentication (RFC 4559 6)."""
     return any(map(connection_login, field_values(head.fields.block, b"www-authenticate")))
