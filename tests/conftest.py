@@ -1,4 +1,4 @@
-"""What holds for all tests: the areas that the closing table counts by."""
+"""Global pytest hooks: async tests, leak detection, and the summary table by area."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from lb.ipc.event_loop import EventLoop
 
 HERE = Path(__file__).parent
 
-# The first folder or file name that fits gives a test its area; the rest are units.
+# The first matching directory or file name determines a test's area. The rest are unit tests.
 AREAS = {
     "chaos": "group chaos",
     "journeys": "journeys",
@@ -39,28 +39,28 @@ AREAS = {
 }
 UNITS = "unit and properties"
 LEFT_SECONDS = 10.0
-ASYNC_SECONDS_MAX = 60.0  # Of one test that is a coroutine.
-SETTLED_SECONDS = 1.0  # In which what a test has closed ends.
+ASYNC_SECONDS_MAX = 60.0  # Timeout for one async test.
+SETTLED_SECONDS = 1.0  # Time allowed for closed resources to be released.
 LEFT_BEHIND = "left behind"
 
-# Where it is set, each of the thousand processes that tests start would compile all of `lb`.
+# If this were set, each of the many processes that tests start would recompile all of `lb`.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
-# No test believes the system's authorities, and to read them costs a tenth of a second each time.
+# No test uses the system's CAs, and loading them takes a tenth of a second each time.
 os.environ["SSL_CERT_FILE"] = str(HERE / "nobody.pem")
 
 
-# Others may want the machine, too: that an example takes its time is no mistake.
+# The machine may be busy, so a slow Hypothesis example is not a failure.
 settings.register_profile("shared", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("shared")
 
-# What takes long comes first, so that no core of several has nothing to do at the end.
+# Slow files run first, so that no core is idle at the end of a parallel run.
 LONG = ("chaos", "simulator", "journeys", "test_package.py", "test_tidy.py", "control", "wire")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a test that is a coroutine, on a loop as the daemon has it, or as its file says."""
+    """Run an async test on the daemon's kind of event loop, or on the one that its file selects."""
     test = pyfuncitem.obj
     if not inspect.iscoroutinefunction(test):
         return None
@@ -72,13 +72,13 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 
 def pytest_configure() -> None:
-    """Have what the first loop makes for all, a pipe, be nobody's."""
+    """Create the first event loop's global pipe early, so that no test is blamed for it."""
     uvloop.new_event_loop().close()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection(session: pytest.Session) -> Iterator[None]:
-    """Collect no garbage among ten thousand tests, now or in any test: they stay to the end."""
+    """Keep the collected tests out of garbage collection, since they live for the whole run."""
     gc.disable()
     try:
         if "PYTEST_XDIST_WORKER" in os.environ:
@@ -90,24 +90,25 @@ def pytest_collection(session: pytest.Session) -> Iterator[None]:
 
 
 def compile_a_share(asked: list[str]) -> None:
-    """Begin with other files than the processes beside us: all need all, and each compiles them."""
+    """Start with different files than parallel workers, so that they share the compilation."""
     places = [Path(each.partition("::")[0]).resolve() for each in asked]
     files = [path for place in places for path in sorted(place.rglob("test_*.py"))]
     ours = int(os.environ["PYTEST_XDIST_WORKER"].removeprefix("gw"))
     for path in files[ours :: int(os.environ["PYTEST_XDIST_WORKER_COUNT"])]:
-        with suppress(Exception, pytest.skip.Exception):  # The collection will tell.
+        with suppress(Exception, pytest.skip.Exception):  # Collection reports any error later.
             import_module(".".join(path.relative_to(HERE).with_suffix("").parts))
 
 
 def belongings() -> set[str]:
-    """Name all descriptors, threads and children of this process."""
+    """List all file descriptors, threads and children of this process."""
     found = {f"thread {each.name}" for each in threading.enumerate()}
-    pipes = getattr(sys.modules.get("lb.proxy.bodies.passing"), "_idle", ())  # Kept for good.
+    # These pipes are pooled permanently.
+    pipes = getattr(sys.modules.get("lb.proxy.bodies.passing"), "_idle", ())
     for name in set(os.listdir("/proc/self/fd")) - {str(fd) for pipe in pipes for fd in pipe}:
-        with suppress(OSError):  # The listing's own.
+        with suppress(OSError):  # The descriptor used for the listing is already closed.
             found.add(f"descriptor {name} of {os.readlink(f'/proc/self/fd/{name}')}")
     for path in Path("/proc/self/task").glob("*/children"):
-        with suppress(OSError):  # The thread has ended.
+        with suppress(OSError):  # The thread may have exited.
             found.update(f"process {pid}" for pid in path.read_text().split())
     starter = sys.modules.get("journeys.fork_server")
     return found - starter.belongings() if starter else found
@@ -115,7 +116,7 @@ def belongings() -> set[str]:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
-    """See what is there before a file's first fixture."""
+    """Record the open resources before a file's first fixture."""
     if item.path != _file.path:
         _file.begin(item.path)
     yield
@@ -123,7 +124,7 @@ def pytest_runtest_setup(item: pytest.Item) -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Iterator[None]:
-    """Note what a test has brought; once its file's fixtures have ended, name what is left."""
+    """Record a test's new resources, and report leaks after the file's fixtures are torn down."""
     try:
         yield
     finally:
@@ -137,42 +138,45 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 def pytest_runtest_makereport(
     call: pytest.CallInfo[None],
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Let go of what a failed test held: a socket that the collector found would fail another."""
+    """Release a failed test's locals, or a socket collected later would fail another test."""
     report = yield
     if call.excinfo is not None and report.failed:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", ResourceWarning)
             traceback.clear_frames(call.excinfo.tb)
             for frame, _ in traceback.walk_tb(call.excinfo.tb):
-                len(frame.f_locals)  # Before Python 3.13 a copy, which this brings up to date.
+                # Before Python 3.13, f_locals is a copy, which this access refreshes.
+                len(frame.f_locals)
             gc.collect()
     return report
 
 
 class FileOfTests:
     """
-    Whose tests leave something behind: after thousands, others fail by it.
+    Tracks the resources that a file's tests leak, which would eventually fail other tests.
 
-    Looked at once a file, for its tests may share a daemon and backends, whose connections and
-    threads last longer than a test. To wait for each test's would cost more than most tests do.
+    The check runs once per file, because tests may share a daemon and backends whose connections
+    and threads outlive a test. Waiting after each test would take longer than most tests do.
     """
 
     path = Path()
 
     def begin(self, path: Path) -> None:
         self.path = path
-        gc.freeze()  # What files before have left stays, and no collection looks through it again.
+        gc.freeze()  # Exclude objects left by earlier files from future collections.
         self._before = belongings()
-        self._brought: dict[str, str] = {}  # And by which test.
+        self._brought: dict[str, str] = {}  # Maps each resource to the test that created it.
 
     def note(self, test: str) -> None:
-        """Remember who brought what is new."""
+        """Attribute new resources to this test."""
         new = belongings() - self._before
         self._brought = {each: self._brought.get(each, test) for each in new}
 
     def left(self) -> dict[str, str]:
-        """Return what is still there of each test's, once what was closed had time to end."""
-        gc.collect()  # What only waits for the collector is no worry in tests.
+        """
+        Return each test's remaining resources, after closed ones have had time to be released.
+        """
+        gc.collect()  # Resources that only await garbage collection do not count as leaks.
         deadline = monotonic() + SETTLED_SECONDS
         while (left := belongings() - self._before) and monotonic() < deadline:
             threading.Event().wait(0.01)
@@ -218,7 +222,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     tell_what_is_left(terminalreporter)
     for reports in terminalreporter.stats.values():
         for report in reports:
-            if isinstance(report, pytest.TestReport):  # Set-up and tear-down have one each.
+            # Setup and teardown each have their own report.
+            if isinstance(report, pytest.TestReport):
                 area = area_of(HERE.parent / report.nodeid.partition("::")[0])
                 seconds[area] += report.duration  # type: ignore[assignment]  # Counter of floats.
     if not tests:
@@ -232,7 +237,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def tell_what_is_left(terminalreporter: pytest.TerminalReporter) -> None:
-    """Name the tests that left something behind, and what."""
+    """Report the tests that leaked resources, and what they leaked."""
     found = [
         str(what)
         for reports in terminalreporter.stats.values()
@@ -248,8 +253,8 @@ def tell_what_is_left(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """End the run although a failed test left a thread behind, for which Python would wait."""
-    if hasattr(config, "workerinput"):  # One of several processes: the first ends them.
+    """Exit even if a failed test left a thread that Python would wait for."""
+    if hasattr(config, "workerinput"):  # An xdist worker is terminated by the main process.
         return
     watchdog = threading.Timer(LEFT_SECONDS, give_up)
     watchdog.daemon = True
@@ -257,10 +262,10 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 
 def give_up() -> None:
-    """End at once, as a failure, and say whom Python waits for."""
+    """Exit immediately with a failure status, and report the threads that block the exit."""
     main = threading.main_thread()
     left = [each.name for each in threading.enumerate() if each is not main and not each.daemon]
     if not left:
-        return  # It waits for nobody: a busy machine is still clearing up.
+        return  # No thread blocks the exit; a busy machine is still cleaning up.
     print(f"threads that tests left behind: {', '.join(left)}", file=sys.stderr, flush=True)
     os._exit(1)

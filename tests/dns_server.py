@@ -1,4 +1,4 @@
-"""A DNS server on the loopback: what it says is changed at will, and what it was asked is kept."""
+"""A loopback DNS server with modifiable records, which logs the queries that it receives."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ SERVFAIL, NXDOMAIN = "SERVFAIL", "NXDOMAIN"
 
 class DnsServer:
     """
-    Answers from `records`, by name and type: `{("app.test.", "A"): ["127.0.0.1"]}`.
+    Responds from `records`, keyed by name and type: `{("app.test.", "A"): ["127.0.0.1"]}`.
 
-    A name without any record is NXDOMAIN, one of another type an empty answer. `trouble`: an
-    rcode for every question, or "silence". `ttl` is every record's. `old`: it does not know EDNS.
-    `cut`: how many records it names over UDP at most, and three without EDNS, as Consul does;
-    `says_so`: it marks what it cut, as others do. `generous`: addresses of a service's hosts come
-    with its records. `aliases`: by name, whom that stands for, and for how long. `place`: where it
-    listens; port 0 is any. `silent`: the queries, by name and type, that get no response.
+    A name without records gets NXDOMAIN. A name with only other types gets an empty response.
+
+    - `trouble`: an rcode for every query, or "silence".
+    - `ttl`: the TTL of every record.
+    - `old`: disables EDNS support.
+    - `cut`: the maximum number of records over UDP (three without EDNS), as in Consul.
+    - `says_so`: marks truncated responses, as other servers do.
+    - `generous`: includes the addresses of a service's hosts with its SRV records.
+    - `aliases`: maps a name to its CNAME target and TTL.
+    - `place`: the listen address; port 0 selects any port.
+    - `silent`: the queries, by name and type, that get no response.
     """
 
     def __init__(self, ttl: int = 1, place: tuple[str, int] = ("127.0.0.1", 0)) -> None:
@@ -48,17 +53,17 @@ class DnsServer:
         return self
 
     def serve_tcp(self, *, silent: bool = False) -> None:
-        """Answer over TCP too, until the end; or take connections and say nothing."""
+        """Also serve TCP until closed, or accept connections without responding."""
         self._streams.listen()
         if not silent:
             threading.Thread(target=self._serve_streams, daemon=True).start()
 
     def __exit__(self, *_: object) -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            sock.sendto(b"", self._sock.getsockname())  # The last one, see `_serve`.
+            sock.sendto(b"", self._sock.getsockname())  # The final datagram; see `_serve`.
         self._thread.join()
         self._sock.close()
-        with suppress(OSError):  # It never listened.
+        with suppress(OSError):  # The socket may never have listened.
             self._streams.shutdown(socket.SHUT_RDWR)
         self._streams.close()
 
@@ -116,7 +121,7 @@ class DnsServer:
 
 
 def _on_one_port(place: tuple[str, int]) -> tuple[socket.socket, socket.socket]:
-    """Return a socket for UDP and one for TCP; what is free for one may be taken for the other."""
+    """Return UDP and TCP sockets on one port. A port free for one may be in use for the other."""
     while True:
         datagrams = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         datagrams.bind(place)

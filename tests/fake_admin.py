@@ -1,4 +1,4 @@
-"""An admin API that says what a test wants it to: for answers that a real one gives rarely."""
+"""A scripted admin API, for responses that a real one rarely returns."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PATIENCE = 60.0
 
 @dataclass(frozen=True)
 class Asked:
-    """One request that came."""
+    """A received request."""
 
     method: str
     path: str
@@ -36,29 +36,29 @@ class Page:
 
 @dataclass
 class FakeAdmin:
-    """Answers by method and path; the last of several answers goes on being given."""
+    """Responds by method and path. The last of several scripted responses repeats."""
 
     address: str = ""
-    headers: dict[str, str] = field(default_factory=dict)  # Sent with every answer.
+    headers: dict[str, str] = field(default_factory=dict)  # Sent with every response.
     asked: list[Asked] = field(default_factory=list)
     answers: dict[tuple[str, str], list[tuple[int, Any]]] = field(default_factory=dict)
 
     def says(self, words: str, *plain: Any, status: int = 200) -> None:
         """
-        Let `words`, like `GET /v1/cluster`, be answered so.
+        Script the responses for `words`, such as `GET /v1/cluster`.
 
-        Text is sent as an event stream that ends, a `Page` as it is, all else as JSON.
+        A string is sent as a finite event stream, a `Page` unchanged, and anything else as JSON.
         """
         method, path = words.split()
         self.answers[method, path] = [(status, each) for each in plain]
 
     def refuses(self, words: str, status: int, code: str, detail: str, **more: Any) -> None:
-        """Let a request be refused by a problem."""
+        """Script a problem response for a request."""
         problem = {"code": code, "status": status, "detail": detail, "hint": "", **more}
         self.says(words, problem, status=status)
 
     def answer(self, asked: Asked) -> tuple[int, Any]:
-        """Return what to say, and note what was asked."""
+        """Record the request, and return its response."""
         self.asked.append(asked)
         left = self.answers.get((asked.method, asked.path))
         if not left:
@@ -71,19 +71,19 @@ class FakeAdmin:
 
 
 class _Server(ThreadingHTTPServer):
-    """A client that goes while it is spoken to, or before, is none of our business."""
+    """A server that ignores client disconnects."""
 
     def handle_error(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress error output."""
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Passes requests to the script, and its answers back."""
+    """Passes requests to the script, and sends its responses."""
 
     fake: FakeAdmin
 
     def log_message(self, *_: object) -> None:
-        """Say nothing: a test reads what matters from `asked`."""
+        """Suppress logging; tests inspect `asked` instead."""
 
     def _serve(self) -> None:
         parts = urlsplit(self.path)
@@ -124,7 +124,7 @@ def _encoded(plain: Any) -> tuple[bytes, str]:
 def fake_admin(
     tls: ssl.SSLContext | None = None, kind: type[FakeAdmin] = FakeAdmin
 ) -> Iterator[FakeAdmin]:
-    """Serve one for the length of a test."""
+    """Run a fake admin API for the duration of a test."""
     fake = kind()
     handler = type("Handler", (_Handler,), {"fake": fake})
     with _Server(("127.0.0.1", 0), handler) as server:

@@ -1,4 +1,4 @@
-"""The version after this one, imagined: it has one more feature level, and locks came with it."""
+"""Simulates the next version, which has one more feature level and introduces locks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NEXT = LEVEL + 1
 
 @contextmanager
 def next_version() -> Iterator[None]:
-    """Have this program be that version for a while."""
+    """Temporarily make this program act as the next version."""
     knowing = [module for name, module in sys.modules.items() if name.startswith("lb.")]
     changes = [patch.object(each, "LEVEL", NEXT) for each in knowing if hasattr(each, "LEVEL")]
     changes += [

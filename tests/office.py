@@ -1,4 +1,4 @@
-"""An admin API to ask: the real server over a real store, and a controller small enough to read."""
+"""An admin API for tests: the real server and store, with a minimal controller."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from lb.registry import (
 from lb.telemetry.metrics import Meters, Reading, create_memory
 
 PATIENCE = 60.0
-APP = "/v1/upstreams/app"  # As `CONFIG` has it.
+APP = "/v1/upstreams/app"  # The upstream defined in `CONFIG`.
 FIRST = f"{APP}/backends/127.0.0.1:9001"
 SECOND = f"{APP}/backends/127.0.0.1:9002"
 T = TypeVar("T")
@@ -88,7 +88,7 @@ backends = [{ name = "one", address = "127.0.0.1:9003", weight = 3 }]
 
 
 class MemoryStore:
-    """A real registry, committed at once; whoever wants to hears of each revision."""
+    """A real registry that commits immediately and notifies subscribers of each revision."""
 
     def __init__(self) -> None:
         self.registry = Registry(id="0" * 32)
@@ -105,7 +105,7 @@ class MemoryStore:
         return reply
 
     def tell(self, applied: Applied) -> None:
-        """Take an entry for applied."""
+        """Treat an entry as applied."""
         self.registry = applied.registry
         for on_applied in self.on_applied:
             on_applied([applied])
@@ -117,7 +117,7 @@ class MemoryStore:
 
 
 class Group(GroupOperations):
-    """A group as a test says it is: `said` are the other members' answers, by method and name."""
+    """A scripted cluster. `said` holds the other members' responses, by method and name."""
 
     def __init__(self, store: MemoryStore) -> None:
         self._kept = store
@@ -131,7 +131,7 @@ class Group(GroupOperations):
         self.more: dict[str, Any] = {}
 
     def joined(self, name: str, *, voter: bool = True, live: bool = True) -> None:
-        """Let there be another member."""
+        """Add a member."""
         role: Literal["voter", "learner"] = "voter" if voter else "learner"
         id_ = len(self.members) + 1
         self.members.append(
@@ -143,7 +143,8 @@ class Group(GroupOperations):
         return 3
 
     def standing(self) -> GroupStanding:
-        asyncio.get_running_loop()  # A thread would meet members that come and go as it reads.
+        # In a thread, the members could change while they are being read.
+        asyncio.get_running_loop()
         return GroupStanding(
             id=self._kept.registry.id,
             role="leader" if self.leader == "a" else "follower",
@@ -213,7 +214,7 @@ class Group(GroupOperations):
 
 
 class Rollouts:
-    """Instances `a` and `b`, who vote as soon as they are asked; `no` is why `b` does not agree."""
+    """Instances `a` and `b`, which vote immediately. `no` is the reason for `b` to reject."""
 
     def __init__(self, store: MemoryStore) -> None:
         self._store = store
@@ -361,7 +362,7 @@ class FakeInstance:
         return self._readings[-1]
 
     def close(self) -> None:
-        """Let go of the counters: each mapping of them has a descriptor of its own."""
+        """Release the counters, since each of their mappings holds a file descriptor."""
         self.meters.close()
         for reading in self._readings:
             reading.close()
@@ -400,7 +401,7 @@ class FakeInstance:
         return 4711
 
     async def take_file(self) -> None:
-        """Let the registry know what the file says, as a start does."""
+        """Apply the config file to the registry, as at startup."""
         for name, upstream in self.config.upstream.items():
             said = tuple(
                 Said(each.address, each.name, each.weight, each.backup)
@@ -418,7 +419,7 @@ class FakeInstance:
 
 
 class Answer:
-    """What the admin API said."""
+    """An admin API response."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
         self.status = response.status
@@ -431,7 +432,7 @@ class Answer:
 
     @property
     def code(self) -> str:
-        """The problem's code; what carries one must be a whole problem."""
+        """The problem's code. A response with a code must be a complete problem document."""
         plain = self.plain
         assert self.headers.get_content_type() == "application/problem+json"
         assert plain["type"] == f"urn:accord:{plain['code']}"
@@ -442,7 +443,7 @@ class Answer:
 
 
 class Office:
-    """The servers in a thread with a loop of its own, and a client."""
+    """The servers, running on their own event loop in a thread, and a client."""
 
     def __init__(self, folder: Path, *, unix: bool = False) -> None:
         self.instance = FakeInstance(folder)
@@ -466,10 +467,11 @@ class Office:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(PATIENCE)
         self._loop.close()
-        self.instance.close()  # aiohttp remembers each application, and so all that it has.
+        # aiohttp retains every application, and everything that it references.
+        self.instance.close()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do something in the admin's own loop."""
+        """Run something on the admin API's event loop."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(PATIENCE)
 
     def propose(self, command: Any) -> Reply:
@@ -497,7 +499,7 @@ class Office:
         data: bytes | None = None,
         **headers: str,
     ) -> Answer:
-        """Make one request; names of headers come with `_` for `-`."""
+        """Send one request. Header names use `_` for `-`."""
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         if body is not None:
             data = json.dumps(body).encode()
@@ -518,12 +520,12 @@ class Office:
         return self.ask("GET", path, **headers)
 
     def judge(self, upstream: str, address: str, verdict: Health, reason: str = "200") -> None:
-        """Let the prober have found this out."""
+        """Record a health check result."""
         check = {"at": 1.0, "ok": verdict is Health.HEALTHY, "reason": reason, "ms": 1.5}
         self.instance.verdicts.setdefault(upstream, {})[address] = Check(verdict, check)
 
     def backend(self, key: str, upstream: str = "app") -> dict[str, Any]:
-        """One backend as a list shows it."""
+        """Return one backend as it appears in a listing."""
         plain = self.get(f"/v1/upstreams/{upstream}").plain
         found = [each for each in plain["backends"] if key in (each["name"], each["address"])]
         assert found, f"{key} is not in {upstream}"
@@ -531,7 +533,7 @@ class Office:
 
 
 async def no_sockets_left() -> None:
-    """Wait until what was closed has ended; whoever is left open is somebody's mistake."""
+    """Wait until closed sockets are released. A socket that stays open is a leak."""
     selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
     async with asyncio.timeout(PATIENCE):
         while len(selector.get_map()) > 1:  # noqa: ASYNC110 - one is the loop's own
@@ -551,6 +553,6 @@ def _listening(folder: Path | None) -> socket.socket:
 
 @contextlib.contextmanager
 def office_in(folder: Path, *, unix: bool = False) -> Iterator[Office]:
-    """Open an office for the length of a test."""
+    """Run an `Office` for the duration of a test."""
     with Office(folder, unix=unix) as office:
         yield office

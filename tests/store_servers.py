@@ -1,6 +1,7 @@
-"""Real stores as Debian has them: started on free ports of the loopback, stopped by their pid.
+"""
+Real external stores from Debian's packages, started on free loopback ports and stopped by PID.
 
-Their data is in a folder of the test; the services that the packages bring are left alone.
+Their data is in the test's directory. The packages' system services are not touched.
 """
 
 from __future__ import annotations
@@ -16,16 +17,17 @@ from pathlib import Path
 from journeys.kit import PATIENCE, free_ports, until
 
 JAVA = Path("/usr/share/java")
-JARS = f"{JAVA}/zookeeper.jar:{JAVA}/netty-codec.jar"  # TLS needs the second; Debian forgets it.
+# TLS needs the second JAR, which Debian omits.
+JARS = f"{JAVA}/zookeeper.jar:{JAVA}/netty-codec.jar"
 
 
 class Server:
-    """One server. Clients find it at `port`, also after another start."""
+    """One server. Its client port, `port`, stays the same across restarts."""
 
     kind = ""
 
     def __init__(self, folder: Path, *more: str) -> None:
-        self.more = more  # Arguments.
+        self.more = more  # Extra arguments.
         self.folder = folder / self.kind
         self.folder.mkdir(parents=True)
         self.port, self._other_port, self.votes_port = free_ports(3)
@@ -43,24 +45,24 @@ class Server:
         raise NotImplementedError
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the server, and wait until it responds."""
         self.begin()
         until(self.answers, lambda: (self.folder / "log").read_text()[-2000:], PATIENCE)
 
     def begin(self) -> None:
-        """Start it."""
+        """Start the server without waiting."""
         with open(self.folder / "log", "ab") as log:
             self.process = subprocess.Popen(
                 self.command(), cwd=self.folder, stdout=log, stderr=log, start_new_session=True
             )
 
     def join(self, number: int, all_: Sequence[Server]) -> None:
-        """Be one of several, before the first start."""
+        """Configure the server as a cluster member. Call this before the first start."""
         raise NotImplementedError
 
     @property
     def peers_at(self) -> str:
-        """Where the others of its kind reach it."""
+        """The address that its peers connect to."""
         return f"127.0.0.1:{self._other_port}"
 
     def answers(self) -> bool:
@@ -68,7 +70,7 @@ class Server:
             return True
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the server immediately."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
@@ -76,7 +78,7 @@ class Server:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Let it run for the time of the block, unless it is killed before."""
+        """Run the server for the duration of the block, unless it is killed earlier."""
         try:
             self.start()
             yield
@@ -85,7 +87,7 @@ class Server:
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
-        """Let it stand still for the time of the block."""
+        """Suspend the server for the duration of the block."""
         assert self.process is not None
         self.process.send_signal(signal.SIGSTOP)
         try:
@@ -95,7 +97,7 @@ class Server:
 
 
 class Etcd(Server):
-    """A cluster of one. `data` may be what `etcdctl snapshot restore` made."""
+    """A single-node etcd. `data` may be the output of `etcdctl snapshot restore`."""
 
     kind = "etcd"
 
@@ -123,7 +125,7 @@ class Etcd(Server):
 
 
 class Redis(Server):
-    """As the registry needs it, unless `more` says otherwise."""
+    """Redis, configured as the registry requires unless `more` overrides it."""
 
     kind = "redis"
 
@@ -131,14 +133,14 @@ class Redis(Server):
         return [
             *("redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--save", ""),
             *("--dir", str(self.folder), "--appendonly", "yes", "--appendfsync", "always"),
-            # By default 10,000 above the other, where it may be somebody's outgoing one.
+            # The default is the client port plus 10,000, which may be in use as an ephemeral port.
             *("--cluster-port", str(self._other_port)),
             *self.more,
         ]
 
 
 class ZooKeeper(Server):
-    """One server alone, which is a quorum of one. `more` are lines of its config."""
+    """A standalone ZooKeeper, which is a quorum of one. `more` holds extra config lines."""
 
     kind = "zookeeper"
 
@@ -179,7 +181,7 @@ class ZooKeeper(Server):
 
 
 class Three(Server):
-    """Three servers that agree. One at a time may be away: whoever is killed or held, in turn."""
+    """A three-server cluster. The servers take turns being killed or suspended, one at a time."""
 
     of: type[Server]
 

@@ -1,4 +1,4 @@
-"""Where it is full, who floods or is silent makes room for others."""
+"""At capacity, flooding or idle clients are evicted to admit others."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ from lb.admission import Admission
 @pytest.mark.parametrize(
     ("most", "come", "gone"),
     [
-        # Guests by network, as they come; `+` from a known network, `!` at work.
+        # Clients by network, in arrival order. `+` marks a known network, and `!` a busy client.
         (3, "a1 b1 c1", "- - -"),
-        (3, "a1 b1 c1 d1", "- - - a1"),  # All hold one: the oldest goes.
+        (3, "a1 b1 c1 d1", "- - - a1"),  # Each network holds one slot, so the oldest is evicted.
         (3, "a1 a2 a3 b1", "- - - a1"),
         (3, "a1 a2 a3 a4", "- - - a1"),
         (3, "b1 a1 a2 c1 d1", "- - - a1 b1"),
-        (3, "a1+ b1 b2 c1", "- - - b1"),  # Strangers first, whoever holds more.
-        (3, "a1+ a2+ a3+ b1", "- - - b1"),  # A stranger takes nobody's place who is known,
-        (3, "a1+ a2+ a3+ b1+", "- - - a1+"),  # one who is known does.
+        # Unknown networks are evicted first, regardless of slots held.
+        (3, "a1+ b1 b2 c1", "- - - b1"),
+        (3, "a1+ a2+ a3+ b1", "- - - b1"),  # An unknown client does not evict a known one.
+        (3, "a1+ a2+ a3+ b1+", "- - - a1+"),  # A known client does.
         (2, "a1! a2! b1", "- - b1"),
-        (2, "a1! a2! b1+", "- - b1+"),  # Nobody's work is cut.
+        (2, "a1! a2! b1+", "- - b1+"),  # Busy clients are never evicted.
         (2, "a1! b1 b2+ c1", "- - b1 c1"),
     ],
 )
-def test_who_goes(most: int, come: str, gone: str) -> None:
+def test_eviction_order(most: int, come: str, gone: str) -> None:
     door: Admission[str] = Admission(most)
     went = []
     for name in come.split():
@@ -38,7 +39,7 @@ def test_who_goes(most: int, come: str, gone: str) -> None:
     assert " ".join(went) == gone
 
 
-def test_who_has_done_its_work_goes_before_nobody_but_its_like() -> None:
+def test_client_that_finished_its_work_gets_no_special_priority() -> None:
     door: Admission[str] = Admission(2)
     for name in ("a1", "a2"):
         door.enter(name, "a")
@@ -49,7 +50,7 @@ def test_who_has_done_its_work_goes_before_nobody_but_its_like() -> None:
     assert door.enter("b2", "b", known=True) == "a2"
 
 
-def test_turns_go_round_the_networks_and_known_ones_first() -> None:
+def test_turns_rotate_across_networks_with_known_ones_first() -> None:
     door: Admission[str] = Admission(10)
     for name in ["a1", "a2", "a3", "b1", "c1+", "b2", "c2+"]:
         door.enter(name, name[0], known=name.endswith("+"))
@@ -58,7 +59,7 @@ def test_turns_go_round_the_networks_and_known_ones_first() -> None:
     assert len(door) == 0
 
 
-def test_one_who_comes_alone_stays_through_a_flood() -> None:
+def test_lone_client_survives_a_flood() -> None:
     door: Admission[str] = Admission(8)
     door.enter("alone", "b")
     gone = {door.enter(f"a{number}", "a") for number in range(1000)}
@@ -76,9 +77,11 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_whoever_goes_is_of_those_who_hold_most(steps: list[tuple[str, int, bool]]) -> None:
+def test_evicted_client_is_from_a_network_with_the_most_slots(
+    steps: list[tuple[str, int, bool]],
+) -> None:
     door: Admission[int] = Admission(6)
-    idle: dict[int, bool] = {}  # And whether they are known.
+    idle: dict[int, bool] = {}  # Maps each idle client to whether it is known.
     busy: set[int] = set()
     for act, guest, known in steps:
         if act == "enter" and guest not in {*idle, *busy}:

@@ -1,4 +1,4 @@
-"""Tests of the data path run against a compiled build as well."""
+"""Data path tests must also work against a compiled build."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ MODULES = runpy.run_path(str(TESTS.with_name("hatch_build.py")))["modules"](TEST
 SET = re.compile(r"monkeypatch\.setattr\(\s*(\w+), \"([A-Z][A-Z_0-9]+)\"")
 
 
-def test_what_tests_set_is_not_final() -> None:
-    """The compiler writes a Final number wherever it is used, and to set it changes nothing."""
+def test_constants_patched_by_tests_are_not_final() -> None:
+    """mypyc inlines `Final` numbers, so patching them has no effect."""
     final = {
         (path.stem, name)
         for path in map(TESTS.parent.joinpath, MODULES)

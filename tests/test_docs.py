@@ -1,4 +1,4 @@
-"""Pages that say what is so: their links lead somewhere, their examples are taken."""
+"""The documentation is accurate: links resolve and examples are valid."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def named(page: Path) -> str:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     links = [link for link in LINK.findall(page.read_text()) if "://" not in link]
 
     lost = [link for link in links if not (page.parent / link).exists()]
@@ -48,14 +48,14 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_make_has_the_targets_that_pages_name(page: Path) -> None:
+def test_documented_make_targets_exist(page: Path) -> None:
     known = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
     assert set(TARGET.findall(page.read_text())) <= known
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
-def test_example_files_are_taken_as_they_stand(page: Path, named_there: Path) -> None:
+def test_example_configs_are_valid_as_written(page: Path, named_there: Path) -> None:
     for kind, text in FENCED.findall(page.read_text()):
         if kind == "toml":
             example = named_there / "lb.toml"
@@ -66,7 +66,7 @@ def test_example_files_are_taken_as_they_stand(page: Path, named_there: Path) ->
 
 @pytest.fixture(scope="module")
 def named_there(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder with the files that examples name: certificates, their keys, tokens."""
+    """Return a directory with the certificates, keys and tokens that the examples refer to."""
     folder = tmp_path_factory.mktemp("examples")
     authority = trustme.CA()
     for name in ("a", "example", "lb", "wild"):
@@ -91,7 +91,7 @@ def commands_in(text: str) -> Iterator[list[str]]:
 
 
 def unknown_in(words: list[str]) -> set[str]:
-    """Return what of a command line `lb` does not have: the command itself, or options."""
+    """Return the parts of a command line that `lb` does not know: the command or its options."""
     command: click.Command = lb
     rest = list(words)
     while isinstance(command, click.Group) and rest:
@@ -105,14 +105,14 @@ def unknown_in(words: list[str]) -> set[str]:
 
 
 @pytest.mark.parametrize("page", [*(ROOT / "docs").rglob("*.md"), ROOT / "README.md"], ids=named)
-def test_commands_that_pages_name_are_there(page: Path) -> None:
+def test_documented_commands_exist(page: Path) -> None:
     lines = list(commands_in(page.read_text()))
 
     assert {" ".join(words): unknown for words in lines if (unknown := unknown_in(words))} == {}
 
 
 @pytest.mark.parametrize("script", ["compare", "files", "first_answer", "group", "scale"])
-def test_benches_have_the_options_that_their_page_names(script: str) -> None:
+def test_documented_benchmark_options_exist(script: str) -> None:
     page = (ROOT / "bench/README.md").read_text()
     lines = re.findall(rf"^\.venv/bin/python bench/{script}\.py ([^#\n]*)", page, re.MULTILINE)
     words = [sys.executable, str(ROOT / f"bench/{script}.py"), "--help"]
@@ -144,7 +144,7 @@ def test_fragments_are_named_for_their_section() -> None:
     assert [name for name in names if not FRAGMENT.fullmatch(name)] == []
 
 
-def test_decisions_have_a_number_each() -> None:
+def test_decision_numbers_are_unique() -> None:
     numbers = [path.name[:4] for path in (ROOT / "docs/decisions").glob("[0-9]*.md")]
 
     assert sorted(numbers) == sorted(set(numbers))

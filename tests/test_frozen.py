@@ -1,4 +1,4 @@
-"""`lb.frozen`: the same as of `dataclasses`, but for who holds what is frozen."""
+"""`lb.frozen` behaves like `dataclasses`, except in how it enforces immutability."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def test_values_compare_and_hash_by_their_fields() -> None:
     assert len({Place(1, 2), Place(1, 2), Place(2, 2)}) == 2
 
 
-def test_replace_makes_another_with_the_rest_alike() -> None:
+def test_replace_copies_the_other_fields() -> None:
     before = Place(1, 2, (3,))
     assert replace(before, term=5) == Place(1, 5, (3,))
     assert before == Place(1, 2, (3,))
 
 
-def test_no_field_is_lost_that_has_no_place() -> None:
+def test_field_without_a_slot_is_not_silently_lost() -> None:
     with pytest.raises(AssertionError, match="place"):
         replace(Named(index=1, term=2), term=3)

@@ -1,4 +1,4 @@
-"""What is asked of Linux itself where this Python was built without it."""
+"""Linux system calls that are made directly if this Python build lacks them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.usefixtures("python")
-def test_memory_keeps_its_size_once_it_is_sealed() -> None:
+def test_sealed_memory_cannot_be_resized() -> None:
     with open(linux.memory_file("mine"), "r+b", buffering=0) as file:
         file.write(b"12345678")
         linux.seal(file.fileno())
@@ -39,7 +39,7 @@ def test_memory_keeps_its_size_once_it_is_sealed() -> None:
 
 
 @pytest.mark.usefixtures("python")
-def test_memory_keeps_its_content_too() -> None:
+def test_sealed_memory_cannot_be_modified() -> None:
     with open(linux.memory_file("mine"), "r+b", buffering=0) as file:
         linux.seal(file.fileno(), content=True)
 
@@ -52,16 +52,16 @@ def test_memory_keeps_its_content_too() -> None:
     [
         ({}, 8),
         ({"": "max 100000\n"}, 8),
-        ({"": "50000 100000\n"}, 1),  # A container that sees its own group as the root.
+        ({"": "50000 100000\n"}, 1),  # A container that sees its own cgroup as the root.
         ({"pods/lb": "max 100000\n", "pods": "250000 100000\n"}, 3),
         ({"pods/lb": "150000 100000\n", "pods": "250000 100000\n"}, 2),
         ({"pods": "9900000 100000\n"}, 8),
         ({"cpu/old": "-1"}, 8),
-        ({"cpu/old": "120000"}, 2),  # The first version of control groups.
+        ({"cpu/old": "120000"}, 2),  # cgroup v1.
         ({"cpu": "50000"}, 1),
     ],
 )
-def test_cores_are_no_more_than_the_time_that_we_are_given(
+def test_core_count_is_limited_by_the_cpu_quota(
     quotas: dict[str, str], workers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)))
@@ -79,7 +79,7 @@ def test_cores_are_no_more_than_the_time_that_we_are_given(
 
 
 @pytest.mark.usefixtures("python")
-def test_the_end_of_a_process_can_be_waited_for() -> None:
+def test_process_exit_can_be_awaited() -> None:
     process = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
     with process, open(linux.process_descriptor(process.pid)) as watched:
         assert select.select([watched], [], [], 0) == ([], [], [])
@@ -88,13 +88,13 @@ def test_the_end_of_a_process_can_be_waited_for() -> None:
 
 
 @pytest.mark.usefixtures("python")
-def test_what_linux_refuses_is_an_error() -> None:
+def test_failed_system_call_raises_an_error() -> None:
     with pytest.raises(OSError, match="Invalid argument"):
         linux.process_descriptor(-1)
 
 
-def test_what_was_freed_is_used_again() -> None:
-    """Bodies come and go: the kernel is not to empty the same pages for each of them."""
+def test_freed_memory_is_reused() -> None:
+    """Bodies are allocated constantly, and the kernel should not zero the same pages each time."""
     script = """
 import resource
 from lb import linux
@@ -116,7 +116,9 @@ print(before, faults(100))
     assert after < before / 10
 
 
-def test_an_end_is_seen_where_a_filter_refuses_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_exit_is_detected_when_a_filter_blocks_the_system_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def refused(pid: int) -> int:
         raise PermissionError(1, "Operation not permitted")
 
@@ -137,12 +139,12 @@ def test_an_end_is_seen_where_a_filter_refuses_the_call(monkeypatch: pytest.Monk
     [
         (errno.EMFILE, 0, True),
         (errno.ECONNREFUSED, 0, False),
-        (errno.EADDRNOTAVAIL, 0, True),  # All ports to it are in use.
+        (errno.EADDRNOTAVAIL, 0, True),  # All local ports for that destination are in use.
         (errno.EADDRNOTAVAIL, errno.EADDRNOTAVAIL, False),  # A container without IPv6.
         (errno.EADDRNOTAVAIL, errno.EMFILE, True),
     ],
 )
-def test_what_speaks_against_nobody(
+def test_local_errors_are_not_blamed_on_the_backend(
     number: int, otherwise: int, ours: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Datagrams(socket.socket):

@@ -14,7 +14,7 @@ STAMP = ".installed"
 
 @pytest.fixture
 def environment(tmp_path: Path) -> Path:
-    """Return an environment in which all is installed."""
+    """Return a virtual environment that is marked as fully installed."""
     folder = tmp_path / "venv"
     venv.create(folder, symlinks=True)
     [packages] = folder.glob("lib/python*/site-packages")
@@ -35,8 +35,8 @@ def would_do(environment: Path) -> str:
     ).stdout
 
 
-def test_an_environment_of_another_python_is_made_anew(environment: Path) -> None:
-    """As after an upgrade of the system: `python3` is there, and looks elsewhere for packages."""
+def test_venv_of_another_python_version_is_recreated(environment: Path) -> None:
+    """After a system upgrade, `python3` still exists but looks for packages elsewhere."""
     assert "up to date" in would_do(environment)
 
     [packages] = environment.glob("lib/python*")
@@ -45,7 +45,7 @@ def test_an_environment_of_another_python_is_made_anew(environment: Path) -> Non
     assert f"-m venv {environment}" in would_do(environment)
 
 
-def test_an_environment_whose_python_is_gone_is_made_anew(environment: Path) -> None:
+def test_venv_whose_python_is_missing_is_recreated(environment: Path) -> None:
     for name in environment.glob("bin/python*"):
         name.unlink()
 

@@ -1,4 +1,4 @@
-"""What is shipped: the wheel has everything inside the package, and runs where it is installed."""
+"""The wheel contains the whole package and runs once installed."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ ROOT = Path(__file__).resolve().parent.parent
 
 
 def clean_environment() -> dict[str, str]:
-    """Return an environment that leads to nothing of the checkout."""
+    """Return an environment with no references to the checkout."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("LB_")}
     environment.pop("PYTHONPATH", None)
-    environment["ACCORD_COMPILE"] = "0"  # `make test-compiled` has the other kind of wheel.
+    environment["ACCORD_COMPILE"] = "0"  # `make test-compiled` covers the compiled wheel.
     return environment
 
 
 def run(*command: str | Path, cwd: Path) -> str:
-    """Run a command away from the checkout; return what it printed, fail with what it said."""
+    """Run a command outside the checkout. Return its output, or fail with its error message."""
     done = subprocess.run(
         [str(word) for word in command],
         capture_output=True,
@@ -48,7 +48,7 @@ def run(*command: str | Path, cwd: Path) -> str:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder with the sdist and the wheel."""
+    """Return a directory with the sdist and the wheel."""
     folder = tmp_path_factory.mktemp("dist")
     run(sys.executable, "-m", "hatchling", "build", "-d", folder, cwd=ROOT)
     return folder
@@ -67,10 +67,10 @@ def wheel(built: Path) -> Path:
 @pytest.fixture(scope="module")
 def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """
-    Return the bin folder of a clean environment with nothing of ours but the wheel.
+    Return the bin directory of a clean virtual environment with only the wheel installed.
 
-    What Accord depends on is lent by the environment of the tests, behind the wheel's own
-    files: so this needs no network, and a file missing from the wheel is missed.
+    Dependencies come from the test environment, later on the path than the wheel. No network is
+    needed, and a file that is missing from the wheel still causes a failure.
     """
     folder = tmp_path_factory.mktemp("env")
     venv.create(folder, with_pip=False, symlinks=True)
@@ -78,8 +78,8 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     options = ("--no-deps", "--no-index", "--quiet", "--disable-pip-version-check")
     run(sys.executable, "-m", "pip", "--python", python, "install", *options, wheel, cwd=folder)
     site = the_one(folder, "lib/python*/site-packages")
-    # addsitedir would run our own editable install's .pth too, after the wheel: no harm, but
-    # a plain path entry leaves it out.
+    # addsitedir would also process the editable install's .pth file. That is harmless after the
+    # wheel, but a plain path entry avoids it.
     (site / "lent.pth").write_text(sysconfig.get_path("purelib") + "\n")
     return folder / "bin"
 
@@ -97,7 +97,7 @@ def test_the_wheel_holds_package_plugins_and_sample(wheel: Path) -> None:
     assert any(name.endswith("/licenses/LICENSE") for name in names)
 
 
-def test_every_module_of_the_checkout_is_in_it(wheel: Path) -> None:
+def test_wheel_contains_every_module(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
 
@@ -105,7 +105,7 @@ def test_every_module_of_the_checkout_is_in_it(wheel: Path) -> None:
     assert ours <= names
 
 
-def test_what_is_not_compiled_is_still_there() -> None:
+def test_build_hook_lists_only_existing_modules() -> None:
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
 
     assert not [name for name in hook["LEFT_OUT"] if not (ROOT / name).exists()]
@@ -115,8 +115,8 @@ def test_what_is_not_compiled_is_still_there() -> None:
     assert len(agreeing) >= len(hook["AGREEING"]), "each names something"
 
 
-def test_no_attribute_is_a_word_of_the_c_compiler() -> None:
-    """An attribute has a `_` before it in C, where `__unix` and `__linux` are the number 1."""
+def test_no_attribute_name_collides_with_a_c_macro() -> None:
+    """Attributes get a `_` prefix in C, where `__unix` and `__linux` are macros for 1."""
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
     compiled = [*hook["modules"](ROOT), *hook["found"](ROOT, hook["AGREEING"])]
 
@@ -128,7 +128,7 @@ def test_no_attribute_is_a_word_of_the_c_compiler() -> None:
     ("asked", "compiler", "wanted"),
     [("", "cc", True), ("", "no-such-compiler", False), ("0", "cc", False), ("1", "none", True)],
 )
-def test_it_is_compiled_where_that_can_be_done(
+def test_package_is_compiled_where_possible(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, asked: str, compiler: str, wanted: bool
 ) -> None:
     (tmp_path / "Python.h").touch()
@@ -141,8 +141,8 @@ def test_it_is_compiled_where_that_can_be_done(
     assert runpy.run_path(str(ROOT / "hatch_build.py"))["wanted"]() is wanted
 
 
-def test_only_compilers_that_were_tried_make_a_wheel() -> None:
-    """A newer mypy may refuse our source, and who installs Accord would get the slow kind."""
+def test_only_tested_compiler_versions_build_the_wheel() -> None:
+    """A newer mypy may reject the source, and users would get the slow, uncompiled build."""
     hook = runpy.run_path(str(ROOT / "hatch_build.py"))
     tried = re.findall(r"^mypy==(\S+)", (ROOT / "requirements/dev.txt").read_text(), re.MULTILINE)
     mypy = Requirement(hook["COMPILERS"][0])
@@ -152,8 +152,8 @@ def test_only_compilers_that_were_tried_make_a_wheel() -> None:
     assert not mypy.specifier.contains("99.0")
 
 
-def test_the_compiler_sees_what_we_run_with(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a wheel that pip builds apart is slower than the one that was measured."""
+def test_build_dependencies_match_runtime_dependencies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a wheel from pip's isolated build is slower than the benchmarked one."""
     monkeypatch.setenv("ACCORD_COMPILE", "1")
     monkeypatch.chdir(ROOT)
 
@@ -193,7 +193,7 @@ def test_the_installed_command_writes_and_checks_a_file(installed: Path, tmp_pat
 
 
 def test_the_installed_command_serves_reloads_and_stops(installed: Path, tmp_path: Path) -> None:
-    """As `make release` has each of its files prove it."""
+    """`make release` runs the same check on each artifact."""
     said = run(sys.executable, ROOT / "packaging/prove.py", installed / "lb", cwd=tmp_path)
 
     assert said.startswith("lb ")
@@ -209,7 +209,7 @@ def test_the_installed_processes_can_be_imported(
 
 
 def test_the_installed_demo_serves_and_stops_clean(installed: Path, tmp_path: Path) -> None:
-    """Ctrl-C is a signal to the whole group; nothing is left of it, and it is no failure."""
+    """Ctrl-C signals the whole process group. All processes exit, and the status is success."""
     port, admin, toys = free_ports(3)
     words = ("--port", port, "--admin-port", admin, "--backend-port", toys)
     with (tmp_path / "said").open("wb") as said:
@@ -235,7 +235,7 @@ def test_the_installed_demo_serves_and_stops_clean(installed: Path, tmp_path: Pa
             if demo.poll() is None:
                 os.killpg(demo.pid, signal.SIGKILL)
                 demo.wait()
-            print((tmp_path / "said").read_text())  # Shown where this fails.
+            print((tmp_path / "said").read_text())  # pytest shows this output on failure.
     until(lambda: not group_members(demo.pid), "nothing of it is left")
     assert "Traceback" not in (tmp_path / "said").read_text()
 

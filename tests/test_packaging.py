@@ -1,4 +1,4 @@
-"""The files for containers: what they configure is taken, and the probes ask where we answer."""
+"""Packaging files: their configs are valid, and their probes use addresses that Accord serves."""
 
 from __future__ import annotations
 
@@ -26,11 +26,12 @@ SECRET = {"LB_CLUSTER_SECRET": "x" * 40, "POD_IP": "10.1.2.3"}
 
 
 def config_in(name: str, folder: Path) -> Config:
-    """Load the `lb.toml` that a YAML file carries as a block of text."""
+    """Load the `lb.toml` that is embedded in a YAML file as a block scalar."""
     text = (PACKAGING / name).read_text()
     [block] = re.findall(r"\| *\n((?:(?: {4,}.*)?\n)+)", text)
     path = folder / "lb.toml"
-    text = dedent(block).replace("[node]", '[node]\nname = "lb-0"')  # In a pod the host's name.
+    # In a pod, this is the hostname.
+    text = dedent(block).replace("[node]", '[node]\nname = "lb-0"')
     path.write_text(text)
     return load(str(path), SECRET).config
 
@@ -50,7 +51,7 @@ def test_the_instances_of_a_cluster_find_each_other_and_are_probed(tmp_path: Pat
     assert int(patience) > config.node.shutdown_delay + config.node.drain_timeout
 
 
-def test_the_compose_file_s_config_is_taken(tmp_path: Path) -> None:
+def test_compose_file_config_is_valid(tmp_path: Path) -> None:
     assert config_in("compose.yaml", tmp_path).admin.probe_address == "0.0.0.0:9902"
 
 
@@ -59,7 +60,7 @@ def test_scripts_of_the_debian_package_can_be_run(name: str) -> None:
     assert (PACKAGING / "debian" / name).stat().st_mode & 0o111
 
 
-def test_the_image_takes_the_release_s_folder_and_compiles_nothing() -> None:
+def test_image_uses_the_release_bundle_and_compiles_nothing() -> None:
     text = (PACKAGING / "Containerfile").read_text()
     [added] = re.findall(r"^(?:ADD|COPY) (.+) \S+$", text, re.MULTILINE)
 
@@ -68,7 +69,7 @@ def test_the_image_takes_the_release_s_folder_and_compiles_nothing() -> None:
     assert not re.search("pip|gcc|apt", text)
 
 
-def test_the_bill_has_what_is_installed_and_what_is_named() -> None:
+def test_sbom_lists_installed_and_declared_packages() -> None:
     words = [sys.executable, str(PACKAGING / "bill.py"), "deb/debian/libc6@2.36-9"]
     bill = json.loads(subprocess.run(words, capture_output=True, check=True).stdout)
     versions = {each["name"]: each["version"] for each in bill["components"]}
@@ -76,7 +77,7 @@ def test_the_bill_has_what_is_installed_and_what_is_named() -> None:
     assert (versions["libc6"], versions["uvloop"]) == ("2.36-9", version("uvloop"))
 
 
-def test_packages_bring_the_libraries_that_a_config_may_ask_for() -> None:
+def test_packages_include_the_optional_libraries() -> None:
     words = ["awk", "-f", "packaging/brought.awk", "requirements/run.txt", "requirements/dev.txt"]
     lines = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT).stdout
     brought = set(re.findall(r"^([\w-]+)==", lines, re.MULTILINE))
@@ -87,7 +88,7 @@ def test_packages_bring_the_libraries_that_a_config_may_ask_for() -> None:
     assert not {"hatchling", "pytest"} & brought
 
 
-def test_the_manual_has_every_command_and_troff_reads_it() -> None:
+def test_man_page_lists_every_command_and_is_valid_troff() -> None:
     words = [sys.executable, str(PACKAGING / "manual.py")]
     page = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT).stdout
 
@@ -99,8 +100,8 @@ def test_the_manual_has_every_command_and_troff_reads_it() -> None:
         assert read.stderr == ""
 
 
-def test_a_version_is_given_only_to_what_is_whole(tmp_path: Path) -> None:
-    """In a copy: the checkout may well have changes."""
+def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
+    """Runs in a copy, because the checkout may have uncommitted changes."""
     for name in ("packaging/steps.py", "packaging/tag.py", "lb/__init__.py", "CHANGELOG.md"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)

@@ -1,4 +1,4 @@
-"""TLS contexts: whom they believe, whatever Python's own defaults are."""
+"""Which certificates TLS contexts trust, regardless of Python's defaults."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ DAY = datetime.timedelta(days=1)
 
 def home_made() -> tuple[bytes, bytes]:
     """
-    Return an authority and a server's pair as `openssl req -x509` and `openssl x509 -req` do.
+    Return a CA and a server key pair like those from `openssl req -x509` and `x509 -req`.
 
-    They lack what RFC 5280 wants: the use of the authority's key, and whose key signed the other.
+    They lack the key usage and authority key identifier extensions that RFC 5280 requires.
     """
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
     names = [x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, each)]) for each in ("ca", "a")]
@@ -93,7 +93,7 @@ def by_file(authority: bytes, folder: Path) -> ssl.SSLContext:
 @pytest.mark.parametrize(
     "context", [by_file, lambda authority, _: client_context(authorities=authority)]
 )
-def test_a_home_made_authority_is_believed(
+def test_home_made_ca_is_trusted(
     context: Callable[[bytes, Path], ssl.SSLContext], tmp_path: Path
 ) -> None:
     authority, pair = home_made()

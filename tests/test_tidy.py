@@ -1,8 +1,8 @@
-"""Style is a test, not a review remark: the rules of the house that a program can hold.
+"""
+Automated checks of the project's style and architecture rules.
 
-The order of layers is read from docs/architecture.md, so that the page and the test can't
-drift apart. A rule that has exceptions names each of them here, with its reason, and an
-exception that is no longer needed fails too.
+The layer order is read from docs/architecture.md, so the page and the test cannot drift apart.
+Every exception to a rule is listed here with its reason, and an unused exception fails too.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from lb.supervisor.fork_server import SHARED
 
 ROOT = Path(__file__).resolve().parent.parent
 
-FILE_LINES_MAX = 700  # A file is one idea; a bound on lines only asks whether it still is.
+FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review of that.
 FUNCTION_LINES_MAX = 60
 BOOLS_MAX = 3
 CIRCLE_MAX = 6
-NAMESAKES_MAX = 2  # As a section of the config and its value in the model are.
+NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
 
 LONG_FILES: dict[str, str] = {
     "lb/proxy/clients/client_http1.py": "HTTP/1.1 with clients, both ways",
@@ -49,7 +49,7 @@ MANY_BOOLS: dict[str, str] = {
     "lb/proxy/exchange.py Exchange": "its Step is an Enum; these are facts of the two messages",
 }
 COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
-AWAITED: dict[str, str] = {}  # Modules whose user comes with the next part.
+AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
 BROAD_EXCEPTS: dict[str, str] = {
     "lb/control/backends/dns.py DnsClient._run": "stored, and raised to the caller that waits",
     "lb/balance/guarded.py Guarded.follow": "a plugin's balancer that fails is followed by ours",
@@ -85,7 +85,7 @@ OUTSIDE_WORLD = {
     "asyncio", "os", "random", "secrets", "select", "selectors", "socket", "ssl", "subprocess",
     "tempfile", "threading", "time", "uuid",
 }  # fmt: skip
-IMPURE_CALLS = {"open", "print", "hash", "datetime.now"}  # hash() is salted in each process.
+IMPURE_CALLS = {"open", "print", "hash", "datetime.now"}  # hash() is salted per process.
 
 
 # --- Reading the tree -------------------------------------------------------------------------
@@ -93,7 +93,7 @@ IMPURE_CALLS = {"open", "print", "hash", "datetime.now"}  # hash() is salted in 
 
 @dataclass(frozen=True)
 class Import:
-    """One import of ours or of somebody else's, as a dotted name."""
+    """An internal or external import, as a dotted name."""
 
     name: str
     line: int
@@ -104,23 +104,23 @@ class Import:
 class Source:
     """One Python file, parsed."""
 
-    path: str  # from the root, with slashes
+    path: str  # Relative to the root, with forward slashes.
     text: str
     tree: ast.Module
 
     @property
     def module(self) -> str:
-        """Return its dotted name; a package is named by its folder."""
+        """Return the dotted module name. A package is named after its directory."""
         return self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
     def where(self, line: int) -> str:
-        """Return a place that editors jump to."""
+        """Return a location that editors can jump to."""
         return f"{self.path}:{line}"
 
 
 @cache
 def sources(folder: str) -> tuple[Source, ...]:
-    """Return all Python files below a folder of the project."""
+    """Return all Python files under a project directory."""
     found = []
     for path in sorted((ROOT / folder).rglob("*.py")):
         text = path.read_text()
@@ -129,7 +129,7 @@ def sources(folder: str) -> tuple[Source, ...]:
 
 
 def everything() -> tuple[Source, ...]:
-    """Return all of our Python."""
+    """Return all of the project's Python files."""
     return sources("lb") + sources("tests") + sources("bench") + sources("plugins")
 
 
@@ -140,13 +140,13 @@ def modules() -> dict[str, Source]:
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Return what stands in a node, but for expressions: they are many, and define nothing."""
+    """Return the nodes inside a node, skipping expressions, which are many and define nothing."""
     return (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
 
 
 @cache
 def imports_of(source: Source) -> tuple[Import, ...]:
-    """Return what a file imports anywhere, and whether only the type checker sees it."""
+    """Return all of a file's imports, and whether each is only for type checking."""
 
     def walk(node: ast.AST, typing_only: bool) -> Iterator[Import]:
         for child in statements(node):
@@ -174,13 +174,13 @@ Node = TypeVar("Node", bound=ast.AST)
 
 @cache
 def all_nodes(source: Source) -> tuple[ast.AST, ...]:
-    """Return all syntax nodes of a file; a dozen tests look through them."""
+    """Return all syntax nodes of a file, which many tests search."""
     return tuple(ast.walk(source.tree))
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _trees() -> Iterator[None]:
-    """Keep a million nodes from the collector, which would take a second for them each time."""
+    """Exclude the syntax nodes from garbage collection, where they would cost a second per pass."""
     with no_collections():
         yield
         for remembered in (sources, modules, imports_of, all_nodes, prose_lines):
@@ -193,7 +193,7 @@ def nodes(source: Source, kind: type[Node]) -> Iterator[Node]:
 
 
 def functions(source: Source) -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
-    """Return a file's functions with their names in it, methods as Class.method."""
+    """Return a file's functions with their qualified names, such as Class.method."""
 
     def walk(node: ast.AST, prefix: str) -> Iterator[tuple[str, ast.FunctionDef]]:
         for child in statements(node):
@@ -209,7 +209,7 @@ def functions(source: Source) -> Iterator[tuple[str, ast.FunctionDef | ast.Async
 
 
 def agree(found: dict[str, str], excepted: dict[str, str]) -> None:
-    """Fail on what was found and is not excepted, and on exceptions nobody needs."""
+    """Fail on violations that have no exception, and on unused exceptions."""
     too_much = [text for key, text in found.items() if key not in excepted]
     assert not too_much, "\n".join(too_much)
     unneeded = sorted(set(excepted) - set(found))
@@ -220,13 +220,13 @@ def agree(found: dict[str, str], excepted: dict[str, str]) -> None:
 
 
 def architecture() -> str:
-    """Return the page that this file holds the code to."""
+    """Return the architecture page that the code is checked against."""
     return (ROOT / "docs/architecture.md").read_text()
 
 
 @cache
 def layers(name: str = "layers") -> dict[str, int]:
-    """Return the parts that docs/architecture.md lists, each with its layer's place."""
+    """Return the components listed in docs/architecture.md, each with its layer index."""
     block = re.search(rf"^```{name}\n(.*?)^```", architecture(), re.MULTILINE | re.DOTALL)
     assert block, f"docs/architecture.md has a list in a block named `{name}`"
     return {
@@ -235,24 +235,24 @@ def layers(name: str = "layers") -> dict[str, int]:
 
 
 def layer_of(module: str) -> str:
-    """Return the word of the list that a module stands under: `lb.http1.head` under `http1`."""
+    """Return the listed component that a module belongs to: `http1` for `lb.http1.head`."""
     return module.split(".")[1]
 
 
 def layer_in_control(module: str) -> str:
-    """Return the same for a module of `lb.control`, by the list of its own."""
+    """Return the component of a module in `lb.control`, which has its own list."""
     folder = module.split(".")[2:3]
     return folder[0] if folder and folder[0] in layers("control-layers") else "controller"
 
 
-def test_every_module_has_its_place_in_the_list() -> None:
+def test_every_module_belongs_to_a_listed_layer() -> None:
     words = {layer_of(name) for name in modules() if name != "lb"}
 
     assert words <= set(layers()), f"give a place in docs/architecture.md: {words - set(layers())}"
     assert set(layers()) <= words, f"in the list, but not there: {set(layers()) - words}"
 
 
-def test_a_module_imports_only_what_stands_to_its_right() -> None:
+def test_modules_import_only_from_lower_layers() -> None:
     wrong = []
     for source in sources("lb"):
         for imported in imports_of(source):
@@ -279,8 +279,8 @@ def test_the_parts_of_the_controller_have_layers_too() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_no_two_modules_need_each_other() -> None:
-    """To say of which type somebody is takes no more than a name: that may go both ways."""
+def test_there_are_no_import_cycles() -> None:
+    """Imports that are used only for type annotations may go both ways."""
     graph = {
         source.module: {each.name for each in imports_of(source) if not each.typing_only}
         & set(modules())
@@ -293,8 +293,8 @@ def test_no_two_modules_need_each_other() -> None:
 
 
 @pytest.mark.parametrize("folder", ["lb/proxy", "lb/control/group"])
-def test_a_request_or_a_write_can_be_followed_without_a_step_back(folder: str) -> None:
-    """So modules that know each other at all, if only by their types, are a handful."""
+def test_type_only_import_cycles_are_small(folder: str) -> None:
+    """Only a few modules may depend on each other, even through type annotations."""
     graph = {
         source.module: {each.name for each in imports_of(source)} & set(modules())
         for source in sources(folder)
@@ -315,7 +315,7 @@ def test_a_request_or_a_write_can_be_followed_without_a_step_back(folder: str) -
 
 
 def closure(start: str) -> dict[str, str]:
-    """Return all that importing `start` brings in, each with the module that asked for it."""
+    """Return everything that `start` imports transitively, each with its importer."""
     found, left = {start: "the start"}, [start]
     while left:
         source = modules()[left.pop()]
@@ -332,7 +332,7 @@ def closure(start: str) -> dict[str, str]:
     return found
 
 
-def test_workers_carry_nothing_they_do_not_need() -> None:
+def test_workers_import_only_what_they_need() -> None:
     brought = closure("lb.proxy.worker")
 
     heavy = {name: brought[name] for name in WORKERS_NEVER & set(brought)}
@@ -341,12 +341,12 @@ def test_workers_carry_nothing_they_do_not_need() -> None:
     assert not control, f"a worker has no control plane in it: {control}"
 
 
-def test_the_mains_do_not_meet() -> None:
+def test_entry_points_do_not_import_each_other() -> None:
     assert not [name for name in closure("lb.control.controller") if name.startswith("lb.proxy")]
 
 
 def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
-    """What it imports before the first fork is made once, and delays nobody."""
+    """Modules imported before the first fork are loaded only once, and delay no child."""
     shared = {name for each in SHARED for name in closure(each)}
     both = closure("lb.proxy.worker").keys() & closure("lb.control.lives").keys()
 
@@ -354,7 +354,7 @@ def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
     assert {"lb.model", "lb.http1.head", "lb.http1.routing", "lb.plugin.api"} <= shared
 
 
-def test_a_worker_in_fact_imports_none_of_it() -> None:
+def test_real_worker_imports_no_forbidden_module() -> None:
     code = "import sys, lb.proxy.worker; print(*sys.modules)"
     command = [sys.executable, "-c", code]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
@@ -363,12 +363,8 @@ def test_a_worker_in_fact_imports_none_of_it() -> None:
     assert not WORKERS_NEVER & set(done.stdout.split())
 
 
-def test_every_module_is_reached_from_a_main() -> None:
-    """
-    A main is what `python -m` starts, or what a package loads late by a name it makes up.
-
-    So is what our plugins import.
-    """
+def test_every_module_is_reachable_from_an_entry_point() -> None:
+    """Entry points are `python -m` targets, dynamically imported modules, and plugin imports."""
     texts = [source.text for source in sources("lb")]
     mains = [
         name
@@ -424,7 +420,7 @@ def prose_lines(source: Source) -> frozenset[int]:
     return frozenset(found)
 
 
-def test_files_fit_into_one_head() -> None:
+def test_files_are_within_the_line_limit() -> None:
     long = {
         source.path: f"{source.path}: {lines} lines"
         for source in everything()
@@ -434,7 +430,7 @@ def test_files_fit_into_one_head() -> None:
     agree(long, LONG_FILES)
 
 
-def test_functions_fit_on_one_screen() -> None:
+def test_functions_are_within_the_line_limit() -> None:
     long = {}
     for source in everything():
         for name, node in functions(source):
@@ -469,12 +465,12 @@ def test_state_is_not_kept_in_booleans() -> None:
     agree(many, MANY_BOOLS)
 
 
-def test_names_say_what_is_inside() -> None:
+def test_names_are_descriptive() -> None:
     vague = [source.path for source in everything() if Path(source.path).stem in VAGUE_NAMES]
     assert not vague
 
 
-def test_a_name_stands_for_one_thing() -> None:
+def test_names_are_not_reused_for_different_things() -> None:
     places = defaultdict(list)
     for source in sources("lb") + sources("plugins"):
         for node in nodes(source, ast.ClassDef):
@@ -488,7 +484,7 @@ def test_a_name_stands_for_one_thing() -> None:
     agree(common, COMMON_NAMES)
 
 
-# --- Habits -----------------------------------------------------------------------------------
+# --- Conventions ---
 
 
 def test_the_data_path_awaits_nothing() -> None:
@@ -503,7 +499,7 @@ def test_the_data_path_awaits_nothing() -> None:
     assert not wrong, f"callbacks, not coroutines: {wrong}"
 
 
-def test_every_queue_has_a_bound_with_a_name() -> None:
+def test_every_queue_has_a_named_limit() -> None:
     wrong = []
     for source in sources("lb"):
         for node in nodes(source, ast.Call):
@@ -546,20 +542,20 @@ def test_no_error_is_swallowed() -> None:
 
 
 def catches_all(handler: ast.ExceptHandler) -> bool:
-    """Whether a handler takes any error at all and does not pass it on."""
+    """Whether a handler catches every exception without re-raising it."""
     caught = re.findall(r"\w+", ast.unparse(handler.type)) if handler.type else ["Exception"]
     passes_on = any(isinstance(node, ast.Raise) for node in ast.walk(handler))
-    # FAILURES is the same under another name: all that a plugin may raise.
+    # FAILURES is an equivalent alias: everything that a plugin may raise.
     return not passes_on and bool({"Exception", "BaseException", "FAILURES"} & set(caught))
 
 
 def name_of(called: ast.expr) -> str:
-    """Return the last word of what is called."""
+    """Return the last component of the callee's name."""
     return str(getattr(called, "attr", getattr(called, "id", "")))
 
 
 def polls(function: ast.AST) -> set[int]:
-    """Return the lines inside loops that go round until a deadline, or keep a client's pace."""
+    """Return the lines inside loops that poll until a deadline or pace a client."""
     lines: set[int] = set()
     for node in ast.walk(function):
         if isinstance(node, ast.While) and re.search("deadline|_pace", ast.unparse(function)):
@@ -567,8 +563,8 @@ def polls(function: ast.AST) -> set[int]:
     return lines
 
 
-def test_tests_wait_for_something_and_never_just_wait() -> None:
-    """A sleep is a guess; only a loop that looks again until a deadline may pause in between."""
+def test_tests_wait_for_conditions_instead_of_sleeping() -> None:
+    """A sleep is a guess. Only a loop that polls until a deadline may pause."""
     wrong = []
     for source in sources("tests"):
         allowed = set().union(*(polls(function) for _, function in functions(source)))
@@ -583,7 +579,7 @@ def test_tests_wait_for_something_and_never_just_wait() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_nothing_is_left_for_later() -> None:
+def test_no_unfinished_work_markers_remain() -> None:
     names = [source.path for source in everything()]
     names += [path.relative_to(ROOT).as_posix() for path in documents()]
     wrong = []
@@ -596,7 +592,7 @@ def test_nothing_is_left_for_later() -> None:
 
 
 def documents() -> list[Path]:
-    """Return the project's pages."""
+    """Return the project's documentation pages."""
     return [
         *ROOT.glob("*.md"),
         *(
@@ -607,11 +603,11 @@ def documents() -> list[Path]:
     ]
 
 
-# --- The rules themselves ---------------------------------------------------------------------
+# --- Tests of the checks ---
 
 
 def example(text: str) -> Source:
-    """Return a file that nobody wrote."""
+    """Return a synthetic source file."""
     return Source("lb/example.py", text, ast.parse(text))
 
 
@@ -624,13 +620,13 @@ def example(text: str) -> Source:
         ("if not here:\n    pass\nelse:\n    from lb.cli import main", False),
     ],
 )
-def test_an_import_is_seen_wherever_it_stands(text: str, typing_only: bool) -> None:
+def test_imports_are_detected_anywhere_in_a_file(text: str, typing_only: bool) -> None:
     assert [(found.name, found.typing_only) for found in imports_of(example(text))] == [
         ("lb.cli", typing_only)
     ]
 
 
-def test_methods_and_booleans_are_seen() -> None:
+def test_methods_and_booleans_are_detected() -> None:
     source = example("class A:\n    x: bool\n    async def f(self):\n        self.y = True\n")
 
     assert [name for name, _ in functions(source)] == ["A.f"]

@@ -1,4 +1,4 @@
-"""What all tests of the command line begin with."""
+"""Fixtures shared by all CLI tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from office import Office, office_in
 
 @pytest.fixture(autouse=True)
 def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep the tests from finding an instance or a file of the person who runs them."""
+    """Isolate the tests from the developer's own instances and config files."""
     monkeypatch.chdir(tmp_path)
     for name in ("ADMIN", "CONFIG", "TOKEN", "TOKEN_FILE", "CA", "CERT", "KEY"):
         monkeypatch.delenv(f"LB_{name}", raising=False)

@@ -1,4 +1,4 @@
-"""Commands as they are typed, in this process."""
+"""Helpers that run CLI commands in the test process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where an instance is found: addresses as people write them, and as files have them."""
+"""Locating an instance from command-line addresses and config files."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from lb.cli.peek import Named, foreign, named_by_config, named_in
         ('[admin]\naddress = "127.0.0.1:${PORT:-7}"', "127.0.0.1:7"),
         ('[listener.a]\naddress = "127.0.0.1:1"', None),
         ("", None),
-        # A file that is broken at present must not keep anyone from asking.
+        # A currently invalid config must not prevent querying the instance.
         ('[admin]\naddress = "127.0.0.1:1"\n[upstream\n', "127.0.0.1:1"),
         ('x = = y\n[listener.a]\naddress = "127.0.0.1:2"\n', None),
     ],
 )
-def test_the_admin_s_address_is_found_in_a_file(
+def test_admin_address_is_read_from_a_config_file(
     tmp_path: Path, text: str, address: str | None
 ) -> None:
     path = tmp_path / "some.toml"
@@ -36,14 +36,14 @@ def test_the_admin_s_address_is_found_in_a_file(
     assert named_in(str(path)) == (Named(address) if address else None)
 
 
-def test_a_file_that_speaks_of_tls_names_the_certificate_to_expect(tmp_path: Path) -> None:
+def test_config_with_tls_supplies_the_expected_certificate(tmp_path: Path) -> None:
     path = tmp_path / "lb.toml"
     path.write_text('[admin]\ntls = { cert = "a.pem", key = "a.key" }\n')
 
     assert named_in(str(path)) == Named("127.0.0.1:9900", str(tmp_path / "a.pem"))
 
 
-def test_the_admin_s_address_is_found_in_what_is_included(tmp_path: Path) -> None:
+def test_admin_address_is_read_from_included_files(tmp_path: Path) -> None:
     tmp_path.joinpath("conf.d").mkdir()
     tmp_path.joinpath("conf.d/a.toml").write_text('[admin]\naddress = "127.0.0.1:5"')
     main = tmp_path / "lb.toml"
@@ -71,10 +71,10 @@ def test_an_instance_is_named_by_url_or_address(text: str, address: str) -> None
     assert admin_address(text) == address
 
 
-def test_a_file_that_only_lies_here_names_nobody_elsewhere(
+def test_implicitly_found_config_cannot_name_a_remote_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Whoever wrote it would be sent our token."""
+    """Otherwise the file's author would receive the user's token."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("LB_CONFIG", raising=False)
     file = tmp_path / "lb.toml"
@@ -89,7 +89,8 @@ def test_a_file_that_only_lies_here_names_nobody_elsewhere(
     for elsewhere in ("192.0.2.1:7", "[2001:db8::1]:7", "nobody.invalid:7"):
         assert not says(elsewhere)
         assert f"sets admin.address to another host ({elsewhere}" in capsys.readouterr().err
-        assert named_by_config("lb.toml") == Named(elsewhere)  # It was named: it is meant.
+        # An explicitly named file is trusted.
+        assert named_by_config("lb.toml") == Named(elsewhere)
 
     assert says("127.0.0.1:7")
     file.chmod(0o666)
@@ -97,7 +98,7 @@ def test_a_file_that_only_lies_here_names_nobody_elsewhere(
     assert "is world-writable" in capsys.readouterr().err
 
 
-def test_a_file_of_another_user_is_not_ours(tmp_path: Path) -> None:
+def test_config_owned_by_another_user_is_not_trusted(tmp_path: Path) -> None:
     status = list(tmp_path.stat())
     status[4] = os.geteuid() + 1
 
@@ -105,7 +106,7 @@ def test_a_file_of_another_user_is_not_ours(tmp_path: Path) -> None:
     assert foreign(tmp_path.stat()) == ""
 
 
-def test_a_token_is_taken_without_its_line_end_and_never_shown() -> None:
+def test_token_is_stripped_of_its_newline_and_never_printed() -> None:
     with fake_admin() as fake:
         fake.says("GET /v1/upstreams", {"upstreams": []})
         admin = fake.address
@@ -121,21 +122,21 @@ def test_a_token_is_taken_without_its_line_end_and_never_shown() -> None:
     assert "secret" not in wrong.output
 
 
-def test_an_admin_may_be_below_a_path() -> None:
+def test_admin_url_may_have_a_path_prefix() -> None:
     with fake_admin() as fake:
         fake.says("GET /ops/lb/v1/upstreams", {"upstreams": []})
         for address in (f"{fake.address}/ops/lb/", f"{fake.address}/ops/lb"):
             assert run("upstream", "list", LB_ADMIN=address).exit_code == 0
 
 
-def test_a_host_that_cannot_be_is_an_error_in_words() -> None:
+def test_invalid_host_is_a_clear_error() -> None:
     for host in ("lb..example", f"{'a' * 64}.example"):
         answer = run("status", LB_ADMIN=f"http://{host}:9900")
         assert answer.exit_code == 4
         assert "the host name in" in answer.stderr
 
 
-def test_others_files_that_ours_includes_do_not_count(
+def test_included_files_owned_by_other_users_are_ignored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -150,7 +151,7 @@ def test_others_files_that_ours_includes_do_not_count(
     assert named_by_config("lb.toml") == Named("127.0.0.1:5")
 
 
-def test_what_others_answer_is_said_in_words() -> None:
+def test_response_from_another_service_is_a_clear_error() -> None:
     with fake_admin() as fake:
         fake.says("GET /v1/upstreams", [])
         answer = run("upstream", "list", LB_ADMIN=fake.address)

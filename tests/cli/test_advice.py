@@ -1,4 +1,4 @@
-"""Commands that errors, alerts, the dashboard and the documentation send people to exist."""
+"""Every command mentioned in errors, alerts, the dashboard and the documentation exists."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PROSE = frozenset(
 
 
 def said() -> Iterator[tuple[str, str]]:
-    """Yield each `lb WORDS` of a quoted or printed line, and its file."""
+    """Yield each quoted or printed `lb WORDS` with the file that contains it."""
     for place in PLACES:
         found = [ROOT / place] if (ROOT / place).is_file() else (ROOT / place).rglob("*.*")
         for path in found:
@@ -46,7 +46,7 @@ def said() -> Iterator[tuple[str, str]]:
 
 
 def what_is_wrong(words: str) -> str:
-    """Follow words through the tree of commands, and options to the command that has them."""
+    """Resolve the words in the command tree, and check the options against that command."""
     command: click.Command = lb
     context = click.Context(lb)
     path = "lb"

@@ -1,4 +1,4 @@
-"""Upstreams and their backends, from the command line."""
+"""CLI commands for upstreams and backends."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def test_upstreams_are_listed_and_shown(office: Office) -> None:
     assert json_of(run("upstream", "show", "app", "-o", "json", office=office))["name"] == "app"
 
 
-def test_what_is_not_there_is_exit_status_1(office: Office) -> None:
+def test_unknown_resource_is_exit_status_1(office: Office) -> None:
     for words in (["upstream", "show", "no"], ["backend", "drain", "app", "10.0.0.1:1"]):
         result = run(*words, office=office)
         assert result.exit_code == 1
         assert result.stdout == ""
 
 
-def test_an_export_is_what_a_file_may_hold(office: Office) -> None:
+def test_export_is_valid_config(office: Office) -> None:
     run("backend", "add", "images", "unix:/run/x.sock", "--weight", "3", "--backup", office=office)
     run("backend", "drain", "images", "one", office=office)
 
@@ -48,7 +48,7 @@ def test_an_export_is_what_a_file_may_hold(office: Office) -> None:
     assert "one is draining" in result.stderr
 
 
-def test_a_backend_lives_its_life(office: Office) -> None:
+def test_backend_lifecycle(office: Office) -> None:
     address = "127.0.0.1:9009"
 
     def backend(word: str, *words: str) -> Result:
@@ -116,8 +116,8 @@ def test_a_drain_waits_for_the_last_request(office: Office) -> None:
     assert "left on" not in done.stderr, "nothing to wait for"
 
 
-def test_a_drain_is_not_done_where_a_member_may_not_know_of_it() -> None:
-    """Whoever waits is about to stop that backend."""
+def test_drain_is_incomplete_while_a_member_may_not_have_applied_it() -> None:
+    """The caller is about to stop the backend."""
     path, here = "/v1/upstreams/app/backends/x:1", {"revision": 7, "in_flight": 0}
     with fake_admin() as fake:
         fake.says(f"PATCH {path}", {"revision": 7, "routed": True})
@@ -133,13 +133,13 @@ def test_a_drain_is_not_done_where_a_member_may_not_know_of_it() -> None:
             assert result.exit_code == 1
             assert "is not drained after 1 s: possibly some requests" in result.stderr
         assert drain(late, here).stderr.endswith("x:1 has no requests left\n")
-        # What has come just before is not counted yet at the first look.
+        # A request that has just arrived is not yet counted on the first poll.
         result = drain(here, {"revision": 7, "in_flight": 1}, here)
         assert "x:1: 1 request left on b\nx:1 has no requests left\n" in result.stderr
 
 
-def test_a_member_that_is_down_holds_up_no_drain(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every deploy would otherwise wait in vain, and fail, until somebody has mended it."""
+def test_down_member_does_not_block_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise every deployment would time out until the member was repaired."""
     monkeypatch.setattr(members, "AWAY_SECONDS", 0.0)
     path, here = "/v1/upstreams/app/backends/x:1", {"revision": 7, "in_flight": 0}
     with fake_admin() as fake:
@@ -153,7 +153,7 @@ def test_a_member_that_is_down_holds_up_no_drain(monkeypatch: pytest.MonkeyPatch
     )
 
 
-def test_who_cannot_drain_for_want_of_a_quorum_learns_what_can_be_done() -> None:
+def test_drain_without_a_quorum_suggests_an_alternative() -> None:
     with fake_admin() as fake:
         fake.refuses("PATCH /v1/upstreams/app/backends/x:1", 503, "no-quorum", "no leader")
         result = run("backend", "drain", "app", "x:1", LB_ADMIN=fake.address)
@@ -161,7 +161,7 @@ def test_who_cannot_drain_for_want_of_a_quorum_learns_what_can_be_done() -> None
     assert "lb backend force down app x:1" in result.stderr
 
 
-def test_a_write_that_workers_do_not_route_by_yet_says_so(office: Office) -> None:
+def test_write_reports_when_workers_have_not_applied_it_yet(office: Office) -> None:
     office.instance.routes_by_newest = False
 
     result = run("backend", "drain", "app", "127.0.0.1:9001", office=office)
@@ -170,7 +170,7 @@ def test_a_write_that_workers_do_not_route_by_yet_says_so(office: Office) -> Non
     assert "not yet applied by all workers" in result.stderr
 
 
-def test_an_agent_learns_that_its_backend_is_out_of_bounds() -> None:
+def test_agent_gets_an_error_for_a_disallowed_backend() -> None:
     why = "127.0.0.1:80 is outside of this token's networks"
     own = {"address": "127.0.0.1:80", "ttl": 15.0, "expires": 1.0, "reason": why}
     with fake_admin() as fake:

@@ -1,4 +1,4 @@
-"""The command line: words to calls, answers to exit statuses, data on stdout and no more."""
+"""The CLI maps arguments to API calls and responses to exit statuses. Only data goes to stdout."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def all_commands(group: LazyGroup, path: tuple[str, ...] = ()) -> Iterator[tuple
             yield from all_commands(command, (*path, name))
 
 
-# --- The tree ---------------------------------------------------------------------------------
+# --- Command tree ---
 
 assert isinstance(lb, LazyGroup)
 COMMANDS = list(all_commands(lb))
 
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
-def test_every_command_explains_itself(words: tuple[str, ...]) -> None:
+def test_every_command_has_help(words: tuple[str, ...]) -> None:
     result = run(*words, "--help")
 
     assert result.exit_code == 0
@@ -99,7 +99,7 @@ def test_every_command_explains_itself(words: tuple[str, ...]) -> None:
     ],
     ids=lambda each: " ".join(each) if isinstance(each, list) else "",
 )
-def test_words_that_make_no_sense_are_exit_status_2(words: list[str], says: str) -> None:
+def test_usage_errors_are_exit_status_2(words: list[str], says: str) -> None:
     result = run(*words)
 
     assert result.exit_code == 2
@@ -107,8 +107,8 @@ def test_words_that_make_no_sense_are_exit_status_2(words: list[str], says: str)
     assert result.stdout == ""
 
 
-def test_a_status_is_told_quickly() -> None:
-    """What makes a start slow is what it loads; the budget of 150 ms is kept by loading little."""
+def test_status_command_imports_few_modules() -> None:
+    """Imports dominate startup time, so few imports keep it within the 150 ms budget."""
     text = "import sys; from lb.cli import instance; print(*sys.modules)"
 
     loaded = subprocess.run(
@@ -120,8 +120,8 @@ def test_a_status_is_told_quickly() -> None:
     assert (slow | {"http.client", "ssl", "email", "tomllib"}).isdisjoint(loaded)
 
 
-def test_a_supervisor_loads_little() -> None:
-    """Each process of an instance is a fork of it."""
+def test_supervisor_imports_few_modules() -> None:
+    """Every process of an instance is forked from the supervisor."""
     text = "import sys; from lb.cli import running; print(*sys.modules)"
 
     loaded = subprocess.run(
@@ -133,7 +133,7 @@ def test_a_supervisor_loads_little() -> None:
     assert heavy.isdisjoint(loaded)
 
 
-def test_the_version_is_told() -> None:
+def test_version_is_printed() -> None:
     assert run("version").stdout.startswith(f"lb {__version__} (pure Python), Python 3.")
     assert run("--version").stdout == f"lb {__version__}\n"
     plain = json_of(run("version", "-o", "json"))
@@ -146,10 +146,10 @@ def test_completion_is_a_script(shell: str) -> None:
     assert "_LB_COMPLETE" in run("completion", shell).stdout
 
 
-# --- Which instance ---------------------------------------------------------------------------
+# --- Selecting an instance ---
 
 
-def test_the_option_comes_before_the_environment_before_the_file(
+def test_option_overrides_environment_which_overrides_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert find_admin(None, None).address == "127.0.0.1:9900"
@@ -165,7 +165,7 @@ def test_the_option_comes_before_the_environment_before_the_file(
     assert find_admin("127.0.0.1:3", "lb.toml").address == "127.0.0.1:3"
 
 
-def test_nobody_there_is_exit_status_4(tmp_path: Path) -> None:
+def test_unreachable_instance_is_exit_status_4(tmp_path: Path) -> None:
     for admin in ("127.0.0.1:1", f"unix:{tmp_path}/no.sock"):
         result = run("status", "--admin", admin)
 
@@ -174,7 +174,7 @@ def test_nobody_there_is_exit_status_4(tmp_path: Path) -> None:
         assert "Traceback" not in result.output
 
 
-def test_a_unix_socket_is_asked_alike(tmp_path: Path) -> None:
+def test_admin_api_is_reached_over_a_unix_socket(tmp_path: Path) -> None:
     with office_in(tmp_path, unix=True) as office:
         assert json_of(run("status", "-o", "json", office=office))["name"] == "a"
         assert run("backend", "drain", "app", "127.0.0.1:9001", office=office).exit_code == 0
@@ -197,14 +197,14 @@ def test_a_unix_socket_is_asked_alike(tmp_path: Path) -> None:
         (504, 6),
     ],
 )
-def test_an_answer_s_status_has_an_exit_status(status: int, exit_status: int) -> None:
+def test_http_status_maps_to_an_exit_status(status: int, exit_status: int) -> None:
     assert exit_status_of(status) == exit_status
 
 
 # --- The instance -----------------------------------------------------------------------------
 
 
-def test_status_tells_how_it_is(office: Office) -> None:
+def test_status_reports_the_instance_state(office: Office) -> None:
     office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY, "connection refused")
     meters = office.instance.meters
     meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 1
@@ -269,7 +269,7 @@ def test_reload_prints_what_changed(office: Office) -> None:
     assert "dry run" in dry.stderr
 
 
-def test_a_reload_says_that_it_left_nobody_to_serve(office: Office) -> None:
+def test_reload_reports_when_it_leaves_no_usable_backend(office: Office) -> None:
     path = office.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
     office.judge("app", "127.0.0.1:9001", Health.UNHEALTHY, "connection refused")
@@ -279,7 +279,7 @@ def test_a_reload_says_that_it_left_nobody_to_serve(office: Office) -> None:
     assert "app has no usable backend now" in run("reload", office=office).stderr
 
 
-def test_a_reload_that_changes_the_token_is_done_all_the_same() -> None:
+def test_reload_that_changes_the_token_succeeds() -> None:
     with fake_admin() as fake:
         fake.says("POST /v1/config/reload", {"changed": ["admin.tokens ops: token changed"]})
         fake.refuses("GET /v1/upstreams", 401, "unauthorized", "the token is none of ours")
@@ -304,8 +304,8 @@ def test_a_bad_file_is_exit_status_3(office: Office) -> None:
 
 
 @pytest.mark.parametrize("pid", [1, 1 << 30], ids=["another's here", "nobody's here"])
-def test_stop_waits_for_the_end_of_an_instance_elsewhere(pid: int) -> None:
-    """In a container it is process 1, as somebody else is here."""
+def test_stop_waits_for_a_remote_instance_to_exit(pid: int) -> None:
+    """In a container the instance is PID 1, which is a different process on this machine."""
     with fake_admin() as fake:
         fake.says("POST /v1/stop", {"pid": pid, "grace_s": 0.0, "drain_s": 2.0}, status=202)
         gone = Page("text/html", b"Bad Gateway")
@@ -318,7 +318,7 @@ def test_stop_waits_for_the_end_of_an_instance_elsewhere(pid: int) -> None:
     assert [each.path for each in fake.asked[1:]] == ["/livez"] * 3
 
 
-def test_stop_waits_for_a_process_that_runs_here(
+def test_stop_waits_for_a_local_process_to_exit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lb.cli.instance.STOP_MARGIN", 0.0)
@@ -344,7 +344,7 @@ def test_upgrade_waits_for_the_new_process(office: Office) -> None:
     assert result.stderr.startswith("upgraded: process 4711, version ")
 
 
-def test_upgrade_says_why_not(office: Office) -> None:
+def test_failed_upgrade_reports_the_reason(office: Office) -> None:
     office.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
 
     result = run("upgrade", office=office)
@@ -354,7 +354,7 @@ def test_upgrade_says_why_not(office: Office) -> None:
     assert "keeps running unchanged" in result.stderr
 
 
-def test_hundreds_of_certificates_that_cannot_be_had_hide_nothing(office: Office) -> None:
+def test_many_certificate_failures_do_not_hide_other_problems(office: Office) -> None:
     plain = office.ask("GET", "/v1/status").plain
     dead = [{"trouble": f"{number}.example: refused", "expires": None} for number in range(300)]
     plain["certificates"] = [*dead, {"trouble": "shop.pem expires in 2 days", "expires": 7.0}]
@@ -369,8 +369,8 @@ def test_hundreds_of_certificates_that_cannot_be_had_hide_nothing(office: Office
     assert len(told) == 11
 
 
-def test_an_instance_without_a_controller_may_serve_all_the_same() -> None:
-    """Its supervisor holds the socket of the admin, and nobody answers."""
+def test_instance_without_a_controller_may_still_be_serving() -> None:
+    """The supervisor holds the admin socket, but no process responds on it."""
     with socket.create_server(("127.0.0.1", 0)) as held:
         instance = Admin(f"127.0.0.1:{held.getsockname()[1]}")
         with pytest.raises(UnreachableError, match="did not respond: timed out") as raised:
@@ -389,7 +389,7 @@ def test_an_instance_without_a_controller_may_serve_all_the_same() -> None:
         ("wal verify /dev/null", 1, "cannot access /dev/null: Not a directory"),
     ],
 )
-def test_what_is_odd_is_told_in_words(words: str, status: int, said: str) -> None:
+def test_unexpected_responses_are_clear_errors(words: str, status: int, said: str) -> None:
     with fake_admin() as fake:
         for path in ("status", "upstreams"):
             fake.says(f"GET /v1/{path}", {"cluster_name": "elastic"})
@@ -399,7 +399,7 @@ def test_what_is_odd_is_told_in_words(words: str, status: int, said: str) -> Non
     assert result.exit_code == status
 
 
-def test_explain_says_what_is_answered_and_how_a_split_falls(office: Office) -> None:
+def test_explain_shows_direct_responses_and_traffic_splits(office: Office) -> None:
     office.instance.path.write_text(
         office.instance.path.read_text()
         + '[route.split]\npath = "/split"\nsplit_by = "header:x-user"\n'
@@ -430,7 +430,7 @@ def test_explain_says_where_and_why(office: Office) -> None:
     assert plain["route"] == "images"
 
 
-def test_what_a_client_sent_does_not_steer_the_terminal(office: Office) -> None:
+def test_client_input_cannot_inject_terminal_escapes(office: Office) -> None:
     sent = exchange(4, "GE\x1bT /x HTTP/1.1", 400, "client_error", id="1-1")
     office.instance.remembered.append(sent)
 
@@ -440,7 +440,7 @@ def test_what_a_client_sent_does_not_steer_the_terminal(office: Office) -> None:
     assert "GE\\x1bT /x" in result.stdout
 
 
-def test_a_reload_that_was_refused_in_part_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_partly_rejected_reload_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     refused = {"upstream": "app", "reason": "would-empty", "detail": "nobody would be left"}
 
     print_reload({"changed": ["route.x added"], "refused": [refused]}, dry_run=False)
@@ -451,7 +451,7 @@ def test_a_reload_that_was_refused_in_part_says_so(capsys: pytest.CaptureFixture
     ]
 
 
-def test_output_that_cannot_be_written_is_one_line(office: Office) -> None:
+def test_output_write_failure_is_a_one_line_error(office: Office) -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "lb.cli", "status", "--admin", office.address],
@@ -469,8 +469,8 @@ def test_output_that_cannot_be_written_is_one_line(office: Office) -> None:
 # --- Files ------------------------------------------------------------------------------------
 
 
-def test_a_file_is_judged_as_if_it_lay_elsewhere(tmp_path: Path) -> None:
-    """As Ansible has it checked: under another name and in another folder, before it is moved."""
+def test_config_is_checked_as_if_it_were_at_another_path(tmp_path: Path) -> None:
+    """Ansible validates a file under a temporary name and directory before moving it."""
     there = tmp_path / "there"
     (there / "conf.d").mkdir(parents=True)
     (there / "down.html").write_text("down")
@@ -491,7 +491,7 @@ def test_a_file_is_judged_as_if_it_lay_elsewhere(tmp_path: Path) -> None:
     assert run("check", str(main), "--as", str(whole)).exit_code == 0
 
 
-def test_init_writes_a_file_that_is_good(tmp_path: Path) -> None:
+def test_init_writes_a_valid_config(tmp_path: Path) -> None:
     assert run("init").exit_code == 0
     assert run("check").exit_code == 0
     assert run("check").stdout.startswith("lb.toml: valid")
@@ -535,7 +535,7 @@ def test_diff_compares_the_file_with_what_runs(office: Office) -> None:
     assert "weight" in result.stdout
 
 
-def test_diff_without_a_file_takes_the_one_that_the_instance_runs_by(
+def test_diff_defaults_to_the_config_file_of_the_instance(
     office: Office, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elsewhere = tmp_path / "elsewhere"
@@ -550,7 +550,7 @@ def test_diff_without_a_file_takes_the_one_that_the_instance_runs_by(
     assert (result.exit_code, "weight" in result.stdout) == (1, True)
 
 
-def test_status_tells_the_big_change_beside_the_last_small_one(office: Office) -> None:
+def test_status_shows_the_last_big_change_next_to_the_last_small_one(office: Office) -> None:
     def change(age: float, kind: str, text: str) -> dict[str, Any]:
         return {"at": wall_time() - age, "kind": kind, "text": text, "by": None}
 
@@ -571,7 +571,7 @@ def test_status_tells_the_big_change_beside_the_last_small_one(office: Office) -
     assert told == ["app: another drained", "b leads the group", big, ""]
 
 
-def test_status_says_that_the_own_file_does_not_count(office: Office) -> None:
+def test_status_reports_that_the_local_config_is_overridden(office: Office) -> None:
     assert "on disk: same" in run("status", office=office).stdout
     for differs, words in (
         (True, "its other settings differ from the rollout"),
@@ -586,7 +586,7 @@ def test_status_says_that_the_own_file_does_not_count(office: Office) -> None:
         assert "on disk" not in shown
 
 
-def test_what_is_live_and_not_as_the_file_has_it_is_shown_with_who_did_it(office: Office) -> None:
+def test_drift_from_the_config_file_is_shown_with_its_author(office: Office) -> None:
     path = str(office.instance.path)
     office.ask("PATCH", "/v1/upstreams/app/backends/127.0.0.1:9001", {"state": "draining"})
     office.ask("PUT", "/v1/upstreams/app/backends/10.9.9.9:80", {})
@@ -611,19 +611,19 @@ def test_sync_is_asked_for(office: Office) -> None:
 @pytest.mark.parametrize(
     ("seconds", "text"), [(0, "0s"), (59.9, "59s"), (61, "1m 1s"), (90061, "1d 1h")]
 )
-def test_spans_are_written_for_people(seconds: float, text: str) -> None:
+def test_durations_are_formatted_for_humans(seconds: float, text: str) -> None:
     assert span(seconds) == text
 
 
 @pytest.mark.parametrize(
     ("text", "seconds"), [("250ms", 0.25), ("2s", 2), ("1m30s", 90), ("0", 0), ("1.5h", 5400)]
 )
-def test_durations_are_read(text: str, seconds: float) -> None:
+def test_durations_are_parsed(text: str, seconds: float) -> None:
     assert DURATION.convert(text, None, None) == seconds
 
 
-def test_errors_of_a_unit_are_errors_to_the_journal(tmp_path: Path) -> None:
-    """Why a start failed is what `journalctl -p err` is asked for."""
+def test_errors_under_systemd_are_logged_with_error_priority(tmp_path: Path) -> None:
+    """Operators run `journalctl -p err` to find out why a start failed."""
     (tmp_path / "lb.toml").write_text("[lisener.web]\n")
     with open(tmp_path / "journal", "w+b") as journal:
         about = os.fstat(journal.fileno())

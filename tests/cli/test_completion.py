@@ -1,4 +1,4 @@
-"""Completion with live names: what shells are given, and what bash itself makes of it."""
+"""Shell completion with names from a running instance, including a test in real bash."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def fake() -> Iterator[FakeAdmin]:
         ("lb backend enable nobody ", "", []),
     ],
 )
-def test_names_are_those_of_the_instance(
+def test_completions_come_from_the_running_instance(
     fake: FakeAdmin, shell: str, words: str, word: str, offered: list[str]
 ) -> None:
     env = {"LB_ADMIN": fake.address, "_LB_COMPLETE": f"{shell}_complete"}
@@ -58,7 +58,7 @@ def test_names_are_those_of_the_instance(
     ("line", "reply"),
     [
         ("lb backend drain app 12", "127.0.0.1:9001 127.0.0.1:9002"),
-        ("lb backend drain app 127.0.0.1:9", "9001 9002"),  # What stands before a colon stays.
+        ("lb backend drain app 127.0.0.1:9", "9001 9002"),  # Bash keeps the part before a colon.
         ("lb backend dr", "drain"),
     ],
 )

@@ -1,4 +1,4 @@
-"""`lb events`: follows, resumes where it was, and says why a stream ended."""
+"""`lb events` follows the stream, resumes after interruptions, and reports why it ended."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def closed(detail: str, number: int) -> str:
 
 
 def asked_from(fake: FakeAdmin) -> list[tuple[str | None, str | None]]:
-    """Return where each stream was taken up: the query, and the header."""
+    """Return the resume position of each stream request, from the query and the header."""
     return [
         (each.query.get("from"), each.headers.get("Last-Event-ID"))
         for each in fake.asked
@@ -60,7 +60,7 @@ def asked_from(fake: FakeAdmin) -> list[tuple[str | None, str | None]]:
     ]
 
 
-def test_what_is_remembered_is_printed_up_to_now(fake: FakeAdmin) -> None:
+def test_event_history_is_printed_up_to_now(fake: FakeAdmin) -> None:
     by = {"token": "ops", "member": "a", "source": "api", "note": "more"}
     stream = created(1) + frame(4, "x:1 added", by=by) + bookmark(4) + frame(5, "y removed")
     fake.says("GET /v1/events", ": hello\n\n" + stream + frame(6, "later added"))
@@ -110,11 +110,11 @@ def test_what_is_remembered_is_printed_up_to_now(fake: FakeAdmin) -> None:
         ({"kind": "remove-upstream", "upstream": "old", "changes": []}, "remove-upstream old"),
     ],
 )  # fmt: skip
-def test_an_event_is_said_in_words(plain: dict[str, Any], says: str) -> None:
+def test_event_is_printed_as_readable_text(plain: dict[str, Any], says: str) -> None:
     assert list(lines_of(StreamedEvent("message", 7, plain))) == [f"     7  -  {says}"]
 
 
-def test_json_is_one_object_a_line(fake: FakeAdmin) -> None:
+def test_json_prints_one_object_per_line(fake: FakeAdmin) -> None:
     fake.says("GET /v1/events", frame(4) + frame(5))
 
     result = run(fake, "--from", "4", "-o", "json")
@@ -122,7 +122,7 @@ def test_json_is_one_object_a_line(fake: FakeAdmin) -> None:
     assert [json.loads(line)["revision"] for line in result.stdout.splitlines()] == [4, 5]
 
 
-def test_who_asks_for_what_was_compacted_away_is_told_so(fake: FakeAdmin) -> None:
+def test_compacted_revision_is_an_error(fake: FakeAdmin) -> None:
     gone = {"code": "compacted", "detail": "revision 0 is gone", "oldest": 5, "newest": 5}
     fake.answers["GET", "/v1/events"] = [(410, gone)]
 
@@ -132,7 +132,7 @@ def test_who_asks_for_what_was_compacted_away_is_told_so(fake: FakeAdmin) -> Non
     assert "revision 0 is gone" in asked.stderr
 
 
-def test_a_stream_that_ends_too_early_is_no_end(fake: FakeAdmin) -> None:
+def test_prematurely_closed_stream_is_not_treated_as_complete(fake: FakeAdmin) -> None:
     fake.says("GET /v1/events", frame(4) + closed("the leader is lost", 4))
 
     result = run(fake, "--from", "0")
@@ -142,8 +142,10 @@ def test_a_stream_that_ends_too_early_is_no_end(fake: FakeAdmin) -> None:
     assert "--from 5" in result.stderr
 
 
-def test_following_goes_on_where_it_was(fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Closed with a reason, broken off within a frame, refused for a while, and gone on with."""
+def test_following_resumes_at_the_last_event(
+    fake: FakeAdmin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The stream is closed with a reason, cut mid-event, refused for a while, then resumed."""
     monkeypatch.setattr(events, "AGAIN_SECONDS", (0.0,))
     fake.answers["GET", "/v1/events"] = [
         (200, created(6)),
@@ -165,13 +167,13 @@ def test_following_goes_on_where_it_was(fake: FakeAdmin, monkeypatch: pytest.Mon
     assert "that is the end of the test" in result.stderr
 
 
-def test_who_may_not_is_told_so(fake: FakeAdmin) -> None:
+def test_permission_error_is_reported(fake: FakeAdmin) -> None:
     fake.refuses("GET /v1/events", 401, "no-token", "a token is needed")
 
     assert run(fake, "-f").exit_code == 4
 
 
-def test_nobody_there_is_exit_status_4() -> None:
+def test_unreachable_instance_is_exit_status_4() -> None:
     nobody = FakeAdmin("127.0.0.1:1")
 
     assert run(nobody).exit_code == 4

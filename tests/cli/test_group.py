@@ -1,4 +1,4 @@
-"""`lb cluster`: what it asks, what it says, and what it leaves on disk."""
+"""The requests, output and files of `lb cluster`."""
 
 from __future__ import annotations
 
@@ -65,10 +65,10 @@ def group(state: str = "ok", **more: Any) -> dict[str, Any]:
     }
 
 
-# --- How it is --------------------------------------------------------------------------------
+# --- Status ---
 
 
-def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
+def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
     fake.says("GET /v1/cluster", group())
 
     result = run(fake, "cluster", "status")
@@ -133,7 +133,7 @@ def test_status_is_a_line_in_words_and_a_table(fake: FakeAdmin) -> None:
         ),
     ],
 )
-def test_each_state_is_said_in_words(plain: dict[str, Any], says: str) -> None:
+def test_each_state_has_a_description(plain: dict[str, Any], says: str) -> None:
     assert says in "\n".join(in_words(plain))
 
 
@@ -145,7 +145,7 @@ def test_each_state_is_said_in_words(plain: dict[str, Any], says: str) -> None:
         ("no-quorum", "etcd://10.0.0.9 is unavailable"),
     ],
 )
-def test_a_group_in_a_store_has_words_of_its_own(state: str, says: str) -> None:
+def test_cluster_in_an_external_store_has_its_own_descriptions(state: str, says: str) -> None:
     members = [member(name, "learner", match=None, lag=None) for name in "ab"]
     plain = group(state, quorum=state == "ok", members=members, store="etcd://10.0.0.9")
     text = "\n".join(in_words(plain))
@@ -153,14 +153,14 @@ def test_a_group_in_a_store_has_words_of_its_own(state: str, says: str) -> None:
     assert "vote" not in text
 
 
-def test_a_first_start_is_not_advised_where_a_group_is_known() -> None:
+def test_bootstrap_is_not_suggested_when_a_cluster_is_known() -> None:
     said = "\n".join(in_words(group("forming", detail="the name b is taken")))
 
     assert "lb cluster bootstrap" not in said
 
 
 @pytest.mark.parametrize("state", ["forming", "no-quorum", "removed", "damaged", "halted"])
-def test_a_group_that_is_not_well_is_exit_status_1(fake: FakeAdmin, state: str) -> None:
+def test_unhealthy_cluster_is_exit_status_1(fake: FakeAdmin, state: str) -> None:
     fake.says("GET /v1/cluster", group(state))
 
     result = run(fake, "cluster", "status")
@@ -169,7 +169,7 @@ def test_a_group_that_is_not_well_is_exit_status_1(fake: FakeAdmin, state: str) 
     assert f"  {state}  " in result.stdout
 
 
-def test_a_group_that_is_well_but_for_a_copied_data_dir_is_exit_status_1(fake: FakeAdmin) -> None:
+def test_copied_data_directory_is_exit_status_1(fake: FakeAdmin) -> None:
     fake.says("GET /v1/cluster", group(detail="a second process that says it is b is refused"))
 
     result = run(fake, "cluster", "status")
@@ -205,14 +205,14 @@ def test_a_status_names_leader_term_and_revision() -> None:
         (group("halted"), "STOPPED APPLYING CLUSTER CHANGES"),
     ],
 )
-def test_what_nobody_may_overlook_is_loud(plain: dict[str, Any], says: str) -> None:
+def test_critical_conditions_are_prominent(plain: dict[str, Any], says: str) -> None:
     said = "\n".join(alarms(plain))
 
     assert said.startswith(says)
     assert bool(said) == bool(says)
 
 
-# --- Who is in it -----------------------------------------------------------------------------
+# --- Membership ---
 
 
 def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
@@ -245,7 +245,7 @@ def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
 @pytest.mark.parametrize(
     ("status", "code", "exit_status"), [(409, "name-taken", 5), (503, "no-quorum", 5), (504, "", 6)]
 )
-def test_what_the_group_refuses_is_exit_status_5_or_6(
+def test_rejected_cluster_change_is_exit_status_5_or_6(
     fake: FakeAdmin, status: int, code: str, exit_status: int
 ) -> None:
     fake.refuses("PUT /v1/cluster/members/d", status, code, "there is a d, and it is alive")
@@ -268,7 +268,7 @@ def test_ok_to_stop_is_an_exit_status(fake: FakeAdmin, ok: bool) -> None:
     assert ("do not stop this instance" in result.stderr) != ok
 
 
-def test_found_and_recover_say_what_they_do_and_ask_first(fake: FakeAdmin) -> None:
+def test_bootstrap_and_recover_explain_and_ask_for_confirmation(fake: FakeAdmin) -> None:
     fake.says("GET /v1/cluster", group("forming", waiting_for=["b", "c"]))
     fake.says("POST /v1/cluster/bootstrap", {"id": "1"})
     fake.says("POST /v1/cluster/recover", {"id": "2"})
@@ -287,7 +287,7 @@ def test_found_and_recover_say_what_they_do_and_ask_first(fake: FakeAdmin) -> No
     assert run(fake, "cluster", "recover").exit_code == 2
 
 
-# --- Backends, seen by the whole group ----------------------------------------------------------
+# --- Backends across the cluster ---
 
 
 def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
@@ -359,7 +359,9 @@ def entry(address: str, **more: Any) -> dict[str, Any]:
     return {"address": address, "weight": 1, "state": "active", "changed": changed, **more}
 
 
-def test_a_backup_is_written_whole_and_for_its_owner_only(fake: FakeAdmin, tmp_path: Path) -> None:
+def test_backup_is_written_completely_and_readable_only_by_its_owner(
+    fake: FakeAdmin, tmp_path: Path
+) -> None:
     fake.says("GET /v1/cluster/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
 
     result = run(fake, "cluster", "backup", "here.json")
@@ -413,7 +415,7 @@ def test_differences_name_whole_upstreams() -> None:
     ]
 
 
-def test_differences_name_what_is_not_about_upstreams() -> None:
+def test_differences_include_changes_outside_upstreams() -> None:
     def split(**shares: float) -> dict[str, Any]:
         return {"shares": [*shares.items()]}
 
@@ -435,7 +437,7 @@ def test_differences_name_what_is_not_about_upstreams() -> None:
 
 
 @pytest.mark.parametrize("text", ["nonsense", "[]", '{"upstreams": 1}'])
-def test_what_is_no_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: str) -> None:
+def test_invalid_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: str) -> None:
     tmp_path.joinpath("there.json").write_text(text)
 
     result = run(fake, "cluster", "restore", "there.json", "--yes")
@@ -448,7 +450,7 @@ def test_what_is_no_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: st
 # --- Certificates -----------------------------------------------------------------------------
 
 
-def test_certificates_come_from_one_authority_and_carry_the_name(tmp_path: Path) -> None:
+def test_certificates_share_one_ca_and_carry_the_member_name(tmp_path: Path) -> None:
     first = run(None, "cluster", "cert", "a", "--ca-dir", "ca")
     second = run(None, "cluster", "cert", "b", "--ca-dir", "ca", "-o", "json")
 
@@ -469,7 +471,7 @@ def test_certificates_come_from_one_authority_and_carry_the_name(tmp_path: Path)
     assert stat.S_IMODE((tmp_path / "ca").stat().st_mode) == 0o700
 
 
-def test_a_certificate_is_replaced_only_when_told_so(tmp_path: Path) -> None:
+def test_certificate_is_replaced_only_on_request(tmp_path: Path) -> None:
     run(None, "cluster", "cert", "a", "--ca-dir", "ca")
     before = (tmp_path / "ca/a.pem").read_bytes()
 
@@ -482,14 +484,14 @@ def test_a_certificate_is_replaced_only_when_told_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["a b", "", "cluster-ca", "../a", "a" * 64])
-def test_a_name_that_no_member_can_have_gets_no_certificate(name: str, tmp_path: Path) -> None:
+def test_invalid_member_name_gets_no_certificate(name: str, tmp_path: Path) -> None:
     result = run(None, "cluster", "cert", name, "--ca-dir", "ca")
 
     assert result.exit_code == 2
     assert not (tmp_path / "ca").exists()
 
 
-def test_half_an_authority_is_not_made_whole(tmp_path: Path) -> None:
+def test_incomplete_ca_is_not_regenerated(tmp_path: Path) -> None:
     run(None, "cluster", "cert", "a", "--ca-dir", "ca")
     (tmp_path / "ca/cluster-ca.key").unlink()
 

@@ -1,4 +1,4 @@
-"""What people have taken out: for how long, why, and what they forgot."""
+"""Status shows the duration and reason of manual backend overrides, and flags forgotten ones."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(office: Office, *words: str) -> str:
     return result.output
 
 
-def test_status_says_until_when_and_what_was_forgotten(
+def test_status_shows_override_expiry_and_forgotten_overrides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""`lb lock`: one of many runs a command, and ends it before anybody else can."""
+"""`lb lock` runs a command on one contender, and stops it before another can get the lock."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
 
 @pytest.fixture
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have a TTL's parts be so short that nobody waits for them."""
+    """Shorten the intervals derived from the TTL, so that tests need not wait."""
     for name, share in (("RENEW", 0.01), ("AGAIN", 0.01), ("TERM", 0.1), ("KILL", 0.15)):
         monkeypatch.setattr(lock, f"{name}_SHARE", share)
     monkeypatch.setattr(lock, "LOOK_SECONDS", 0.02)
@@ -47,7 +47,7 @@ def held_by_another(office: Office) -> None:
     assert office.propose(TakeLock(by=By(), at=1.0, **said)).refusal is None
 
 
-def test_a_command_runs_under_the_lock_and_its_status_is_ours(office: Office) -> None:
+def test_command_runs_under_the_lock_and_its_exit_status_is_returned(office: Office) -> None:
     script = 'echo "$LB_LOCK_TOKEN" > token; exit 7'
 
     result = run("run", NAME, "--", "sh", "-c", script)
@@ -61,7 +61,7 @@ def test_a_command_runs_under_the_lock_and_its_status_is_ours(office: Office) ->
     assert office.instance.store.registry.locks == {}
 
 
-def test_the_others_do_not_run_it(office: Office) -> None:
+def test_other_contenders_do_not_run_the_command(office: Office) -> None:
     held_by_another(office)
 
     result = run("run", NAME, "--", "touch", "ran")
@@ -74,8 +74,8 @@ def test_the_others_do_not_run_it(office: Office) -> None:
 
 
 @pytest.mark.usefixtures("hurry")
-def test_who_is_cut_off_is_ended_before_the_lock_is(office: Office) -> None:
-    """TERM first, and KILL for what does not listen, and for all that it has started."""
+def test_disconnected_holder_is_stopped_before_the_lock_expires(office: Office) -> None:
+    """SIGTERM comes first, then SIGKILL for the command and its children if they ignore it."""
     office.instance.group.error = NoQuorum("the group has no leader")
     began = time.monotonic()
     script = (
@@ -90,8 +90,8 @@ def test_who_is_cut_off_is_ended_before_the_lock_is(office: Office) -> None:
 
 
 @pytest.mark.usefixtures("hurry")
-def test_what_a_command_has_started_does_not_outlive_the_lock(office: Office) -> None:
-    """Though the command itself heeds TERM, and is gone."""
+def test_child_processes_do_not_outlive_the_lock(office: Office) -> None:
+    """This holds even if the command itself exits on SIGTERM."""
     office.instance.group.error = NoQuorum("the group has no leader")
     deaf = "trap '' TERM; echo $$ > pid; while :; do sleep 0.1; done"
     script = f'sh -c "{deaf.replace("$", chr(92) + "$")}" & wait'
@@ -114,10 +114,10 @@ def test_a_command_ends_when_its_lock_is_broken(office: Office) -> None:
 
 
 @pytest.mark.parametrize(("signal", "times"), [("INT", 0), ("TERM", 1)])
-def test_a_command_at_a_terminal_hears_ctrl_c_once(
+def test_command_in_a_terminal_receives_ctrl_c_once(
     office: Office, monkeypatch: pytest.MonkeyPatch, signal: str, times: int
 ) -> None:
-    """From the terminal itself; many take a second one for "now, whatever it costs"."""
+    """The terminal delivers it. Many programs treat a second SIGINT as a forced exit."""
     terminal = SimpleNamespace(isatty=lambda: True)
     monkeypatch.setattr(lock, "sys", SimpleNamespace(stdin=terminal))
     script = f'trap "echo told >> out; exit" {signal}; kill -{signal} $PPID; {"sleep 0.1; " * 4}'
@@ -127,7 +127,7 @@ def test_a_command_at_a_terminal_hears_ctrl_c_once(
     assert Path("out").read_text().count("told") == times
 
 
-def test_a_short_job_keeps_its_lock_for_those_who_come_late(office: Office) -> None:
+def test_short_job_holds_its_lock_against_late_starters(office: Office) -> None:
     began = time.monotonic()
 
     assert run("run", NAME, "--hold", "300ms", "--", "true").exit_code == 0
@@ -135,7 +135,7 @@ def test_a_short_job_keeps_its_lock_for_those_who_come_late(office: Office) -> N
     assert time.monotonic() >= began + 0.3
 
 
-def test_a_command_that_is_not_there_holds_nothing_up(office: Office) -> None:
+def test_missing_command_does_not_hold_the_lock(office: Office) -> None:
     result = run("run", NAME, "--", "./nowhere")
 
     assert result.exit_code == 1
@@ -143,7 +143,7 @@ def test_a_command_that_is_not_there_holds_nothing_up(office: Office) -> None:
     assert office.instance.store.registry.locks == {}
 
 
-def test_who_slept_through_its_turn_stands_in_line_for_what_is_left(
+def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     take, waits = lock.Held._take_once, []
@@ -151,7 +151,7 @@ def test_who_slept_through_its_turn_stands_in_line_for_what_is_left(
     def late(self: lock.Held, owner: str, wait: float) -> None:
         take(self, owner, wait)
         waits.append(wait)
-        if len(waits) == 1:  # This machine stood still, and the lock has ended meanwhile.
+        if len(waits) == 1:  # Simulate a suspended machine whose lock expired meanwhile.
             assert office.ask("POST", f"/v1/locks/{NAME}/break").status == 200
             self._renew()
 
@@ -171,7 +171,7 @@ def test_locks_are_listed_and_broken(office: Office) -> None:
     assert office.instance.store.registry.locks == {}
 
 
-def test_an_unknown_outcome_is_asked_for_again_under_its_key(
+def test_unknown_outcome_is_retried_with_the_same_idempotency_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""Each command takes what its options give it: nothing else would see one that does not."""
+"""Each command function accepts the parameters of its options, which no other check verifies."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def commands(group: click.Group, path: str = "lb") -> Iterator[tuple[str, click.
 
 
 @pytest.mark.parametrize(("path", "command"), list(commands(lb)))
-def test_a_command_takes_what_it_is_given(path: str, command: click.Command) -> None:
+def test_command_signature_matches_its_options(path: str, command: click.Command) -> None:
     assert command.callback is not None
     signature = inspect.signature(inspect.unwrap(command.callback))
     given = {each.name: None for each in command.params if each.expose_value and each.name}

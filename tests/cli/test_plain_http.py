@@ -1,4 +1,4 @@
-"""What commands read of an admin API, however somebody in between frames it."""
+"""The CLI's HTTP client reads admin API responses however an intermediary frames them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lb.cli.plain_http import HttpConnection, NotHttpError
 
 
 def answered(octets: bytes, most: int = 100) -> tuple[int, bytes]:
-    """Ask somebody who says this and ends."""
+    """Send a request to a server that writes these bytes and closes."""
     ours, theirs = socket.socketpair()
     with theirs:
         theirs.sendall(octets)
@@ -40,7 +40,7 @@ def answered(octets: bytes, most: int = 100) -> tuple[int, bytes]:
         ),
     ],
 )
-def test_answers(octets: bytes, answer: tuple[int, bytes]) -> None:
+def test_valid_responses_are_parsed(octets: bytes, answer: tuple[int, bytes]) -> None:
     assert answered(octets) == answer
 
 
@@ -57,12 +57,12 @@ def test_answers(octets: bytes, answer: tuple[int, bytes]) -> None:
         b"HTTP/1.1 200 OK\r\n" + b"X: y\r\n" * 1000,
     ],
 )
-def test_what_is_no_answer(octets: bytes) -> None:
+def test_invalid_responses_are_rejected(octets: bytes) -> None:
     with pytest.raises((NotHttpError, ConnectionError)):
         answered(octets)
 
 
-def test_no_line_end_gets_into_a_head() -> None:
+def test_newlines_cannot_be_injected_into_request_headers() -> None:
     ours, theirs = socket.socketpair()
     with theirs:
         connection = HttpConnection(ours, "a")

@@ -1,4 +1,4 @@
-"""`lb check` by root: what the service's own user may not read is an error, with its cure."""
+"""Run as root, `lb check` reports files that the service user cannot read, and suggests a fix."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ files = "site"
 
 @pytest.fixture
 def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Return one that everybody may enter, unlike pytest's, with a key for root alone."""
+    """Return a world-accessible directory (unlike pytest's) with a key that only root can read."""
     made = Path(tempfile.mkdtemp())
     made.chmod(0o755)
     monkeypatch.setattr(service_user, "UNITS", (made / "etc", made / "usr"))
@@ -61,7 +61,7 @@ def unit(folder: Path, more: str) -> None:
 
 
 def check(folder: Path) -> str:
-    """Return what is wrong, in one line; nothing if all is well."""
+    """Return the problems as one line, which is empty if there are none."""
     result = run("check", "-c", str(folder / "lb.toml"))
     assert os.geteuid() == 0
     assert (result.exit_code, bool(result.stderr)) in {(0, False), (3, True)}, result.stderr
@@ -70,7 +70,7 @@ def check(folder: Path) -> str:
 
 @pytest.mark.parametrize("barred", ["keys/a.key", "keys"])
 @pytest.mark.parametrize("known_by", ["unit", "data_dir"])
-def test_the_cure_for_a_key_that_the_service_may_not_read_cures(
+def test_suggested_fix_makes_the_key_readable_by_the_service(
     folder: Path, barred: str, known_by: str
 ) -> None:
     assert check(folder) == "", "nobody knows who is going to read it"
@@ -91,7 +91,7 @@ def test_the_cure_for_a_key_that_the_service_may_not_read_cures(
 
 
 @pytest.mark.parametrize("barred", ["site", "site/index.html"])
-def test_files_that_the_service_may_not_read_are_warned_of(folder: Path, barred: str) -> None:
+def test_files_unreadable_by_the_service_cause_a_warning(folder: Path, barred: str) -> None:
     unit(folder, f"User={USER}")
     (folder / "lb.toml").write_text(SITE)
     (folder / "site").mkdir()
@@ -110,8 +110,8 @@ def test_files_that_the_service_may_not_read_are_warned_of(folder: Path, barred:
     assert "route.site.files" not in run("check", "-c", str(folder / "lb.toml")).output
 
 
-def test_a_group_that_has_a_folder_keeps_it(folder: Path) -> None:
-    """As Debian's /etc/ssl/private, which is for other services too."""
+def test_suggested_fix_preserves_the_group_of_a_directory(folder: Path) -> None:
+    """Debian's /etc/ssl/private, for example, is shared with other services."""
     unit(folder, f"User={USER}")
     shutil.chown(folder / "keys", group="daemon")
     (folder / "keys").chmod(0o710)
@@ -125,14 +125,14 @@ def test_a_group_that_has_a_folder_keeps_it(folder: Path) -> None:
     assert check(folder) == ""
 
 
-def test_a_user_that_systemd_makes_has_a_group_for_keys_or_is_lent_them(folder: Path) -> None:
+def test_dynamic_user_gets_keys_through_a_group_or_credentials(folder: Path) -> None:
     unit(folder, "DynamicUser=yes")
     assert "SupplementaryGroups=ssl-cert with `systemctl edit lb`" in check(folder)
     unit(folder, f"DynamicUser=yes\nLoadCredential=a.key:{folder}/keys/a.key")
     assert check(folder) == ""
 
 
-def test_a_file_that_no_unit_starts_is_judged_as_before(folder: Path) -> None:
+def test_config_without_a_unit_gets_no_service_user_check(folder: Path) -> None:
     unit(folder, f"User={USER}")
     shutil.copy(folder / "lb.toml", folder / "other.toml")
     assert run("check", "-c", str(folder / "other.toml")).exit_code == 0

@@ -1,4 +1,4 @@
-"""What others wrote stays text, whichever command prints it."""
+"""No command lets untrusted text control the terminal."""
 
 from __future__ import annotations
 
@@ -53,7 +53,8 @@ TYPED = {
     "lock break": "job --yes",
     "rollout apply": "evil.toml",
 }
-# These print nothing of an instance's, end it, or draw by `Line`, which is the same function.
+# These print no instance data, stop the instance, or draw with `Line`, which uses the same
+# escaping.
 OTHERS = {
     *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
     *("plugin check", "plugin new", "top", "stop", "upgrade", "store migrate", "cluster cert"),
@@ -72,7 +73,7 @@ def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[str]:
 
 
 def poisoned(plain: Any, name: str = "") -> Any:
-    """Return an answer in which whoever could write a text has written this one."""
+    """Return a response with this text in every field that a third party could write."""
     match plain:
         case dict():
             return {key: poisoned(each, key) for key, each in plain.items()}
@@ -90,10 +91,10 @@ def test_every_command_is_considered() -> None:
 
 
 @pytest.mark.parametrize("output", ["text", "json"])
-def test_no_command_lets_others_steer_the_terminal(
+def test_no_command_prints_untrusted_terminal_escapes(
     office: Office, monkeypatch: pytest.MonkeyPatch, output: str
 ) -> None:
-    """Nor hide what it prints, turn it round, or add lines of its own."""
+    """Untrusted text also cannot hide output, reverse its direction, or add lines."""
     Path("evil.toml").write_text(f'[listener."{json.dumps(EVIL)[1:-1]}"]\nx = 1\n')
     assert office.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
     assert office.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
@@ -111,7 +112,9 @@ def test_no_command_lets_others_steer_the_terminal(
     assert repeated > len(TYPED) / 3, "hardly anything that was written was printed"
 
 
-def test_text_is_kept_and_steers_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_escaping_preserves_text_and_neutralizes_control_characters(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     put(EVIL)
     print_table(["A", "B"], [[EVIL, "1"], ["b", "2"]])
     put_text("a\tb\nc\n")

@@ -1,4 +1,4 @@
-"""`lb wal`: what it says of a log, whole, torn and damaged; and that it changes nothing."""
+"""`lb wal` reports on intact, torn and corrupt logs without modifying them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def flip(file: Path, offset: int) -> None:
     file.write_bytes(data)
 
 
-def test_verify_a_whole_log(data_dir: Path) -> None:
+def test_verify_an_intact_log(data_dir: Path) -> None:
     before = contents(data_dir)
 
     done = run("verify", str(data_dir))
@@ -53,7 +53,7 @@ def test_verify_a_whole_log(data_dir: Path) -> None:
     assert run("verify", str(data_dir / "raft")).stdout == done.stdout
 
 
-def test_verify_says_it_in_json_too(data_dir: Path) -> None:
+def test_verify_supports_json_output(data_dir: Path) -> None:
     plain = json.loads(run("verify", str(data_dir), "-o", "json").stdout)
 
     assert plain["ok"] is True
@@ -75,7 +75,7 @@ def test_verify_names_file_and_offset(data_dir: Path) -> None:
     assert plain["damage"][0]["offset"] == 1024
 
 
-def test_verify_looks_at_all_snapshots(data_dir: Path) -> None:
+def test_verify_checks_all_snapshots(data_dir: Path) -> None:
     file = data_dir / "raft" / "snap-0000000000000001-0000000000000003"
     file.write_bytes(b"damaged" * 20)
 
@@ -85,7 +85,7 @@ def test_verify_looks_at_all_snapshots(data_dir: Path) -> None:
     assert str(file) in done.stderr
 
 
-def test_verify_takes_a_torn_tail_for_what_it_is(data_dir: Path) -> None:
+def test_verify_recognizes_a_torn_tail(data_dir: Path) -> None:
     file = data_dir / "raft" / "wal-0000000002"
     file.write_bytes(file.read_bytes()[:2000])
 
@@ -110,7 +110,7 @@ def test_dump_shows_every_record_and_no_secret_unless_asked(data_dir: Path) -> N
     assert sum(record["record"] == "entry" for record in records) == 10
 
 
-def test_dump_shows_what_stands_before_damage(data_dir: Path) -> None:
+def test_dump_shows_the_records_before_the_corruption(data_dir: Path) -> None:
     flip(data_dir / "raft" / "wal-0000000001", 3000)
 
     done = run("dump", str(data_dir))
@@ -124,7 +124,7 @@ def test_dump_shows_what_stands_before_damage(data_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["verify", "dump"])
-def test_where_there_is_no_log(command: str, tmp_path: Path) -> None:
+def test_missing_log_is_reported(command: str, tmp_path: Path) -> None:
     for place, says in ((tmp_path, "no log"), (tmp_path / "nowhere", "does not exist")):
         done = run(command, str(place))
         assert done.exit_code == 1

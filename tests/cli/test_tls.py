@@ -1,4 +1,4 @@
-"""The command line over TLS: whom it believes, what it shows, and what it says when that fails."""
+"""The CLI over TLS: server verification, client certificates, and error messages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def ca() -> trustme.CA:
 
 @pytest.fixture
 def files(ca: trustme.CA, tmp_path: Path) -> Path:
-    """Return a folder with an authority, a server's certificate, and a client's."""
+    """Return a directory with a CA, a server certificate and a client certificate."""
     ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     for name, names in (("server", ("127.0.0.1",)), ("named", ("lb.example",)), ("me", ("me",))):
         cert = ca.issue_cert(*names)
@@ -35,7 +35,7 @@ def serving(files: Path, name: str = "server", *, demands: bool = False) -> ssl.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files / f"{name}.pem", files / f"{name}.key")
     if demands:
-        context.maximum_version = ssl.TLSVersion.TLSv1_2  # So that the handshake itself fails.
+        context.maximum_version = ssl.TLSVersion.TLSv1_2  # With TLS 1.2 the handshake itself fails.
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(files / "ca.pem")
     return context
@@ -52,7 +52,7 @@ def ok_to_stop(*words: str, **env: str) -> Result:
     return CliRunner().invoke(lb, ["cluster", "ok-to-stop", *words], env=env, prog_name="lb")
 
 
-def test_an_authority_is_believed_when_it_is_named(fake: FakeAdmin) -> None:
+def test_specified_ca_is_trusted(fake: FakeAdmin) -> None:
     url = f"https://{fake.address}"
 
     stranger = ok_to_stop(LB_ADMIN=url)
@@ -64,7 +64,7 @@ def test_an_authority_is_believed_when_it_is_named(fake: FakeAdmin) -> None:
     assert known.exit_code == 0
 
 
-def test_a_certificate_for_another_name_is_not_believed(files: Path) -> None:
+def test_certificate_for_another_name_is_rejected(files: Path) -> None:
     with fake_admin(serving(files, "named")) as fake:
         result = ok_to_stop(LB_ADMIN=f"https://{fake.address}", LB_CA="ca.pem")
 
@@ -72,8 +72,8 @@ def test_a_certificate_for_another_name_is_not_believed(files: Path) -> None:
     assert "a host name that the certificate covers" in result.stderr
 
 
-def test_the_config_file_s_own_certificate_is_enough(files: Path) -> None:
-    """It is the very one that the instance shows; which names are in it does not matter then."""
+def test_certificate_from_the_config_file_is_trusted(files: Path) -> None:
+    """It is the exact certificate that the instance presents, so its names do not matter."""
     with fake_admin(serving(files, "named")) as fake:
         fake.says("GET /v1/cluster/ok-to-stop", {"ok": True, "reason": "it may"})
         text = f'[admin]\naddress = "{fake.address}"\ntls = {{ cert = "%s.pem", key = "x.key" }}\n'
@@ -81,11 +81,11 @@ def test_the_config_file_s_own_certificate_is_enough(files: Path) -> None:
         (files / "other.toml").write_text(text % "server")
 
         assert ok_to_stop().exit_code == 0
-        assert ok_to_stop(LB_CA="ca.pem").exit_code == 0  # That is for instances elsewhere.
+        assert ok_to_stop(LB_CA="ca.pem").exit_code == 0  # LB_CA applies only to remote instances.
         assert ok_to_stop("-c", "other.toml").exit_code == 4
 
 
-def test_a_client_s_certificate_is_shown(files: Path) -> None:
+def test_client_certificate_is_presented(files: Path) -> None:
     with fake_admin(serving(files, demands=True)) as fake:
         fake.says("GET /v1/cluster/ok-to-stop", {"ok": True, "reason": "it may"})
         url = f"https://{fake.address}"
@@ -102,7 +102,7 @@ def test_a_client_s_certificate_is_shown(files: Path) -> None:
     assert "cannot read a certificate" in missing.stderr
 
 
-def test_plain_talk_to_a_tls_address_is_one_clear_line(fake: FakeAdmin) -> None:
+def test_plain_http_to_a_tls_address_is_a_one_line_error(fake: FakeAdmin) -> None:
     result = ok_to_stop(LB_ADMIN=fake.address)
 
     assert result.exit_code == 4
@@ -110,8 +110,8 @@ def test_plain_talk_to_a_tls_address_is_one_clear_line(fake: FakeAdmin) -> None:
     assert "put https://" in result.stderr
 
 
-def test_a_write_passes_a_proxy_that_closes_after_each_answer(fake: FakeAdmin) -> None:
-    """As the fake one does: it speaks HTTP/1.0."""
+def test_write_passes_a_proxy_that_closes_after_each_response(fake: FakeAdmin) -> None:
+    """The fake admin API behaves this way because it uses HTTP/1.0."""
     fake.says("GET /livez", {"ok": True})
     fake.says("POST /v1/cluster/transfer-leader", {"leader": "b"})
 

@@ -1,4 +1,4 @@
-"""`lb top`: what a screen shows and keys mean; and once all of it, in a terminal."""
+"""The screen and key bindings of `lb top`, and one full run in a terminal."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def screen() -> Screen:
     return Screen(overview=scene.overview())
 
 
-def test_a_screen_has_all_backends_and_why_one_is_out(screen: Screen) -> None:
+def test_screen_lists_all_backends_and_why_one_is_unavailable(screen: Screen) -> None:
     head = " ".join(line.text for line in screen.head(200))
     lines = {line.row: line for line in screen.lines(120) if line.row}
 
@@ -38,7 +38,7 @@ def test_a_screen_has_all_backends_and_why_one_is_out(screen: Screen) -> None:
     assert lines["shop", "shop-4"].tone == "warn"
 
 
-def test_a_screen_says_who_fails_though_it_is_in_use(screen: Screen) -> None:
+def test_screen_flags_a_failing_backend_that_is_still_in_use(screen: Screen) -> None:
     screen.overview["upstreams"][0]["backends"][0]["reason"] = "7 of its last 9 requests failed"
 
     [line] = [each for each in screen.lines(120) if each.row == ("shop", "shop-1")]
@@ -48,7 +48,7 @@ def test_a_screen_says_who_fails_though_it_is_in_use(screen: Screen) -> None:
 
 
 def test_a_long_name_is_read_whole_where_it_fits(screen: Screen) -> None:
-    """Columns give way to it; where that is not enough, both its ends stay."""
+    """Other columns shrink first. If that is not enough, both ends of the name are kept."""
     key = "ip-10-77-0-1.eu-central-1.compute.internal:8080"
     screen.overview["upstreams"][0]["backends"][0]["key"] = key
 
@@ -94,7 +94,7 @@ def test_enter_opens_a_row(screen: Screen) -> None:
     assert len([line for line in screen.lines(120) if line.row]) == 9
 
 
-def test_keys_choose_and_steer(screen: Screen) -> None:
+def test_keys_select_rows_and_trigger_actions(screen: Screen) -> None:
     assert screen.press("d") is None
     assert "select a backend" in screen.foot().text
     for key in ("down", "down", "down", "up"):
@@ -111,7 +111,7 @@ def test_keys_choose_and_steer(screen: Screen) -> None:
     assert screen.done
 
 
-def test_who_floods_is_found_and_blocked(screen: Screen) -> None:
+def test_flooding_client_is_found_and_blocked(screen: Screen) -> None:
     screen.overview["alarms"] = [{"alarm": "accept-paused", "text": "NEW CLIENTS WAIT"}]
     assert "NEW CLIENTS WAIT" in [line.text for line in screen.head(200)]
     screen.press("c")
@@ -166,7 +166,7 @@ def type_in(terminal: list[str], *keys: str) -> None:
 
 
 def shows(terminal: list[str], text: str) -> None:
-    """Wait until it does."""
+    """Wait until the screen shows the text."""
 
     def screen() -> str:
         capture = [*terminal, "capture-pane", "-p"]
@@ -176,7 +176,7 @@ def shows(terminal: list[str], text: str) -> None:
 
 
 def ends(terminal: list[str]) -> None:
-    """Wait until the command has ended, and its session with it."""
+    """Wait until the command and its session have exited."""
     has = [*terminal, "has-session"]
     until(lambda: subprocess.run(has, check=False, capture_output=True).returncode, "its end")
 

@@ -1,4 +1,4 @@
-"""Writing files and reading what the loader says of them."""
+"""Helpers that write config files and return the loader's diagnostics."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ backends = ["127.0.0.1:9001", "127.0.0.1:9002"]
 
 
 class Folder:
-    """A folder that is the current one: messages name files as an operator would."""
+    """A working directory, so that messages use the relative paths that an operator would see."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -37,7 +37,7 @@ class Folder:
         return name
 
     def load(self, text: str, environ: Mapping[str, str] | None = None) -> Loaded:
-        """Load what is good, as editors find it too."""
+        """Load a valid config, and check that it also matches the schema that editors use."""
         loaded = load(self.write(text), environ or {})
         SCHEMA.validate(tomllib.loads((self.path / "lb.toml").read_text()))
         return loaded

@@ -1,4 +1,4 @@
-"""What a file may say of certificates that are ordered."""
+"""Config settings for ACME certificates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def ordering(tls: str = '{ acme = "a.example" }', more: str = PLAIN) -> str:
     return SMALLEST.replace('upstream = "app"\n', f'upstream = "app"\ntls = {tls}\n') + more
 
 
-def test_what_is_ordered_need_not_be_there_yet(folder: Folder) -> None:
+def test_acme_certificate_need_not_exist_yet(folder: Folder) -> None:
     loaded = folder.load(ordering('[{ acme = ["a.example", "B.example"] }]'))
     assert loaded.warnings == ()
     [pair] = loaded.config.listener["web"].tls
@@ -26,10 +26,10 @@ def test_what_is_ordered_need_not_be_there_yet(folder: Folder) -> None:
     ]
 
 
-def test_a_file_that_orders_nothing_says_nothing_of_it_to_the_program_before(
+def test_unused_acme_section_is_not_serialized(
     folder: Folder,
 ) -> None:
-    """That may follow ours, and would refuse a table that it does not know."""
+    """An older version may take over after a downgrade, and would reject an unknown table."""
     assert "acme" not in folder.load(SMALLEST).config.model_dump_json(exclude_unset=True)
 
 
@@ -49,14 +49,14 @@ def test_a_file_that_orders_nothing_says_nothing_of_it_to_the_program_before(
         ("{}", "a certificate requires cert"),
     ],
 )
-def test_what_cannot_be_ordered_is_said(folder: Folder, tls: str, message: str) -> None:
+def test_invalid_acme_settings_are_reported(folder: Folder, tls: str, message: str) -> None:
     [found] = folder.errors(ordering(tls))
     assert found.message.startswith(message)
     assert found.line == 5
     assert found.hint
 
 
-def test_members_need_a_secret_in_common(folder: Folder) -> None:
+def test_cluster_members_need_a_shared_secret(folder: Folder) -> None:
     [found] = folder.errors(ordering(more=PLAIN + GROUP))
     assert "answer each other's ACME challenges" in found.message
     for secret in (
@@ -66,6 +66,6 @@ def test_members_need_a_secret_in_common(folder: Folder) -> None:
         folder.load(ordering(more=PLAIN + GROUP + secret))
 
 
-def test_port_80_is_missed(folder: Folder) -> None:
+def test_missing_port_80_listener_is_reported(folder: Folder) -> None:
     [warning] = folder.load(ordering(more="")).warnings
     assert "no plain HTTP listener is on port 80" in warning

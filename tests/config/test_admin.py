@@ -31,14 +31,14 @@ def certificate(folder: Path) -> None:
     (folder / "a.pem").write_bytes(b"".join(each.bytes() for each in cert.cert_chain_pems))
 
 
-def test_of_a_token_only_the_digest_is_kept(folder: Folder) -> None:
+def test_only_the_digest_of_a_token_is_stored(folder: Folder) -> None:
     (token,) = folder.load(f"{SMALLEST}[admin]\n{OPS}").config.admin.tokens
 
     assert (token.name, token.role, token.token) == ("ops", "admin", DIGEST)
     assert DIGEST not in repr(token)
 
 
-def test_a_digest_may_stand_for_the_token(folder: Folder) -> None:
+def test_digest_can_be_given_instead_of_the_token(folder: Folder) -> None:
     text = f'{SMALLEST}[admin]\ntokens = {{ name = "ops", token = "{DIGEST}", role = "read" }}'
 
     loaded = folder.load(text)
@@ -47,10 +47,10 @@ def test_a_digest_may_stand_for_the_token(folder: Folder) -> None:
     assert loaded.warnings == ()
 
 
-def test_a_token_file_may_go_once_it_was_read(
+def test_token_file_may_disappear_after_it_was_read(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As where somebody replaces it: to remove it and write it anew is how many do that."""
+    """Many tools replace a file by deleting and recreating it."""
     path = folder.write(f"{TOKEN}\n", "ops.token")
 
     def read(name: str) -> str:
@@ -63,7 +63,7 @@ def test_a_token_file_may_go_once_it_was_read(
     assert folder.load(text).config.admin.tokens[0].token == DIGEST
 
 
-def test_a_token_of_a_file_and_of_the_environment(folder: Folder) -> None:
+def test_token_from_a_file_and_from_the_environment(folder: Folder) -> None:
     folder.write(f"{TOKEN}\n", "conf.d/ops.token")
     text = f"""{SMALLEST}
     [admin]
@@ -137,13 +137,13 @@ def test_a_token_of_a_file_and_of_the_environment(folder: Folder) -> None:
         ('"x"', ['2:10 "x" is not a table']),
     ],
 )
-def test_tokens_that_cannot_be(folder: Folder, tokens: str, messages: list[str]) -> None:
+def test_invalid_tokens_are_rejected(folder: Folder, tokens: str, messages: list[str]) -> None:
     found = folder.messages(f"[admin]\ntokens = {tokens}\n{SMALLEST}")
 
     assert found == [each.replace("{folder}", str(folder.path)) for each in messages]
 
 
-def test_what_is_odd_of_tokens(folder: Folder) -> None:
+def test_questionable_tokens_cause_warnings(folder: Folder) -> None:
     text = f"""{SMALLEST}
     [admin]
     tokens = [{{ name = "o", token = "short", role = "register", upstreams = ["elsewhere"] }}]
@@ -157,7 +157,7 @@ def test_what_is_odd_of_tokens(folder: Folder) -> None:
 @pytest.mark.parametrize(
     "address", ["0.0.0.0:9900", ":9900", "10.0.0.1:9900", "[2001:db8::1]:9900"]
 )
-def test_an_address_that_others_reach_needs_tls_and_tokens(folder: Folder, address: str) -> None:
+def test_non_local_address_requires_tls_and_tokens(folder: Folder, address: str) -> None:
     certificate(folder.path)
     head = f'[admin]\naddress = "{address}"\n'
     for missing, rest in (("tls", OPS), ("tokens", TLS), ("tls", "")):
@@ -170,22 +170,22 @@ def test_an_address_that_others_reach_needs_tls_and_tokens(folder: Folder, addre
     assert folder.load(f"{head}{OPS}{TLS}{SMALLEST}").config.admin.tls is not None
 
 
-def test_a_wrong_token_is_not_a_missing_one(folder: Folder) -> None:
-    """All errors in one run, and none that only follows from another."""
+def test_invalid_token_is_not_also_reported_as_missing(folder: Folder) -> None:
+    """One run reports all errors, but no follow-on errors."""
     certificate(folder.path)
     text = f'[admin]\naddress = ":9900"\ntokens = [{{ name = "o" }}]\n{TLS}{SMALLEST}'
 
     assert folder.messages(text) == ["3:11 a token requires role"]
 
 
-def test_a_unix_socket_speaks_no_tls(folder: Folder) -> None:
+def test_unix_socket_does_not_support_tls(folder: Folder) -> None:
     certificate(folder.path)
     found = folder.messages(f'[admin]\naddress = "unix:/run/a.sock"\n{TLS}{SMALLEST}')
 
     assert found == ["3:7 TLS is not supported when the admin address is a Unix socket"]
 
 
-def test_certificates_are_looked_at(folder: Folder) -> None:
+def test_certificates_are_validated(folder: Folder) -> None:
     certificate(folder.path)
     (folder.path / "a.key").write_text("none")
     (folder.path / "ca.pem").write_text("none")
@@ -209,8 +209,8 @@ def test_tokens_are_shown_as_stars_and_passed_on_as_digests(folder: Folder) -> N
     assert loaded_from_plain(loaded_to_plain(loaded)).config == loaded.config
 
 
-def test_what_an_instance_shows_can_be_compared(folder: Folder) -> None:
-    """`lb config diff` has the file's tokens, and of the running ones only stars."""
+def test_masked_running_config_can_be_compared(folder: Folder) -> None:
+    """`lb config diff` sees the file's tokens, but the running ones are masked."""
     config = folder.load(f"{SMALLEST}[admin]\n{OPS}").config
     shown = [config.model_dump(mode="json") for _ in range(2)]
 
@@ -235,7 +235,7 @@ def test_tokens_change_at_a_reload_and_tls_at_a_restart(folder: Folder) -> None:
     assert "sha256" not in str(changes)
 
 
-def test_tokens_that_come_and_go_are_named(folder: Folder) -> None:
+def test_added_and_removed_tokens_are_named(folder: Folder) -> None:
     def tokens(*roles: str) -> Config:
         listed = ", ".join(
             f'{{ name = "t{index}", token = "{TOKEN}{index}", role = "{role}" }}'

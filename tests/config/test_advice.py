@@ -1,4 +1,4 @@
-"""What an error says to write instead is accepted, and means what was meant."""
+"""The replacement that an error suggests is valid and has the intended meaning."""
 
 from __future__ import annotations
 
@@ -111,9 +111,7 @@ def file_with(key: str, value: str) -> str:
         (TRUSTED, '["::ffff:10.0.0.7/120"]', '"10.0.0.0/24"'),
     ],
 )
-def test_what_an_error_says_to_write_is_right(
-    folder: Folder, key: str, slip: str, meant: str
-) -> None:
+def test_suggested_replacement_is_valid(folder: Folder, key: str, slip: str, meant: str) -> None:
     [problem] = folder.errors(file_with(key, slip))
 
     advice = re.match(r'write (\[.*?\]|"(?:[^"\\]|\\.)*")', problem.hint)

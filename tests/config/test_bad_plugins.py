@@ -1,4 +1,4 @@
-"""Files that are no plugins of ours: what the operator reads, with file and line."""
+"""Errors for invalid plugin files, including file name and line number."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ USE = f'[plugins]\ndirs = "p"\nuse = "a"\n{SMALLEST}'
 
 
 def said(folder: Folder, config: str = USE) -> str:
-    """Return what is said of a config, in the words that are printed."""
+    """Return the diagnostics for a config as they are printed."""
     folder.write(config)
     with pytest.raises(ConfigErrors) as raised:
         load("lb.toml", {})
@@ -33,7 +33,7 @@ def said(folder: Folder, config: str = USE) -> str:
 
 
 def method(text: str) -> str:
-    """Return the good one with another method."""
+    """Return the valid plugin with a different method."""
     return GOOD + "\n" + "".join(f"    {line}\n" for line in text.split("\n"))
 
 
@@ -136,10 +136,10 @@ BAD = {
 
 
 @pytest.mark.parametrize(("code", "words"), BAD.values(), ids=BAD)
-def test_a_file_with_something_wrong(folder: Folder, code: str | bytes, words: str) -> None:
+def test_invalid_plugin_file_is_reported(folder: Folder, code: str | bytes, words: str) -> None:
     folder.write(code, "p/a.py")
     assert words in said(folder)
-    assert "unknown plugin" not in said(folder)  # Its file has been told of.
+    assert "unknown plugin" not in said(folder)  # The error in its file has already been reported.
 
 
 def test_hooks_may_take_anything_that_fits(folder: Folder) -> None:
@@ -159,7 +159,7 @@ def test_two_files_with_the_same_name(folder: Folder) -> None:
     ) in said(folder)
 
 
-def test_the_name_of_one_of_ours(folder: Folder) -> None:
+def test_name_clash_with_a_bundled_plugin(folder: Folder) -> None:
     folder.write(GOOD.replace('"a"', '"headers"'), "p/a.py")
     assert "p/a.py:7:5: error: plugin headers is defined twice" in said(folder)
 
@@ -181,23 +181,23 @@ def test_a_file_without_any_plugin_is_a_warning(folder: Folder) -> None:
     assert folder.load(USE).warnings == (f"{folder.path}/p/shared.py does not define a plugin",)
 
 
-def test_a_name_that_is_not_there(folder: Folder) -> None:
+def test_unknown_plugin_name(folder: Folder) -> None:
     folder.write(GOOD.replace('"a"', '"greeter"'), "p/greeter.py")
     assert 'unknown plugin "greter"' in (text := said(folder, USE.replace('"a"', '"greter"')))
     assert 'did you mean "greeter"?' in text
 
 
-def test_a_folder_that_is_not_there(folder: Folder) -> None:
+def test_missing_plugin_directory(folder: Folder) -> None:
     assert "lb.toml:2:8: error: p cannot be read: No such file" in said(folder)
 
 
-def test_a_folder_that_is_none(folder: Folder) -> None:
+def test_plugin_directory_is_not_a_directory(folder: Folder) -> None:
     folder.write("", "p")
     assert "lb.toml:2:8: error: p is not a directory" in said(folder)
 
 
 @pytest.mark.parametrize("mode", [0o775, 0o757])
-def test_a_folder_that_others_may_write_into(folder: Folder, mode: int) -> None:
+def test_plugin_directory_writable_by_others(folder: Folder, mode: int) -> None:
     folder.write(GOOD, "p/a.py")
     os.chmod("p", mode)
     text = said(folder)
@@ -205,14 +205,14 @@ def test_a_folder_that_others_may_write_into(folder: Folder, mode: int) -> None:
     assert "chmod go-w p" in text
 
 
-def test_a_file_that_others_may_write_into(folder: Folder) -> None:
+def test_plugin_file_writable_by_others(folder: Folder) -> None:
     folder.write(GOOD, "p/a.py")
     os.chmod("p/a.py", 0o666)
     assert "p/a.py: error: this file is writable by other users" in said(folder)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-def test_a_file_of_somebody_else(folder: Folder) -> None:
+def test_plugin_file_owned_by_another_user(folder: Folder) -> None:
     folder.write(GOOD, "p/a.py")
     os.chown("p/a.py", 12345, 12345)
     assert "p/a.py: error: this file is owned by another user" in said(folder)
@@ -284,9 +284,7 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize(("fields", "written", "words"), SETTINGS.values(), ids=SETTINGS)
-def test_settings_with_something_wrong(
-    folder: Folder, fields: str, written: str, words: str
-) -> None:
+def test_invalid_plugin_settings(folder: Folder, fields: str, written: str, words: str) -> None:
     folder.write(with_config(fields), "p/a.py")
     use = f'{{ use = "a"{", " if written else ""}{written} }}'
     assert said(folder, USE.replace('use = "a"', f"use = {use}")).startswith(words)
@@ -304,7 +302,7 @@ def test_settings_with_something_wrong(
         ),
     ],
 )
-def test_settings_that_nobody_could_write(folder: Folder, fields: str, words: str) -> None:
+def test_settings_that_a_config_cannot_express(folder: Folder, fields: str, words: str) -> None:
     folder.write(with_config(fields), "p/a.py")
     assert words in said(folder)
 
@@ -316,8 +314,10 @@ def test_settings_may_have_any_other_name(folder: Folder, name: str) -> None:
     assert loaded.config.plugins.use[0].values == {name: 2}
 
 
-def test_code_is_judged_as_it_was_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever may rename a folder above could put another file there in between."""
+def test_permissions_are_checked_on_the_opened_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A user who can rename a parent directory could swap the file after a check by path."""
     ours, theirs = tmp_path / "ours.py", tmp_path / "theirs.py"
     for each in (ours, theirs):
         each.write_text("")

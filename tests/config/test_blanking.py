@@ -1,4 +1,4 @@
-"""What an excerpt of a file shows: the mistake and harmless values, but no secrets."""
+"""Config excerpts show the mistake and harmless values, but no secrets."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MARK = "do-not-show-this-0123"
         ('a = [\n  "b",  # c\n  "d",\n]\ne = "f"', 'a = [\n  "*",  # *\n  "*",\n]\ne = "*"'),
         ('a = """b\nc = "d"\n"""\ne = 1', 'a = """*\n* * ***\n"""\ne = 1'),
         ('a = "${NAME}"\nb = "${NAME:-c}d"', 'a = "${NAME}"\nb = "***********"'),
-        # Not TOML: the rest of the line may be anything.
+        # Invalid TOML: the rest of the line could contain anything.
         ("a = b.c = d", "a = *** * *"),
         ("a = b,c=d", "a = *****"),
         ('a = "b"c"', 'a = "*"**'),
@@ -41,7 +41,7 @@ MARK = "do-not-show-this-0123"
         ("a = {b = c\nd = 1", "a = {b = *\nd = 1"),
     ],
 )
-def test_keys_stay_and_values_go(text: str, shown: str) -> None:
+def test_keys_are_kept_and_values_are_masked(text: str, shown: str) -> None:
     assert blanked(text) == shown
 
 
@@ -79,7 +79,7 @@ def test_no_error_shows_a_secret(folder: Folder, line: str) -> None:
         assert piece not in said
 
 
-def test_what_is_wrong_and_no_secret_is_shown(folder: Folder) -> None:
+def test_mistake_is_shown_without_any_secret(folder: Folder) -> None:
     (problem,) = folder.errors('[listener.web]\naddress = "8080"\ntls_min = "1.3"\n[upstream.a]\n')
 
     assert problem.source_line == 'address = "8080"'
@@ -119,7 +119,7 @@ def test_unusual_credentials_stay_masked(url: str) -> None:
     assert unmasked(("acme", "directory"), f'"{url.format(MARK)}"') is None
 
 
-def test_a_config_is_shown_without_headers_that_are_added_and_passwords(tmp_path: Path) -> None:
+def test_shown_config_masks_added_headers_and_passwords(tmp_path: Path) -> None:
     def written(mark: str) -> str:
         return (
             f'[acme]\ndirectory = "https://a:{mark}@b.example/"\n'
@@ -172,7 +172,7 @@ def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
     assert config.cluster.secret[1].encode() == f"{MARK}-2".encode()
 
 
-def test_a_secret_in_the_place_of_its_file_is_not_repeated(folder: Folder) -> None:
+def test_secret_given_instead_of_its_file_name_is_not_echoed(folder: Folder) -> None:
     own = f'[admin]\ntokens = {{ name = "a", token_file = "{MARK}", role = "admin" }}\n'
     (problem,) = folder.errors(
         f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n'

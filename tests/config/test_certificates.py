@@ -1,4 +1,4 @@
-"""Certificates that can be used, and will not do."""
+"""Certificates that load successfully but would fail in use."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ backends = ["127.0.0.1:1"]
 
 
 def as_certbot_leaves_them(folder: Path, issuer_at: str = "http://r1.example/") -> None:
-    """Write a certificate that says where its issuer's is, alone and with that."""
+    """Write a certificate that links to its issuer, both alone and with the full chain."""
     key = ec.generate_private_key(ec.SECP256R1())
     issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "R1")])
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "a.example")])
@@ -51,7 +51,7 @@ def as_certbot_leaves_them(folder: Path, issuer_at: str = "http://r1.example/") 
     (folder / "a.key").chmod(0o600)
 
 
-def test_a_certificate_without_its_chain_is_warned_of(folder: Folder) -> None:
+def test_certificate_without_its_chain_causes_a_warning(folder: Folder) -> None:
     as_certbot_leaves_them(folder.path)
 
     (warning,) = folder.load(SITE.format(cert="cert")).warnings
@@ -59,7 +59,7 @@ def test_a_certificate_without_its_chain_is_warned_of(folder: Folder) -> None:
     assert not folder.load(SITE.format(cert="fullchain")).warnings
 
 
-def test_a_root_that_only_a_directory_has_is_known_to_its_clients(folder: Folder) -> None:
+def test_root_from_a_ca_directory_is_trusted_by_clients(folder: Folder) -> None:
     as_certbot_leaves_them(folder.path, "ldap:///CN=R1,CN=AIA,CN=Services")
 
     assert not folder.load(SITE.format(cert="cert")).warnings

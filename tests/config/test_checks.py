@@ -1,4 +1,4 @@
-"""What shows only across tables, and what is allowed yet probably not meant."""
+"""Validation across tables, and warnings about valid but probably unintended configs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ),
         ('[listener.web]\naddress = ":80"\nupstream = "a"\n' + TWO, []),
         ('[listener.web]\naddress = ":80"\n[route.x]\nupstream = "a"\n' + TWO, []),
-        # Addresses taken twice.
+        # Duplicate addresses.
         (
             '[listener.a]\naddress = ":80"\n[listener.b]\naddress = [":81", "0.0.0.0:80"]',
             ["4:19 0.0.0.0:80 is already used by [listener.a]"],
@@ -38,7 +38,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             '[admin]\nprobe_address = ":81"\n[listener.a]\naddress = "[::]:81"',
             ["4:11 [::]:81 is already used by [admin] probe_address"],
         ),
-        # Where operators come in.
+        # Admin API addresses.
         ('[admin]\naddress = "unix:/run/a.sock"\n' + TWO, []),
         ('[admin]\naddress = "[::1]:99"\n' + TWO, []),
         ('[admin]\nprobe_address = "0.0.0.0:99"\n' + TWO, []),
@@ -46,7 +46,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             '[admin]\naddress = ":99"\n' + TWO,
             ["2:11 an admin address that other machines can reach requires TLS and tokens"],
         ),
-        # Routes that nothing but their names could tell apart.
+        # Routes that differ only in name.
         (
             TWO + '[route.x]\npath = "/v1"\nupstream = "a"\n'
             '[route.y]\npath = "/v1/"\nupstream = "b"\nlistener = []',
@@ -59,7 +59,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ),
         (
             TWO + "[route.x]\nupstream = 'a'\n[route.y]\npath = '/v1/*'\nupstream = 'b'",
-            ['6:8 "*" is not a wildcard in "/v1/*"'],  # And nothing that only follows from it.
+            ['6:8 "*" is not a wildcard in "/v1/*"'],  # No follow-on errors.
         ),
         # Inside one upstream.
         ('[upstream.a]\nbackends = ["a:1", "A:1"]', ['2:20 "a:1" is listed twice']),
@@ -91,7 +91,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
             '[route.a]\nheader = { X-A = "1", x-a = "2" }\nupstream = "a"\n' + TWO,
             ['2:29 "x-a" is listed twice'],
         ),
-        # Answers of our own.
+        # Direct responses.
         (
             '[route.a]\nrespond = { status = 204, body = "x" }',
             ["2:34 a 204 response must not have a body"],
@@ -106,7 +106,7 @@ TWO = "[upstream.a]\n[upstream.b]\n"
         ('[route.a]\nupstream = { a = "100%" }\n' + TWO, []),
     ],
 )
-def test_across_tables(folder: Folder, text: str, messages: list[str]) -> None:
+def test_errors_across_tables(folder: Folder, text: str, messages: list[str]) -> None:
     if messages:
         assert folder.messages(text) == messages
     else:
@@ -154,7 +154,7 @@ def test_warnings(folder: Folder, text: str, warning: str) -> None:
     assert any(each.startswith(warning) for each in folder.load(text).warnings)
 
 
-def test_an_ipv6_host_is_spelled_as_clients_do(folder: Folder) -> None:
+def test_ipv6_host_is_normalized_to_the_form_clients_send(folder: Folder) -> None:
     route = "[route.x]\nupstream = 'app'\nhost = '[2001:DB8:0:0::1]'"
     assert folder.load(SMALLEST + route).config.route["x"].host == ["[2001:db8::1]"]
 
@@ -168,7 +168,7 @@ def test_an_ipv6_host_is_spelled_as_clients_do(folder: Folder) -> None:
         ("path = '/'", "host = 'a.example'"),
     ],
 )
-def test_no_warning_where_nothing_is_taken(folder: Folder, acme: str, shop: str) -> None:
+def test_no_warning_when_no_route_is_shadowed(folder: Folder, acme: str, shop: str) -> None:
     inner = "[listener.inner]\naddress = ':81'\n"
     routes = f"[route.acme]\n{acme}\nupstream = 'app'\n[route.shop]\n{shop}\nupstream = 'app'"
 
@@ -192,10 +192,8 @@ def test_no_warning_where_nothing_is_taken(folder: Folder, acme: str, shop: str)
         ("path = '~^/api/v'\nhost = 'a.example'", "path = '/api'\nhost = '*.example'"),
     ],
 )
-def test_a_pattern_that_a_prefix_leaves_something(
-    folder: Folder, pattern: str, prefix: str
-) -> None:
-    test_no_warning_where_nothing_is_taken(folder, pattern, prefix)
+def test_pattern_partly_shadowed_by_a_prefix(folder: Folder, pattern: str, prefix: str) -> None:
+    test_no_warning_when_no_route_is_shadowed(folder, pattern, prefix)
 
 
 @pytest.mark.parametrize(
@@ -210,7 +208,7 @@ def test_a_pattern_that_a_prefix_leaves_something(
         ),
     ],
 )
-def test_a_pattern_that_a_prefix_leaves_nothing(folder: Folder, pattern: str, prefix: str) -> None:
+def test_pattern_fully_shadowed_by_a_prefix(folder: Folder, pattern: str, prefix: str) -> None:
     routes = f"[route.a]\n{pattern}\nupstream = 'app'\n[route.b]\n{prefix}\nupstream = 'app'"
     [warning] = folder.load(SMALLEST + routes).warnings
     assert warning.startswith("route.a: ")

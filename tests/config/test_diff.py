@@ -1,4 +1,4 @@
-"""What changed, in words."""
+"""Human-readable descriptions of config changes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,9 @@ ROUTE = '[route.a]\nupstream = "app"\n'
         ("", "[node]\nshutdown_delay = '1s'", ['node.shutdown_delay "5s" -> "1s"']),
     ],
 )
-def test_changes(folder: Folder, before: str, after: str, changed: list[str | None]) -> None:
+def test_changes_are_described(
+    folder: Folder, before: str, after: str, changed: list[str | None]
+) -> None:
     old = folder.load(f"{SMALLEST}{before}").config
     new = folder.load(f"{SMALLEST}{after}").config
     got = diff(old, new)
@@ -69,7 +71,7 @@ def test_a_version(folder: Folder) -> None:
     assert diff(folder.load(SMALLEST).config, new).changed == ["serial set to 2"]
 
 
-def test_what_needs_a_restart(folder: Folder) -> None:
+def test_changes_that_need_a_restart(folder: Folder) -> None:
     old = folder.load("[node]\nname = 'a'\n" + SMALLEST).config
     new = folder.load(
         "[node]\nname = 'b'\nworkers = 2\ndata_dir = '/x'\ndrain_timeout = '1s'\n"

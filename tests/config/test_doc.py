@@ -1,4 +1,4 @@
-"""What we say of keys, and the files that we write ourselves."""
+"""Documentation of config keys, and the config files that Accord generates."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_every_key_is_described(key: str) -> None:
     assert "type:" in text or "keys:" in text
 
 
-def test_a_description() -> None:
+def test_description_of_a_key() -> None:
     assert describe("listener.timeouts.idle") == (
         "listener.timeouts.idle\n  How long an idle keep-alive connection stays open between"
         ' requests.\n  type: duration, such as "250ms", "2s", "5m" or "1h"\n  default: "75s"'
@@ -78,13 +78,13 @@ def test_a_description() -> None:
         ("upstream.app.servers", "in an upstream, write backends"),
     ],
 )
-def test_a_key_that_is_none(key: str, hint: str) -> None:
+def test_unknown_key_has_no_description(key: str, hint: str) -> None:
     with pytest.raises(OperatorError) as raised:
         describe(key)
     assert hint in raised.value.hint
 
 
-def test_what_is_shown_can_be_loaded(folder: Folder) -> None:
+def test_shown_config_can_be_loaded(folder: Folder) -> None:
     config = folder.load(FULL).config
 
     assert folder.load(show(config)).config == config
@@ -110,8 +110,8 @@ def test_the_sample_loads(folder: Folder) -> None:
     assert folder.load(sample()).warnings == ()
 
 
-def test_the_sample_tells_the_truth(folder: Folder) -> None:
-    """Each line that is commented out is right, and shows the default where it says one."""
+def test_sample_comments_are_accurate(folder: Folder) -> None:
+    """Each commented-out line is valid, and any default that it states is correct."""
     text = re.sub(r"^# (?=\w+ = |\[)", "", sample(), flags=re.MULTILINE)
     text = re.sub(r"^  # (?=\{)", "  ", text, flags=re.MULTILINE)
     text = text.replace("/var/lib/lb", "lb-data")
@@ -162,7 +162,7 @@ VALUES = st.recursive(
 
 
 @given(st.dictionaries(TEXT, st.dictionaries(TEXT, VALUES, max_size=4), max_size=4))
-def test_what_is_written_is_read_back(tree: dict[str, Any]) -> None:
+def test_written_toml_round_trips(tree: dict[str, Any]) -> None:
     read = tomllib.loads(toml.write(tree))
 
     assert _unescaped(read) == {key: table for key, table in tree.items() if table}
@@ -180,8 +180,8 @@ def _unescaped(tree: Any) -> Any:
             return tree
 
 
-def test_the_page_of_all_keys_names_none_that_is_gone() -> None:
-    """A key that is new stands there once somebody has called `make docs`."""
+def test_key_reference_lists_no_removed_key() -> None:
+    """New keys appear on the page after `make docs`."""
     root = Path(__file__).resolve().parents[2]
     written = re.findall(
         r"^\| `([\w.]+)` \|", (root / "docs/reference/config.md").read_text(), re.MULTILINE

@@ -1,4 +1,4 @@
-"""Pages of an operator's own: read with the file, judged with it, shown as names."""
+"""Custom error pages are loaded and validated with the config, and displayed by file name."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ error_pages = { 502 = "down.html" }
 """
 
 
-def test_a_page_goes_with_the_config_and_is_shown_by_its_name(folder: Folder) -> None:
+def test_page_is_loaded_with_the_config_and_shown_by_name(folder: Folder) -> None:
     folder.write("<h1>Soon</h1>", "down.html")
     loaded = folder.load(LISTENER)
 
     assert loaded.config.listener["web"].pages["502"]["text"] == "<h1>Soon</h1>"
-    assert str(folder.path / "down.html") in loaded.files  # So a change of it is noticed.
+    # Listing the file lets changes be detected.
+    assert str(folder.path / "down.html") in loaded.files
     assert "Soon" not in show(loaded.config)
     plain = loaded.config.model_dump(mode="json", context=REVEALED)
     assert Config.model_validate(plain) == loaded.config
 
 
-def test_what_is_no_page(folder: Folder) -> None:
+def test_invalid_pages_are_rejected(folder: Folder) -> None:
     assert folder.messages(LISTENER) == [f"4:23 {folder.path}/down.html: No such file or directory"]
     folder.write("x" * (PAGE_BYTES_MAX + 1), "down.html")
     assert folder.messages(LISTENER) == [
@@ -37,7 +38,7 @@ def test_what_is_no_page(folder: Folder) -> None:
     ]
 
 
-def test_what_has_no_page_is_not_replaced(folder: Folder) -> None:
+def test_replace_errors_requires_a_page_for_each_status(folder: Folder) -> None:
     folder.write("<h1>Soon</h1>", "down.html")
     assert folder.load(LISTENER + "replace_errors = 502").config.listener["web"].replace_errors
     assert folder.messages(LISTENER + "replace_errors = [502, 503]") == [

@@ -1,4 +1,4 @@
-"""`[cluster]`: who the others are, and how they know each other."""
+"""`[cluster]`: members and peer authentication."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def certificate(folder: Path, *names: str) -> None:
 TLS = 'tls = { cert = "a.pem", key = "a.key", ca = "ca.pem" }\n'
 
 
-def test_a_group(folder: Folder) -> None:
+def test_valid_cluster_section(folder: Folder) -> None:
     group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n').config.cluster
 
     assert group is not None
@@ -43,7 +43,7 @@ def test_a_group(folder: Folder) -> None:
     assert LONG not in repr(group)
 
 
-def test_no_group_is_a_group_of_one(folder: Folder) -> None:
+def test_default_is_a_single_member_cluster(folder: Folder) -> None:
     assert folder.load(SMALLEST).config.cluster is None
 
 
@@ -103,7 +103,7 @@ def test_no_group_is_a_group_of_one(folder: Folder) -> None:
             '[cluster]\nlisten = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nsecret_file = "x"',
             ["4:15 {folder}/x: no such file"],
         ),
-        # What others could reach.
+        # Addresses reachable from other machines.
         (
             f'[cluster]\nlisten = "10.0.0.1:1"\n{MEMBERS}',
             [
@@ -141,7 +141,9 @@ def test_no_group_is_a_group_of_one(folder: Folder) -> None:
         ),
     ],
 )
-def test_a_group_that_cannot_be(folder: Folder, text: str, messages: list[str]) -> None:
+def test_invalid_cluster_sections_are_rejected(
+    folder: Folder, text: str, messages: list[str]
+) -> None:
     found = folder.messages(f'{text}\n[node]\nname = "me"\n{SMALLEST}')
 
     assert found == [each.replace("{folder}", str(folder.path)) for each in messages]
@@ -157,7 +159,7 @@ def test_a_group_that_cannot_be(folder: Folder, text: str, messages: list[str]) 
         'listen = "127.0.0.1:1"\njoin = "127.0.0.1:2"\nvoter = "${V:-false}"',
     ],
 )
-def test_on_one_machine_nothing_needs_proof(folder: Folder, text: str) -> None:
+def test_local_cluster_needs_no_authentication(folder: Folder, text: str) -> None:
     loaded = folder.load(f"{SMALLEST}{NODE}[cluster]\n{text}\n")
 
     assert loaded.config.cluster is not None
@@ -179,7 +181,9 @@ def test_on_one_machine_nothing_needs_proof(folder: Folder, text: str) -> None:
         (TLS, "a.pem is issued for b, c: other cluster members will reject it for"),
     ],
 )
-def test_what_is_odd_of_a_group(folder: Folder, text: str, warning: str) -> None:
+def test_questionable_cluster_settings_cause_warnings(
+    folder: Folder, text: str, warning: str
+) -> None:
     certificate(folder.path, "b", "c")
 
     warnings = folder.load(f"{SMALLEST}{NODE}{GROUP}{text}\n").warnings
@@ -200,7 +204,7 @@ def test_an_even_number_of_voters_is_refused_and_so_are_too_many(
     assert says in problem.message
 
 
-def test_who_is_not_in_members_can_only_join(folder: Folder) -> None:
+def test_instance_not_listed_in_members_can_only_join(folder: Folder) -> None:
     text = f'{SMALLEST}[node]\nname = "d"\n{GROUP}secret = "{LONG}"\n'
 
     assert any(
@@ -221,7 +225,7 @@ def test_a_certificate_of_the_group_that_fits(folder: Folder) -> None:
     assert loaded.config.cluster.tls.ca == str(folder.path / "ca.pem")
 
 
-def test_a_secret_of_two_lines_is_being_changed(folder: Folder) -> None:
+def test_two_line_secret_supports_rotation(folder: Folder) -> None:
     folder.write("new-0123456789abcdef\nold-0123456789abcdef\n", "cluster.secret")
     (folder.path / "cluster.secret").chmod(0o600)
     group = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config.cluster
@@ -251,7 +255,7 @@ def test_a_secret_file_that_cannot_be_used(folder: Folder, content: bytes, messa
     assert problem.line == 6
 
 
-# --- What is printed, and what is passed on ---------------------------------------------------
+# --- Display and serialization ---
 
 
 def test_secrets_are_shown_as_stars(folder: Folder) -> None:
@@ -261,7 +265,7 @@ def test_secrets_are_shown_as_stars(folder: Folder) -> None:
     assert LONG not in show(config) + config.model_dump_json() + repr(config)
 
 
-def test_where_a_secret_has_a_file_what_is_shown_can_be_loaded(folder: Folder) -> None:
+def test_shown_config_with_secret_files_can_be_loaded(folder: Folder) -> None:
     folder.write(LONG, "cluster.secret")
     config = folder.load(f'{SMALLEST}{NODE}{GROUP}secret_file = "cluster.secret"\n').config
 
@@ -279,7 +283,7 @@ def test_an_error_never_quotes_a_secret(folder: Folder) -> None:
     assert all("***" in each.source_line for each in problems)
 
 
-def test_secrets_reach_our_own_next_process(folder: Folder) -> None:
+def test_secrets_survive_serialization_between_processes(folder: Folder) -> None:
     loaded = folder.load(f'{SMALLEST}{NODE}{GROUP}secret = "{LONG}"\n')
 
     again = loaded_from_plain(loaded_to_plain(loaded))
@@ -315,7 +319,7 @@ def test_secrets_reach_our_own_next_process(folder: Folder) -> None:
         ),
     ],
 )  # fmt: skip
-def test_what_a_changed_group_needs(
+def test_cluster_changes_report_what_they_require(
     folder: Folder, before: str, after: str, changed: list[str], needs_restart: list[str]
 ) -> None:
     old = folder.load(f"{SMALLEST}{NODE}{before}\n").config
@@ -337,18 +341,18 @@ def test_what_a_changed_group_needs(
         assert kept.cluster == new.cluster
 
 
-def test_keys_of_a_group_say_what_needs_a_restart() -> None:
+def test_cluster_keys_state_whether_they_need_a_restart() -> None:
     assert "Changing this key requires a restart." in describe("cluster.members")
     assert "Changing this key requires a restart." not in describe("cluster.secret")
 
 
-# --- An existing store ------------------------------------------------------------------------
+# --- External store ---
 
 
 STORE = f'{SMALLEST}{NODE}[cluster]\nlisten = "10.0.0.1:9901"\nsecret = "{LONG}"\n'
 
 
-def test_a_store_says_who_the_others_are(folder: Folder) -> None:
+def test_external_store_supplies_the_members(folder: Folder) -> None:
     (folder.path / "store.password").write_text("a-password\n")
     (folder.path / "store.password").chmod(0o600)
     lines = 'store = "etcd://lb@10.0.0.9,[::1]:2380/x/y"\nstore_password_file = "store.password"\n'
@@ -375,12 +379,13 @@ def test_a_store_says_who_the_others_are(folder: Folder) -> None:
         ('store = "etcd://10.0.0.9"\njoin = "10.0.0.2:1"', "join cannot be used with store"),
     ],
 )
-def test_what_is_no_store(folder: Folder, line: str, message: str) -> None:
+def test_invalid_store_settings_are_rejected(folder: Folder, line: str, message: str) -> None:
     (problem,) = folder.errors(f"{STORE}{line}\n")
     assert message in str(problem)
 
 
-@pytest.mark.parametrize("password", ["hunter2", "hunter2/x"])  # The second makes it no URL.
+# The second password makes the URL invalid.
+@pytest.mark.parametrize("password", ["hunter2", "hunter2/x"])
 def test_a_password_in_a_url_is_not_repeated(folder: Folder, password: str) -> None:
     (problem,) = folder.errors(f'{STORE}store = "redis://lb:{password}@10.0.0.9"\n')
     assert "hunter2" not in str(problem)

@@ -1,4 +1,4 @@
-"""What people write who come from nginx, HAProxy and Traefik: the error says what it is here."""
+"""For settings from nginx, HAProxy and Traefik, the error names the Accord equivalent."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def sections(section: type[Section]) -> Iterator[type[Section]]:
         (f'{LISTENER}[upstream.app]\nbalance = "least_tme"', 'did you mean "least_requests"?'),
     ],
 )
-def test_a_habit_is_known(folder: Folder, text: str, hint: str) -> None:
+def test_setting_from_another_proxy_gets_a_hint(folder: Folder, text: str, hint: str) -> None:
     assert any(hint in problem.hint for problem in folder.errors(text))
 
 
@@ -84,8 +84,8 @@ def test_a_hint_keeps_the_scheme_and_is_right(folder: Folder, address: str, hint
     folder.load(f'{LISTENER}[upstream.app]\nbackends = "{hint}"')
 
 
-def test_no_habit_is_a_key_of_ours() -> None:
-    """Such a row would never be seen; and a noun that no section has would not either."""
+def test_no_hint_is_for_a_valid_key() -> None:
+    """A hint for a valid key, or for a section that does not exist, would never be shown."""
     keys: dict[str, Any] = {each.noun: keys_of(each) for each in sections(Config)}
 
     assert KEYS.keys() | TABLES.keys() <= keys.keys()
@@ -94,7 +94,7 @@ def test_no_habit_is_a_key_of_ours() -> None:
 
 
 @pytest.mark.parametrize("location", ["/new", "https://a.example/?$filter=x&y=$top", "/a$b"])
-def test_a_location_is_sent_as_it_stands(folder: Folder, location: str) -> None:
+def test_location_is_sent_verbatim(folder: Folder, location: str) -> None:
     text = f'{LISTENER}[route.a]\nrespond = {{ status = 308, location = "{location}" }}'
 
     answer = folder.load(text).config.route["a"].respond

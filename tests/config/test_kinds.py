@@ -1,4 +1,4 @@
-"""What each kind of value takes, what it refuses, and that it writes what it reads."""
+"""Accepted values, rejected values and round trips for each config value type."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ KEY = RequestKey(("client_ip", "path"))
         (BackendHost(), "app.internal:8080", "app.internal:8080"),
     ],
 )
-def test_taken(kind: Kind, written: Any, value: Any) -> None:
+def test_valid_values_are_accepted(kind: Kind, written: Any, value: Any) -> None:
     assert kind.read(written) == value
     assert kind.read(kind.write(value)) == value
 
@@ -249,7 +249,9 @@ def test_taken(kind: Kind, written: Any, value: Any) -> None:
         (BackendHost(), "a b", '"a b" is not a host', ""),
     ],
 )
-def test_refused(kind: Kind, written: Any, message: str | None, hint: str | None) -> None:
+def test_invalid_values_are_rejected(
+    kind: Kind, written: Any, message: str | None, hint: str | None
+) -> None:
     with pytest.raises(PydanticCustomError) as raised:
         kind.judged(written)
     context = raised.value.context or {}
@@ -258,26 +260,26 @@ def test_refused(kind: Kind, written: Any, message: str | None, hint: str | None
 
 
 @given(st.integers(0, 366 * 86400 * 1000))
-def test_durations_come_back(milliseconds: int) -> None:
+def test_durations_round_trip(milliseconds: int) -> None:
     seconds = milliseconds / 1000
 
     assert Duration().read(Duration().write(seconds)) == seconds
 
 
 @given(st.integers(0, 1 << 50))
-def test_sizes_come_back(size: int) -> None:
+def test_sizes_round_trip(size: int) -> None:
     assert Size().read(Size().write(size)) == size
 
 
 @given(st.integers(0, 10_000_000))
-def test_shares_come_back(part: int) -> None:
+def test_percentages_round_trip(part: int) -> None:
     share = part / 10_000_000
 
     assert Share().read(Share().write(share)) == share
 
 
 @given(st.one_of(st.text(max_size=30), st.integers(), st.floats(), st.none(), st.binary()))
-def test_nothing_else_is_raised(value: object) -> None:
+def test_only_validation_errors_are_raised(value: object) -> None:
     kinds = [Duration(), Size(), Share(), Name(), ListenAddress(), BackendAddress(), Statuses()]
     for kind in [*kinds, HostPattern(), KEY, PathPattern(), Method(), Whole(0, 9), Workers(8)]:
         try:

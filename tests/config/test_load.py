@@ -1,4 +1,4 @@
-"""From files to a Config, or to every error with its place."""
+"""Loading files into a Config, or reporting every error with its location."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_the_smallest_file(folder: Folder) -> None:
     assert loaded.config.node.data_dir == str(folder.path / "lb-data")
 
 
-def test_the_form_of_errors(folder: Folder) -> None:
+def test_error_format(folder: Folder) -> None:
     folder.write(
         """
         [upstream.app]
@@ -57,8 +57,8 @@ def test_the_form_of_errors(folder: Folder) -> None:
     )
 
 
-def test_one_run_says_everything(folder: Folder) -> None:
-    """Wrong keys, wrong values, missing ones, dangling names, taken addresses: all of them."""
+def test_one_run_reports_all_errors(folder: Folder) -> None:
+    """Covers unknown keys, bad and missing values, dangling names and duplicate addresses."""
     found = folder.messages(
         """
         versoin = 2
@@ -126,14 +126,14 @@ def test_one_run_says_everything(folder: Folder) -> None:
         ('[listener.web]\naddress = ":80"\nupstream = "app"', "add [upstream.app]"),
     ],
 )
-def test_the_nearest_right_name(folder: Folder, line: str, hint: str) -> None:
+def test_closest_valid_name_is_suggested(folder: Folder, line: str, hint: str) -> None:
     assert any(hint in problem.hint for problem in folder.errors(line))
 
 
 @pytest.mark.parametrize("key", ["ttl", "labels"])
 @pytest.mark.parametrize("value", ['"x"', "1", "[]", "{ a = { b = 1 } }"])
-def test_what_is_not_built_is_never_taken(folder: Folder, key: str, value: str) -> None:
-    """Whatever its value is: the name has a meaning elsewhere, and we do not act on it here."""
+def test_unimplemented_keys_are_always_rejected(folder: Folder, key: str, value: str) -> None:
+    """The key has a meaning in other software but no effect here, whatever its value."""
     backend = f'{{ address = "a:1", {key} = {value} }}'
     problems = folder.errors(f"[upstream.app]\nbackends = [{backend}]\n")
 
@@ -168,16 +168,18 @@ def test_what_is_not_built_is_never_taken(folder: Folder, key: str, value: str) 
         ("x = \x01", None, ""),
     ],
 )
-def test_what_is_no_toml(folder: Folder, text: str, message: str | None, hint: str) -> None:
+def test_invalid_toml_is_reported(
+    folder: Folder, text: str, message: str | None, hint: str
+) -> None:
     (problem,) = folder.errors(text.encode())
     assert message in (None, f"{problem.line}:{problem.column} {problem.message}")
     assert hint in (None, problem.hint)
 
 
-def test_places_are_looked_for_where_something_is_wrong(
+def test_positions_are_computed_only_when_there_is_an_error(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With thousands of upstreams that takes longer than all else."""
+    """With thousands of upstreams, computing positions takes longer than everything else."""
     folder.write('[listener.web]\naddress = ":80"\nupstream = "a"\n[upstream.a]\n')
     monkeypatch.setattr(files, "scan", None)
     load("lb.toml", {})
@@ -193,7 +195,7 @@ def test_long_lines_are_cut_and_kept_printable(folder: Folder) -> None:
     assert source[marks.index("^")] == "*"
 
 
-def test_rubbish_is_not_listed_without_end(folder: Folder) -> None:
+def test_number_of_reported_errors_is_limited(folder: Folder) -> None:
     folder.write("".join(f"key{number} = 1\n" for number in range(5000)))
     with pytest.raises(ConfigErrors) as raised:
         load("lb.toml", {})
@@ -219,7 +221,7 @@ def test_a_missing_file(folder: Folder) -> None:
     )
 
 
-def test_a_folder(folder: Folder) -> None:
+def test_config_path_is_a_directory(folder: Folder) -> None:
     assert only(folder, ".").startswith(".: error: is a directory, not a file")
 
 
@@ -287,7 +289,7 @@ def test_a_pattern_may_match_nothing(folder: Folder) -> None:
     loaded = folder.load(text)
 
     assert len(loaded.files) == 1
-    [warning] = loaded.warnings  # It may be misspelt, or not mounted.
+    [warning] = loaded.warnings  # The path may be misspelled or not mounted.
     assert warning == 'include "conf.d/*.toml" matches no files: directory conf.d does not exist'
     (folder.path / "conf.d").mkdir()
     assert folder.load(text).warnings == ()
@@ -303,7 +305,7 @@ def test_a_pattern_may_match_nothing(folder: Folder) -> None:
         ("*.toml", "new.toml", False),
     ],
 )
-def test_a_pattern_finds_a_draft_as_it_will_find_the_file(
+def test_include_pattern_matches_a_draft_under_its_final_name(
     folder: Folder, pattern: str, name: str, finds: bool
 ) -> None:
     folder.write("", "real/conf.d/old.toml")
@@ -412,16 +414,16 @@ def test_variables(folder: Folder) -> None:
         ("${BAD}", "2:12 environment variable BAD is not valid UTF-8"),
     ],
 )
-def test_variables_that_do_not_work(folder: Folder, written: str, message: str) -> None:
+def test_invalid_variable_references(folder: Folder, written: str, message: str) -> None:
     text = f'[listener.web]\naddress = "{written}"\n'
 
     assert folder.messages(text, {"BAD": "\udcff"}) == [message]
 
 
-# --- What depends on where and how we run -----------------------------------------------------
+# --- Runtime environment ---
 
 
-def test_paths_are_beside_the_file(folder: Folder) -> None:
+def test_paths_are_relative_to_the_config_file(folder: Folder) -> None:
     text = '[node]\ndata_dir = "d"\n[log]\noutput = "l"\n[access_log]\noutput = "/a"\n'
     folder.write(SMALLEST + text, "etc/lb.toml")
     config = load("etc/lb.toml", {"STATE_DIRECTORY": "/var/lib/lb"}).config
@@ -437,7 +439,7 @@ def test_the_state_directory_of_systemd(folder: Folder) -> None:
     assert config.node.data_dir == "/var/lib/lb"
 
 
-def test_which_file(folder: Folder) -> None:
+def test_config_file_lookup_order(folder: Folder) -> None:
     missing = not Path("/etc/lb/lb.toml").exists()
     assert find_config("given", {"LB_CONFIG": "named"}) == "given"
     assert find_config(None, {"LB_CONFIG": "named"}) == "named"
@@ -449,7 +451,7 @@ def test_which_file(folder: Folder) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
-def test_a_file_that_another_user_has_laid_out_is_not_taken(folder: Folder) -> None:
+def test_config_placed_by_another_user_is_not_used(folder: Folder) -> None:
     folder.write(SMALLEST)
     os.chown("lb.toml", 4711, 4711)
     assert find_config(None, {}) == "lb.toml", "as in a container, where it is a volume's"
@@ -479,7 +481,7 @@ def test_a_config_survives_json(folder: Folder) -> None:
     assert Config.model_validate_json(config.model_dump_json()) == config
 
 
-def test_a_route_of_one_path_is_written_as_versions_before_read_it(folder: Folder) -> None:
+def test_single_path_route_is_serialized_for_older_versions(folder: Folder) -> None:
     text = '[upstream.app]\nbackends = []\n[route.a]\nupstream = "app"\npath = '
 
     def path(said: str) -> object:
@@ -490,8 +492,8 @@ def test_a_route_of_one_path_is_written_as_versions_before_read_it(folder: Folde
     assert path('["/a/", "/b/"]') == ["/a/", "/b/"]
 
 
-def test_much_in_one_text_takes_no_long_time(folder: Folder) -> None:
-    """JSON in quotes has a quote every few letters, and each might begin a long key."""
+def test_long_string_is_scanned_quickly(folder: Folder) -> None:
+    """Quoted JSON has a quote every few characters, and each could start a long key."""
     text = (
         SMALLEST + '[route.a]\nrespond = { status = 200, body = "' + '\\"k\\":1,' * 10_000 + '" }'
     )
@@ -499,4 +501,5 @@ def test_much_in_one_text_takes_no_long_time(folder: Folder) -> None:
 
     folder.load(text)
 
-    assert process_time() - began < 5  # 20 where each quote is followed to the end of the text.
+    # Takes 20 seconds if each quote is scanned to the end of the text.
+    assert process_time() - began < 5

@@ -1,4 +1,4 @@
-"""Whatever a name in the file leads to, `lb check` says what is wrong with it, at once."""
+"""`lb check` promptly reports an unusable file path in the config, whatever it points to."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ KINDS: dict[str, Callable[[Path], None]] = {
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("key", NAMED)
-def test_a_name_that_leads_to_no_file_of_ours(folder: Folder, key: str, kind: str) -> None:
+def test_path_to_an_unusable_file_is_reported(folder: Folder, key: str, kind: str) -> None:
     if (key, kind) == ("plugins.dirs", "folder"):
         pytest.skip("that one may be a folder")
     file = folder.path / "odd"

@@ -1,4 +1,4 @@
-"""The parser process: the same result as `load`, from a fork of another process."""
+"""The forked parser process returns the same result as `load`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Ask = Callable[[str], dict[str, Any]]
 
 @pytest.fixture(scope="module")
 def parser() -> Iterator[Ask]:
-    """One process for all: whatever a file does, the next one finds it as it was."""
+    """One parser for all tests, since no file may affect the next one."""
     with subprocess.Popen(
         [sys.executable, "-m", "lb.control.parser_process"],
         stdin=subprocess.PIPE,
@@ -63,9 +63,7 @@ def test_good_and_bad_files_one_after_another(folder: Folder, ask: Ask) -> None:
 
     assert good == again
     assert good["build"] == bad["build"] == BUILD
-    assert (
-        "panic_threshold" not in good["config"]["upstream"]["app"]
-    )  # What is a default is not said.
+    assert "panic_threshold" not in good["config"]["upstream"]["app"]  # Default values are omitted.
     assert bad["errors"][0]["line"] == 2
 
 
@@ -82,7 +80,7 @@ def test_a_path_may_have_any_name(folder: Folder, ask: Ask) -> None:
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "killed by SIGKILL"),
     ],
 )
-def test_code_that_ends_its_reader_ends_nothing_else(
+def test_plugin_that_exits_affects_only_its_parser_process(
     folder: Folder, ask: Ask, what: str, died: str
 ) -> None:
     write_plugin(folder, what)
@@ -93,13 +91,13 @@ def test_code_that_ends_its_reader_ends_nothing_else(
     assert "config" in ask("other.toml")
 
 
-def test_what_code_prints_is_no_answer(folder: Folder, ask: Ask) -> None:
+def test_plugin_output_does_not_corrupt_the_result(folder: Folder, ask: Ask) -> None:
     write_plugin(folder, "print('hello')")
     folder.write(USES_IT)
     assert "config" in ask("lb.toml")
 
 
-def test_code_is_read_anew_each_time(folder: Folder, ask: Ask) -> None:
+def test_plugin_code_is_reread_each_time(folder: Folder, ask: Ask) -> None:
     folder.write(USES_IT)
     write_plugin(folder, "import sys; sys.left_behind = 1")
     assert "config" in ask("lb.toml")

@@ -1,4 +1,4 @@
-"""What a config carries of plugins: for our own next process, and for nobody else to see."""
+"""Plugin code and secrets in a config are passed between processes but never displayed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def loaded(folder: Folder) -> Loaded:
     return folder.load(USES)
 
 
-def test_nobody_is_shown_secrets_or_code(loaded: Loaded) -> None:
+def test_secrets_and_code_are_never_displayed(loaded: Loaded) -> None:
     shown = [
         show(loaded.config),
         loaded.config.model_dump_json(),
@@ -42,29 +42,29 @@ def test_nobody_is_shown_secrets_or_code(loaded: Loaded) -> None:
         assert '"*' not in text.replace('"***', "")
 
 
-def test_secrets_that_differ_differ_for_who_compares(loaded: Loaded) -> None:
+def test_comparison_detects_changed_secrets(loaded: Loaded) -> None:
     marked = loaded.config.model_dump(mode="json", context=MARKED)
     one, two = marked["plugins"]["use"][0]["secret"]
     assert one != two
     assert set(marked["plugins"]["code"]) == {"sticky", "request_id"}
 
 
-def test_all_of_it_reaches_our_own_next_process(loaded: Loaded) -> None:
+def test_plugins_survive_serialization_between_processes(loaded: Loaded) -> None:
     again = loaded_from_plain(json.loads(json.dumps(loaded_to_plain(loaded))))
     assert again.config == loaded.config
     assert again.config.plugins.use[0].values == loaded.config.plugins.use[0].values
     assert "class Sticky" in again.config.plugins.code["sticky"]["source"]
 
 
-def test_our_own_keys_cannot_be_written(folder: Folder) -> None:
+def test_internal_keys_cannot_be_set_in_a_config(folder: Folder) -> None:
     (problem,) = folder.errors(
         USES.replace('"request_id"]', '{ use = "request_id", "*values" = {} }]')
     )
     assert problem.message == '"*values" is not a valid key'
 
 
-def test_what_a_plugin_warns_of_at_its_start_is_told_before(folder: Folder) -> None:
-    hash_ = "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/"  # As `htpasswd` writes it by default.
+def test_plugin_startup_warnings_are_reported_during_validation(folder: Folder) -> None:
+    hash_ = "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/"  # The default format of `htpasswd`.
     folder.write(f"alice:{hash_}\n", "users")
     use = f'plugins = [{{ use = "basic_auth", file = "{folder.path}/users" }}]'
     text = SMALLEST.replace('upstream = "app"', f'upstream = "app"\n{use}', 1)
@@ -74,7 +74,7 @@ def test_what_a_plugin_warns_of_at_its_start_is_told_before(folder: Folder) -> N
     assert warning.startswith("listener.web: basic_auth: 1 of 1 password hashes use $apr1$")
 
 
-def test_another_config_is_one_with_other_code_in_use(folder: Folder) -> None:
+def test_config_differs_when_the_code_of_a_used_plugin_changes(folder: Folder) -> None:
     (folder.path / "own").mkdir()
     plugin = "from lb.plugin import Plugin\n\n\nclass P(Plugin[None]):\n    name = '{}'\n"
     text = "[plugins]\ndirs = ['own']\nuse = ['mine']\n" + SMALLEST

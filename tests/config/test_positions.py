@@ -1,4 +1,4 @@
-"""The scanner finds what tomllib finds, and where it says, the key or value is."""
+"""The position scanner finds the same keys and values as tomllib, at the right locations."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def paths_of(tree: Any, path: Keys = ()) -> Iterator[tuple[Keys, Any]]:
 
 
 def leaves(tree: Any) -> dict[Keys, str]:
-    """Return all paths; a table by its type only, as files do not keep the order of keys."""
+    """Return all paths. Tables are represented by their type, since key order is not preserved."""
     return {
         path: type(value).__name__ if isinstance(value, dict | list) else repr(value)
         for path, value in paths_of(tree)
@@ -110,13 +110,13 @@ TREES = st.recursive(
 
 
 class Writer:
-    """Writes a tree in one of the many ways that TOML has for it."""
+    """Writes a tree in one of the many equivalent TOML styles."""
 
     def __init__(self, draw: st.DataObject) -> None:
         self._draw = draw
 
     def document(self, tree: dict[str, Any], prefix: str = "") -> str:
-        """Pairs first, then tables: as headers, lists of tables, dotted or inline."""
+        """Write pairs first, then tables: as headers, arrays of tables, dotted keys or inline."""
         pairs, tables = [], []
         for name, value in tree.items():
             key = self.key(name)
@@ -194,8 +194,8 @@ def test_any_document(tree: dict[str, Any], draw: st.DataObject) -> None:
 
 @settings(max_examples=300)
 @given(st.text(st.sampled_from("ab[]{}\"'=.,#\n \\0"), max_size=40))
-def test_what_is_no_toml_does_no_harm(text: str) -> None:
-    """It is only ever asked about what tomllib accepts, or to find what is there twice."""
+def test_invalid_toml_does_not_crash_the_scanner(text: str) -> None:
+    """The scanner is only used on valid TOML, or to locate duplicate keys."""
     with suppress(ScanError):
         scan(text)
 
@@ -226,12 +226,12 @@ def test_whatever_tomllib_accepts_is_read(text: str) -> None:
         "[" + ".".join("a" * 99) + "]",
     ],
 )
-def test_nesting_has_a_bound(text: str) -> None:
+def test_nesting_depth_is_limited(text: str) -> None:
     with pytest.raises(ScanError, match=str(PATH_PARTS_MAX)):
         scan(text)
 
 
-def test_places_count_from_one() -> None:
+def test_positions_are_one_based() -> None:
     found = scan("\n  [listener.web]\naddress = [ 'ä', \"b\" ]")
 
     assert found.keys["listener", "web"] == Position(2, 13, 3)

@@ -1,4 +1,4 @@
-"""A config that was rolled out, in the place of most of a file."""
+"""A rolled-out config replaces most of the local config file."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def read(folder: Folder, text: str, instead_of: str = "") -> Loaded:
     return load("lb.toml", ENVIRON, rolled_out=lambda _: rolled(text, instead_of))
 
 
-def test_it_replaces_all_but_what_is_the_instances_own(folder: Folder) -> None:
+def test_rollout_replaces_all_but_instance_specific_settings(folder: Folder) -> None:
     folder.write(OWN_FILE)
     loaded = read(folder, PLAIN)
     config = loaded.config
@@ -75,7 +75,7 @@ def test_a_rollout_is_one_file(folder: Folder) -> None:
         ('[upstream.more]\nbackends = ["127.0.0.1:2"]\n', True),
     ],
 )
-def test_whether_the_own_file_has_changed_elsewhere(
+def test_local_changes_outside_instance_settings_are_detected(
     folder: Folder, edit: str, strays: bool
 ) -> None:
     folder.write(OWN_FILE)
@@ -87,14 +87,14 @@ def test_whether_the_own_file_has_changed_elsewhere(
     assert after.strays == strays
 
 
-def test_a_file_that_says_what_was_rolled_out_has_not_strayed(folder: Folder) -> None:
+def test_file_that_matches_the_rollout_has_not_diverged(folder: Folder) -> None:
     folder.write(PLAIN + '[node]\nname = "a"')
     after = read(folder, PLAIN, instead_of="what it said before").rollout
     assert after is not None
     assert not after.strays
 
 
-def test_the_kept_file(folder: Folder) -> None:
+def test_stored_rollout_file(folder: Folder) -> None:
     kept = rolled(ROLLED, "0123")
     folder.write(OWN_FILE)
     assert kept_in(str(folder.path)) is None
@@ -105,7 +105,7 @@ def test_the_kept_file(folder: Folder) -> None:
     assert kept_in(str(folder.path)) is None, "that was not us"
 
 
-def test_it_is_looked_for_in_the_data_dir(folder: Folder) -> None:
+def test_stored_rollout_is_read_from_the_data_directory(folder: Folder) -> None:
     asked: list[str] = []
     for written, environ in (
         ('data_dir = "here"', {}),
@@ -131,11 +131,11 @@ def test_it_is_looked_for_in_the_data_dir(folder: Folder) -> None:
         ("[nodes]\nx = 'node'", "[nodes]\nx = 'node'", []),
     ],
 )
-def test_what_is_the_instances_own_is_left_out(text: str, left: str, own: list[str]) -> None:
+def test_instance_specific_settings_are_omitted(text: str, left: str, own: list[str]) -> None:
     assert without_own(text) == (left, own)
 
 
-def test_a_file_and_what_it_includes_are_one_text(folder: Folder) -> None:
+def test_file_and_its_includes_are_merged_into_one_text(folder: Folder) -> None:
     (folder.path / "conf.d").mkdir()
     folder.write(
         'serial = 2\ninclude = [\n"conf.d/*.toml", "none/*"]\n[listener.web]\naddress = ":1"\n'
@@ -154,18 +154,18 @@ def test_a_file_and_what_it_includes_are_one_text(folder: Folder) -> None:
     folder.write('include = "gone.toml"')
     with pytest.raises(FileNotFoundError):
         joined("lb.toml")
-    for text in ("x = ", "include = 3"):  # Whoever judges it has the better words.
+    for text in ("x = ", "include = 3"):  # Validation later gives a better error message.
         folder.write(text)
         assert joined("lb.toml") == text
 
 
-def test_what_is_compared() -> None:
+def test_which_settings_are_compared() -> None:
     one = {"upstream": {"a": 1}, "node": {"name": "x"}}
     assert digest_of(one) == digest_of({"upstream": {"a": 1}, "log": {}})
     assert digest_of(one) != digest_of({"upstream": {"a": 2}})
 
 
-# --- What it may not tell ---------------------------------------------------------------------
+# --- Information that a rollout must not expose ---
 
 HEADERS = '[plugins]\nuse = { use = "headers", '
 SECRET = "the-secret-of-the-group-0123"
@@ -184,8 +184,8 @@ USES = {
 
 
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
-def test_it_has_nobody_see_the_environment(folder: Folder, use: str) -> None:
-    """Whoever may roll out would read it from a public listener, or from the answer."""
+def test_rollout_cannot_expose_environment_variables(folder: Folder, use: str) -> None:
+    """A user who may roll out could read them from a public listener or from the response."""
     folder.write("", "users")
     use = use.replace("FILE", str(folder.path / "users"))
     group = f'[cluster]\nlisten = ":1"\nmembers = {{ a = "127.0.0.1:1" }}\nsecret = "{SECRET}"\n'
@@ -202,9 +202,7 @@ def test_it_has_nobody_see_the_environment(folder: Folder, use: str) -> None:
 
 @pytest.mark.parametrize("by", ["the file's mode", "a folder's"])
 @pytest.mark.parametrize("plugin", [False, True])
-def test_it_serves_only_files_that_everybody_may_read(
-    folder: Folder, by: str, plugin: bool
-) -> None:
+def test_rollout_serves_only_world_readable_files(folder: Folder, by: str, plugin: bool) -> None:
     place = folder.path / "pages"
     place.mkdir()
     page = place / "page.html"

@@ -1,4 +1,4 @@
-"""Files that routes serve: which keys go together, and what is never served."""
+"""Static file routes: valid key combinations, and files that are never served."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ ROUTE = '[listener.web]\naddress = ":8080"\n[route.site]\nfiles = "site"\n'
 
 
 def loaded(folder: Path, text: str):  # type: ignore[no-untyped-def]
-    """Load a config beside a site."""
+    """Load a config next to a site directory."""
     (folder / "site").mkdir(exist_ok=True)
     (folder / "lb.toml").write_text(text)
     return load(str(folder / "lb.toml"), {})
 
 
-def test_what_we_keep_and_write_is_private(tmp_path: Path) -> None:
+def test_state_and_output_files_are_private(tmp_path: Path) -> None:
     text = '[log]\noutput = "lb.log"\n[access_log]\noutput = "logs/access.log"\n' + ROUTE
     found = plan(loaded(tmp_path, text).config, "a", "lb")
     assert {"lb.toml", "lb.log", "logs/access.log"} <= {
@@ -42,11 +42,11 @@ def test_what_we_keep_and_write_is_private(tmp_path: Path) -> None:
         ('cache_control = "max-age=\\u00fc"', "ASCII"),
     ],
 )
-def test_keys_that_do_not_go_together(tmp_path: Path, more: str, said: str) -> None:
+def test_incompatible_keys_are_rejected(tmp_path: Path, more: str, said: str) -> None:
     with pytest.raises(ConfigErrors, match=said):
         loaded(tmp_path, f'{ROUTE}{more}\n[upstream.app]\nbackends = ["127.0.0.1:1"]\n')
 
 
-def test_a_folder_that_is_not_there_is_warned_of(tmp_path: Path) -> None:
+def test_missing_directory_causes_a_warning(tmp_path: Path) -> None:
     warnings = loaded(tmp_path, ROUTE.replace('"site"', '"dist"')).warnings
     assert any("route.site.files" in each and "no such file" in each for each in warnings)

@@ -1,4 +1,4 @@
-"""A guard that nginx would have before `/admin.php` too."""
+"""Warnings about guards that can be bypassed, where nginx would also cover `/admin.php`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
         ("path = '/admin'", REST.replace("'app'", "{ app = '50%', other = '50%' }"), "route.rest"),
     ],
 )
-def test_a_way_past(folder: Folder, guarded: str, rest: str, says: str) -> None:
+def test_bypassable_guard_causes_a_warning(
+    folder: Folder, guarded: str, rest: str, says: str
+) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
     other = OTHER if "other" in rest else ""
 
@@ -51,13 +53,13 @@ def test_a_way_past(folder: Folder, guarded: str, rest: str, says: str) -> None:
         ("", REST.replace("'/'", "'/open'")),
     ],
 )
-def test_no_warning_for_nothing(folder: Folder, guarded: str, rest: str) -> None:
+def test_safe_configs_cause_no_warning(folder: Folder, guarded: str, rest: str) -> None:
     config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
     warnings = folder.load(SMALLEST + OTHER + config).warnings
     assert not [each for each in warnings if "nginx" in each]
 
 
-def test_a_guard_of_the_listener_or_of_all_is_before_everything(folder: Folder) -> None:
+def test_listener_and_global_guards_cover_every_route(folder: Folder) -> None:
     config = f"[route.admin]\npath = '/admin'\nupstream = 'app'\n{IP}\n{REST}\n"
     own = SMALLEST.replace('upstream = "app"', f'upstream = "app"\n{IP}')
     assert folder.load(own + config).warnings == ()

@@ -1,4 +1,4 @@
-"""What several upstreams share is written once."""
+"""Default settings shared by all upstreams."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ upstream = "a"
 """
 
 
-def test_an_upstream_has_them_key_by_key(folder: Folder) -> None:
+def test_upstream_inherits_defaults_key_by_key(folder: Folder) -> None:
     config = folder.load(SHARED).config
     a, b = config.upstream["a"], config.upstream["b"]
 
@@ -33,21 +33,21 @@ def test_an_upstream_has_them_key_by_key(folder: Folder) -> None:
     assert (b.balance, b.health.path, b.health.interval) == ("hash", "/healthz", 9)
 
 
-def test_they_survive_the_way_to_another_process(folder: Folder) -> None:
+def test_defaults_survive_serialization(folder: Folder) -> None:
     config = folder.load(SHARED).config
 
     assert Config.model_validate(config.model_dump(mode="json", context=REVEALED)) == config
 
 
-def test_a_change_shows_in_the_upstreams_that_it_changes(folder: Folder) -> None:
+def test_changed_default_shows_in_the_affected_upstreams(folder: Folder) -> None:
     before = folder.load(SHARED).config
     after = folder.load(SHARED.replace("least_requests", "random")).config
 
     assert diff(before, after).changed == ['upstream.a.balance "least_requests" -> "random"']
 
 
-def test_an_error_is_told_once_and_where_it_stands(folder: Folder) -> None:
-    """And the upstreams are not blamed, nor missed, for it."""
+def test_invalid_default_is_reported_once_at_its_location(folder: Folder) -> None:
+    """The upstreams get no follow-on errors, and are not reported as missing."""
     text = SHARED.replace('"1s"', "1").replace("[upstream.a]", "wieght = 1\n[upstream.a]")
 
     assert folder.messages(text) == [
@@ -56,8 +56,8 @@ def test_an_error_is_told_once_and_where_it_stands(folder: Folder) -> None:
     ]
 
 
-def test_a_default_that_does_not_go_with_an_upstream_is_told_there(folder: Folder) -> None:
-    """Of hundreds nobody would find it."""
+def test_default_that_conflicts_with_an_upstream_is_reported_there(folder: Folder) -> None:
+    """Otherwise the upstream would be hard to find among hundreds."""
     text = SHARED.replace("[upstream.a]", 'tls.ca = "ca.pem"\n[upstream.a]\ntls.verify = false')
 
     [problem] = folder.errors(text)
@@ -67,7 +67,7 @@ def test_a_default_that_does_not_go_with_an_upstream_is_told_there(folder: Folde
     )
 
 
-def test_backends_are_nobody_s_default(folder: Folder) -> None:
+def test_backends_cannot_be_a_default(folder: Folder) -> None:
     text = SHARED.replace("[upstream.a]", 'backends = "10.0.0.9:80"\n[upstream.a]')
 
     assert folder.messages(text) == ["5:12 backends cannot be set in [upstream_defaults]"]

@@ -1,1 +1,1 @@
-"""Whole daemons, started as people start them, in front of real backends."""
+"""End-to-end tests that run complete daemons in front of real backends."""

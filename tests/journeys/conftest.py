@@ -1,4 +1,4 @@
-"""Daemons and backends for the length of one test; whatever happens, none outlives it."""
+"""Fixtures for daemons and backends, which are cleaned up even if a test fails."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def backends() -> Iterator[list[Backend]]:
 
 @pytest.fixture(scope="module")
 def farm() -> Iterator[list[Backend]]:
-    """Two backends for all tests of a file."""
+    """Two backends shared by all tests in a file."""
     made = [Backend(name) for name in "ab"]
     yield made
     for backend in made:
@@ -43,7 +43,7 @@ def plain(backends: list[Backend]) -> str:
 
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Make]:
-    """Make a daemon of a config: `daemon(config, workers=2)`; it is not yet started."""
+    """Return a factory for unstarted daemons: `daemon(config, workers=2)`."""
     with contextlib.ExitStack() as stack:
 
         def make(config: str, name: str = "one", **more: Any) -> Daemon:
@@ -60,10 +60,10 @@ NOBODY = '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { s
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
     """
-    Have the file's one daemon serve by a config: `shared(config)`. It is started already.
+    Load a config into the file's shared, running daemon: `shared(config)`.
 
-    For tests that leave its processes alone: a reload costs a small part of a start. Upstreams
-    of the test before are gone, and the log begins anew.
+    A reload is much cheaper than a start, so use this for tests that do not disturb the processes.
+    The previous test's upstreams are removed, and the log starts empty.
     """
     with contextlib.ExitStack() as stack:
         made: list[Daemon] = []
@@ -84,7 +84,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
 
 
 def config_of(backends: list[Backend], upstream: str = "", listener: str = "") -> str:
-    """Write a config with one listener and one upstream, each with more lines if wanted."""
+    """Return a config with one listener and one upstream, each with optional extra lines."""
     addresses = ", ".join(f'"{backend.address}"' for backend in backends)
     return (
         f'[listener.web]\naddress = "127.0.0.1:{{port}}"\n{listener}\n'
@@ -97,7 +97,7 @@ MakeGroup = Callable[..., Group]
 
 @pytest.fixture
 def group(tmp_path: Path) -> Iterator[MakeGroup]:
-    """Make a group of a config: `group(config, names="abc")`; it is not yet started."""
+    """Return a factory for unstarted clusters: `group(config, names="abc")`."""
     with contextlib.ExitStack() as stack:
 
         def make(config: str, names: str = "abc", **more: Any) -> Group:
@@ -106,14 +106,14 @@ def group(tmp_path: Path) -> Iterator[MakeGroup]:
             return made
 
         yield make
-        # Whatever was done to them, nothing foreseeable ends in a traceback.
+        # No foreseeable fault may cause a traceback.
         for log in sorted(tmp_path.glob("*/err.log")):
             assert "Traceback" not in log.read_text(), f"{log.parent.name}\n{log.read_text()}"
 
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[Callable[[str], Instance]]:
-    """Make an instance that belongs to none of the groups yet: `alone("d")`."""
+    """Return a factory for instances that are not in any cluster yet: `alone("d")`."""
     with contextlib.ExitStack() as stack:
 
         def make(name: str, folder: str = "") -> Instance:

@@ -1,8 +1,8 @@
 """
-Both ends of a huge body, each a small process that holds none of it.
+Client and backend processes that stream a huge body without buffering it.
 
-Run as a script: `flows.py ROLE PROGRESS HOW [PORT]`. An end that takes does so once a line comes
-on its input; PROGRESS is a file in which it notes how many bytes it has moved so far.
+Run as a script: `flows.py ROLE PROGRESS HOW [PORT]`. The receiver starts reading when a line
+arrives on its stdin. Each process records the bytes transferred so far in the file PROGRESS.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from pathlib import Path
 
 HUGE = 1024 * 1024 * 1024
 PIECE = bytes(256 * 1024)
-SIPPED = 4 * 1024 * 1024  # So much is taken in sips, slower than any sender.
+SIPPED = 4 * 1024 * 1024  # This much is read in small pieces, slower than any sender.
 SIP = 512
 END = b"\r\n\r\n"
 
 
 class Tally:
-    """Counts bytes where another process can see it."""
+    """A byte counter that another process can read."""
 
     def __init__(self, path: str) -> None:
         self._fd = os.open(path, os.O_CREAT | os.O_WRONLY)
@@ -35,7 +35,7 @@ class Tally:
 
 
 def read_head(sock: socket.socket) -> bytes:
-    """Read a head to its end; return what came of the body with it."""
+    """Read the headers, and return the body bytes that arrived with them."""
     data = b""
     while END not in data:
         more = sock.recv(65536)
@@ -45,7 +45,7 @@ def read_head(sock: socket.socket) -> bytes:
 
 
 def swallow(sock: socket.socket, tally: Tally, rest: bytes, end: bytes = b"") -> None:
-    """Read a huge body, to its last chunk where it comes in chunks."""
+    """Read a huge body, up to the last chunk if it is chunked."""
     tally.add(len(rest))
     room = memoryview(bytearray(len(PIECE)))
     last = rest[-len(end) :] if end else b""
@@ -71,7 +71,7 @@ def pour(sock: socket.socket, tally: Tally, *, chunked: bool) -> None:
 
 
 def wait_for_word() -> None:
-    """Wait until somebody lets us go on."""
+    """Wait for the test's signal to continue."""
     sys.stdin.readline()
 
 
@@ -80,7 +80,7 @@ def say(text: str) -> None:
 
 
 def backend(role: str, tally: Tally, chunked: bool) -> None:
-    """Take or give one huge body."""
+    """Receive or send one huge body as the backend."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         say(str(server.getsockname()[1]))
         sock, _ = server.accept()
@@ -97,7 +97,7 @@ def backend(role: str, tally: Tally, chunked: bool) -> None:
 
 
 def client(role: str, tally: Tally, port: int, chunked: bool) -> None:
-    """Ask for one huge body, or send one."""
+    """Download or upload one huge body as the client."""
     with socket.create_connection(("127.0.0.1", port)) as sock:
         if role == "asker":
             sock.sendall(b"GET /huge HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -113,7 +113,7 @@ def client(role: str, tally: Tally, port: int, chunked: bool) -> None:
 
 
 def main(role: str, progress: str, how: str, port: str = "") -> None:
-    """Be one end."""
+    """Run the role given on the command line."""
     tally = Tally(progress)
     chunked = how == "chunked"
     if port:
@@ -123,7 +123,7 @@ def main(role: str, progress: str, how: str, port: str = "") -> None:
 
 
 class End:
-    """One end, run from a test."""
+    """A test's handle on a client or backend process."""
 
     def __init__(self, folder: Path, role: str, how: str, port: int | None = None) -> None:
         self._progress = folder / f"{role}.progress"
@@ -137,29 +137,29 @@ class End:
 
     @property
     def moved(self) -> int:
-        """How many bytes it has moved by now."""
+        """The number of bytes transferred so far."""
         return int(self._progress.read_bytes() or b"0") if self._progress.exists() else 0
 
     def go(self) -> None:
-        """Let it read."""
+        """Let the process start reading."""
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
         self.process.stdin.flush()
 
     def hear(self) -> str:
-        """Return the next line that it says."""
+        """Return the process's next line of output."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
     def end(self) -> None:
-        """Leave nothing behind."""
+        """Stop the process and clean up."""
         self.process.kill()
         self.process.communicate()
 
 
 @contextlib.contextmanager
 def end_of(folder: Path, role: str, how: str, port: int | None = None) -> Iterator[End]:
-    """Run one end for the length of the block."""
+    """Run a client or backend process for the duration of the block."""
     end = End(folder, role, how, port)
     try:
         yield end

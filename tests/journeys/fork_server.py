@@ -1,8 +1,8 @@
 """
-Starts `lb` as a fork of a process that has imported all of it.
+Starts `lb` by forking a process that has already imported it.
 
-As a program it imports for more than a second of CPU, which is most of what many a test would
-cost. Those that are about starts, and those that need another environment, start a program.
+Imports take more than a second of CPU, which would dominate many tests. Tests of startup, and tests
+that need a different environment, start a new interpreter instead.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from lb.supervisor.fork_server import _fork_for_the_supervisor
 ROOT = Path(__file__).resolve().parents[2]
 IMPORTED = ("lb.supervisor", "lb.control.__main__", "lb.control.lives", "lb.proxy.worker")
 WORDS_BYTES_MAX = 128 * 1024
-ROOM = "-" * 1024  # For the words that `ps` shows of a fork.
+ROOM = "-" * 1024  # Space for the command line that `ps` shows for a fork.
 NAMESPACES = ("net", "mnt")
 
 
 class Fork(Forked):
-    """A running `lb`, with what tests use of `subprocess.Popen`."""
+    """A running `lb`, with the parts of the `subprocess.Popen` interface that tests use."""
 
     def wait(self, timeout: float | None = None) -> int:
-        """Return its exit status, as soon as it has ended."""
+        """Wait for the process to exit, and return its exit status."""
         if self.poll() is None:
             end = os.pidfd_open(self.pid)
             try:
@@ -55,13 +55,13 @@ class Fork(Forked):
         return status
 
     def send_signal(self, number: int) -> None:
-        """Send it a signal, unless it has ended."""
+        """Send a signal, unless the process has exited."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
 
 class ForkServer:
-    """The process that forks, as a test sees it: one for all tests of this one."""
+    """A handle on the fork server, which all tests in this process share."""
 
     def __init__(self, written: int) -> None:
         self.written = written
@@ -85,10 +85,10 @@ class ForkServer:
     def start(
         self, words: Sequence[str], folder: Path, environ: Mapping[str, str], out: int, err: int
     ) -> Fork:
-        """Start `lb` with these words, as a session of its own; `environ` is added to ours."""
+        """Start `lb` with these arguments in a new session; `environ` extends the environment."""
         asked = json.dumps([words, str(folder), {**os.environ, **environ}]).encode()
         with self._lock, self._namespaces() as spaces:
-            adopt_orphans(True)  # Whoever forks it ends at once, and so it is ours.
+            adopt_orphans(True)  # Its parent exits immediately, so this process adopts it.
             try:
                 socket.send_fds(self._way, [asked], [out, err, *spaces])
                 return Fork(int(self._way.recv(WORDS_BYTES_MAX)))
@@ -97,7 +97,7 @@ class ForkServer:
 
     @contextmanager
     def _namespaces(self) -> Iterator[list[int]]:
-        """Open those that this thread has for itself: the fork is to be where it is."""
+        """Open this thread's own namespaces, so that the fork can join them."""
         with ExitStack() as stack:
             found = []
             for kind in NAMESPACES:
@@ -115,7 +115,7 @@ _servers: list[ForkServer] = []
 
 
 def fork_server() -> ForkServer:
-    """Return this process's; another one if the package was written to since that began."""
+    """Return this process's fork server, replacing it if the package has changed on disk."""
     written = max(path.stat().st_mtime_ns for path in (ROOT / "lb").rglob("*.py"))
     if _servers and _servers[0].written != written:
         _servers.pop().end()
@@ -125,14 +125,14 @@ def fork_server() -> ForkServer:
 
 
 def belongings() -> set[str]:
-    """Name what stays until this process ends."""
+    """List the resources that stay open until this process exits."""
     return {each for server in _servers for each in server.belongings}
 
 
 def serve(way: socket.socket) -> None:
-    """Fork until nobody asks any more."""
+    """Serve fork requests until the client disconnects."""
     commands = {each.name for each in pkgutil.iter_modules(lb.cli.__path__, "lb.cli.")}
-    for name in (*IMPORTED, *commands - {"lb.cli.__main__"}):  # That one is the program.
+    for name in (*IMPORTED, *commands - {"lb.cli.__main__"}):  # `__main__` is the entry point.
         import_module(name)
     gc.collect()
     gc.freeze()
@@ -144,7 +144,7 @@ def serve(way: socket.socket) -> None:
 
 
 def become(words: list[str], folder: str, environ: dict[str, str], to: list[int]) -> int:
-    """Be what `python -m lb.cli` would be with these words."""
+    """Run the equivalent of `python -m lb.cli` with these arguments."""
     os.setsid()
     for fd in to[2:]:
         assert ctypes.CDLL(None).setns(fd, 0) == 0, "a namespace of the test's"

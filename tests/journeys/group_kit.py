@@ -1,4 +1,4 @@
-"""Several instances of one group: real ones, each a daemon of its own, on the loopback."""
+"""Helpers that run a cluster of real daemons on loopback."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from typing import Any, Protocol
 from journeys.kit import Answer, Daemon, free_ports, until
 
 SECRET = "a-secret-of-the-tests-0123456789"
-FORMING_SECONDS = 60.0  # The machine may be busy; see the bench for how long it really takes.
+FORMING_SECONDS = 60.0  # Allows for a busy machine; the benchmarks measure the real time.
 ELECTION_SECONDS = 60.0
 NODE = 'shutdown_delay = "100ms"\ndrain_timeout = "2s"'
 
 
 class Network(Protocol):
-    """What may stand between members: see `chaos.proxy`."""
+    """An optional network layer between members; see `chaos.proxy`."""
 
     def expect(self, name: str, target: tuple[str, int]) -> str:
         """Return the address by which others reach the member that listens at `target`."""
@@ -29,7 +29,7 @@ class Network(Protocol):
 
 
 class Instance(Daemon):
-    """One instance of a group. `peer_address` is how the others reach it."""
+    """A cluster member. Its peers connect to `peer_address`."""
 
     def __init__(
         self, folder: Path, name: str, *, network: Network | None = None, **more: Any
@@ -45,7 +45,7 @@ class Instance(Daemon):
     def configure(
         self, config: str, members: Mapping[str, str], *, secret: str = SECRET, more: str = ""
     ) -> None:
-        """Write its file: `config`, and who the first members are. `more` is more of [cluster]."""
+        """Write `config` and the initial members to the file. `more` extends [cluster]."""
         listed = ", ".join(f'{name} = "{address}"' for name, address in members.items())
         lines = [f'[cluster]\nlisten = "127.0.0.1:{self.peer_port}"']
         if members:
@@ -54,22 +54,22 @@ class Instance(Daemon):
             lines.append(f'secret = "{secret}"')
         self.write("\n".join([*lines, more, config]))
 
-    # --- What it says ---------------------------------------------------------------------------
+    # --- Queries ---
 
     def status(self) -> dict[str, Any]:
-        """Return what it says of its part in the group."""
+        """Return the instance's own status in the cluster."""
         return dict(self.admin("/v1/status", timeout=5.0).json()["cluster"])
 
     def standing(self) -> dict[str, Any]:
-        """Return what it says of the group."""
+        """Return the instance's view of the cluster."""
         return dict(self.admin("/v1/cluster", timeout=5.0).json())
 
     def voters(self) -> set[str]:
-        """Return the names of those who vote, as it knows them."""
+        """Return the names of the voters that this instance knows."""
         return {each["name"] for each in self.standing()["members"] if each["role"] == "voter"}
 
     def backends(self, upstream: str = "app", query: str = "") -> dict[str, dict[str, Any]]:
-        """Return an upstream's backends as it shows them, by name or address."""
+        """Return this instance's view of an upstream's backends, by name or address."""
         shown = self.admin(f"/v1/upstreams/{upstream}{query}", timeout=8.0).json()
         return {each.get("name") or each["address"]: each for each in shown["backends"]}
 
@@ -83,16 +83,16 @@ class Instance(Daemon):
         timeout: float = 12.0,
         **said: Any,
     ) -> Answer:
-        """Write one backend. `match` is an If-Match."""
+        """Write one backend. `match` is the If-Match header."""
         fields = {"If-Match": match} if match else {}
         path = f"/v1/upstreams/{upstream}/backends/{key}{query}"
         return self.admin(path, "PUT", body=said, fields=fields, timeout=timeout)
 
     def routes(self, asked: int = 20) -> set[str]:
-        """Return who answered, of so many requests over fresh connections."""
+        """Send requests over new connections, and return the backends that responded."""
         return {self.ask(timeout=5.0).text for _ in range(asked)}
 
-    # --- What is done to it ---------------------------------------------------------------------
+    # --- Actions ---
 
     def stop(self) -> int:
         """Stop it gracefully; return its exit status."""
@@ -100,17 +100,17 @@ class Instance(Daemon):
         return self.wait()
 
     def wipe(self) -> None:
-        """Take away all that it knows, as a new box in its place would have it."""
+        """Delete all stored state, as if the machine had been replaced."""
         shutil.rmtree(self.data_dir)
 
     @property
     def runs(self) -> bool:
-        """Whether its supervisor does."""
+        """Whether the supervisor is running."""
         return self.process is not None and self.process.poll() is None
 
 
 class Group:
-    """Instances that were given each other's addresses. Made, not yet started."""
+    """Instances configured with each other's addresses, initially not started."""
 
     def __init__(
         self,
@@ -139,14 +139,14 @@ class Group:
         return self.instances[name]
 
     def start(self) -> Group:
-        """Start all at once, and wait until all of them vote."""
+        """Start all instances concurrently, and wait until all are voters."""
         for instance in self:
             instance.launch()
         self.formed()
         return self
 
     def whole(self) -> Group:
-        """Start whoever has ended, and wait until all vote and agree on a leader."""
+        """Restart stopped instances, and wait until all are voters and agree on a leader."""
         for instance in self:
             if not instance.runs:
                 instance.launch()
@@ -167,7 +167,7 @@ class Group:
         until(agreed, lambda: f"{sorted(wanted)} vote\n{self.log()}", FORMING_SECONDS)
 
     def leader(self, patience: float = ELECTION_SECONDS) -> Instance:
-        """Wait for a leader that all who run agree on, and return it."""
+        """Wait until all running instances agree on a leader, and return it."""
 
         def one() -> Instance | None:
             said = [each.status() for each in self if each.runs]
@@ -182,18 +182,18 @@ class Group:
         return found
 
     def followers(self) -> list[Instance]:
-        """Return those who run and do not lead."""
+        """Return the running instances other than the leader."""
         leader = self.leader()
         return [each for each in self if each.runs and each is not leader]
 
     def everywhere(self, what: Callable[[Instance], object], says: str) -> None:
-        """Wait until something is so on every instance that runs."""
+        """Wait until a condition holds on every running instance."""
         for instance in self:
             if instance.runs:
                 until(partial(what, instance), lambda: f"this everywhere: {says}\n{self.log()}")
 
     def agree(self, what: str = "labels", *, upstream: str = "app") -> dict[str, Any]:
-        """Wait until all who run show the same of every backend; return that."""
+        """Wait until all running instances report the same backends, and return those."""
 
         def same() -> list[dict[str, Any]] | None:
             shown = [
@@ -208,20 +208,20 @@ class Group:
         return found[0]
 
     def log(self, lines: int = 12) -> str:
-        """Return the ends of all logs."""
+        """Return the tail of each instance's log."""
         return "\n".join(
             f"--- {each.name}\n" + "\n".join(each.log().splitlines()[-lines:]) for each in self
         )
 
     def end(self) -> None:
-        """Leave nothing behind."""
+        """Stop all instances and clean up."""
         for instance in self:
             instance.end()
 
 
 @contextlib.contextmanager
 def running(group: Group) -> Iterator[Group]:
-    """Run a group for the tests of a whole file; none of them may leave a traceback in its log."""
+    """Run a cluster for a whole test file, and check that no traceback is logged."""
     try:
         yield group.start()
         assert "Traceback" not in group.log(10_000)
@@ -231,7 +231,7 @@ def running(group: Group) -> Iterator[Group]:
 
 @contextlib.contextmanager
 def stopped(pid: int) -> Iterator[None]:
-    """Hold a process still for the time of the block."""
+    """Suspend a process for the duration of the block."""
     os.kill(pid, signal.SIGSTOP)
     try:
         yield
@@ -241,7 +241,7 @@ def stopped(pid: int) -> Iterator[None]:
 
 
 def answers(instance: Instance) -> bool:
-    """Whether its admin API answers at all."""
+    """Whether the instance's admin API responds."""
     try:
         return instance.admin("/livez", timeout=2.0).status == 200
     except (OSError, http.client.HTTPException):

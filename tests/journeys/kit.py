@@ -1,4 +1,4 @@
-"""What journeys are made of: a daemon, toy backends, clients that count, and waiting."""
+"""Helpers for end-to-end tests: a daemon, toy backends, load clients and polling."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from journeys.fork_server import Fork, fork_server
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKEN = "a-token-of-the-tests-0123456789"
-PATIENCE = 60.0  # Seconds for what should take one: the machine may be slow, and busy.
-STEP_MIN, STEP_MAX = 0.005, 0.1  # Seconds between two looks.
-BREATH = 0.01  # Seconds between two requests of a client that asks all the time.
-PORTS = range(10_000, 32_000)  # Below those that the kernel gives to connections.
+PATIENCE = 60.0  # Timeout in seconds, generous enough for a slow, busy machine.
+STEP_MIN, STEP_MAX = 0.005, 0.1  # Polling interval in seconds.
+BREATH = 0.01  # Seconds between the requests of a load client.
+PORTS = range(10_000, 32_000)  # Below the kernel's ephemeral port range.
 
 T = TypeVar("T")
 
 
 def until(what: Callable[[], T], says: str | Callable[[], str], patience: float = PATIENCE) -> T:
-    """Wait until `what` returns something true, and return that; `says` what was waited for."""
+    """Poll until `what` returns a true value, and return it. `says` describes the condition."""
     began = time.monotonic()
     deadline = began + patience
     while True:
@@ -43,15 +43,15 @@ def until(what: Callable[[], T], says: str | Callable[[], str], patience: float 
         now = time.monotonic()
         late = now > deadline
         assert not late, f"waited {patience:g} s for {says if isinstance(says, str) else says()}"
-        # To look costs CPU, mostly that of whom we wait for.
+        # Polling costs CPU, mostly in the process being polled.
         time.sleep(min(STEP_MAX, max(STEP_MIN, (now - began) / 10)))
 
 
 def ports_of_ours() -> Iterator[int]:
-    """Go round the ports of this process: its share of the run's, from a place of its own."""
+    """Cycle through this process's share of the ports, starting at its own offset."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     ours = PORTS[worker :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
-    start = os.getpid() * 7919 % len(ours)  # Far from where another run with a near id starts.
+    start = os.getpid() * 7919 % len(ours)  # Keeps runs with similar PIDs far apart.
     return itertools.cycle([*ours[start:], *ours[:start]])
 
 
@@ -60,10 +60,10 @@ _ports = ports_of_ours()
 
 def free_ports(count: int) -> list[int]:
     """
-    Return ports that nobody listens on just now.
+    Return ports that are currently unused.
 
-    They come one after the other: whoever is to listen may take a while to, and until then
-    neither another test nor a connection is to be given the same.
+    Ports are allocated in sequence. A server may be slow to bind, and meanwhile its port must not
+    go to another test or to an outgoing connection.
     """
     found: list[int] = []
     for port in _ports:
@@ -83,7 +83,7 @@ def started(
     err: int = subprocess.DEVNULL,
     fds: Sequence[int] = (),
 ) -> subprocess.Popen[bytes]:
-    """Start a program, which finds our package, as a session of its own, as a shell would."""
+    """Start a program in a new session, as a shell would, with the package importable."""
     return subprocess.Popen(
         command,
         cwd=folder,
@@ -97,7 +97,7 @@ def started(
 
 
 class Answer:
-    """What came back for one request."""
+    """An HTTP response."""
 
     def __init__(self, response: http.client.HTTPResponse) -> None:
         self.status = response.status
@@ -144,7 +144,7 @@ def ask(
     host: str = "127.0.0.1",
     timeout: float = PATIENCE,
 ) -> Answer:
-    """Make one request over a connection of its own; `fields` are more of its header."""
+    """Send one request over a new connection. `fields` are extra headers."""
     connection = connection_to(port, timeout, host)
     headers = {"Connection": "close", **(fields or {})}
     data = None
@@ -159,7 +159,7 @@ def ask(
 
 
 class Daemon:
-    """One instance, run as its own session, as a shell would."""
+    """An instance that runs in its own session, as if started from a shell."""
 
     def __init__(
         self,
@@ -184,11 +184,11 @@ class Daemon:
         self.data_dir = folder / "state"
         self.out, self.err = folder / "out.log", folder / "err.log"
         self.process: subprocess.Popen[bytes] | Fork | None = None
-        self.supervisor = 0  # Its process: another one after an upgrade.
+        self.supervisor = 0  # The supervisor's PID, which changes after an upgrade.
         self.write(config)
 
     def write(self, config: str) -> None:
-        """Write the file; `{port}` in it is this daemon's listener's."""
+        """Write the config file, replacing `{port}` with the listener's port."""
         self.config = config
         tokens = f'tokens = [{{ name = "ops", token = "{self.token}", role = "admin" }}]\n'
         self.path.write_text(
@@ -207,10 +207,10 @@ class Daemon:
 
     def launch(self, *options: str, within: Sequence[str] = (), to: int | None = None) -> None:
         """
-        Start it and do not wait.
+        Start the daemon without waiting for it.
 
-        `options` are Python's; `within` are the words of a program that starts it, and `to` is
-        the descriptor that it writes to.
+        `options` are Python options, `within` is a wrapper command, and `to` is the file descriptor
+        for its output.
         """
         words = ["run", "-c", str(self.path)]
         with open(self.out, "ab") as out, open(self.err, "ab") as err:
@@ -223,7 +223,7 @@ class Daemon:
         self.supervisor = self.process.pid
 
     def ready(self) -> None:
-        """Wait until it says that it is ready."""
+        """Wait until the daemon reports that it is ready."""
         process = self._running()
 
         def is_ready() -> bool:
@@ -234,7 +234,7 @@ class Daemon:
         until(is_ready, lambda: f"/readyz\n{self.log()}")
 
     def upgraded(self) -> int:
-        """Wait until another supervisor has taken over; from then on that one is meant."""
+        """Wait until a new supervisor has taken over, and track that process from then on."""
         before = self.supervisor
 
         def another() -> bool:
@@ -246,19 +246,19 @@ class Daemon:
 
     @property
     def desk(self) -> int | str:
-        """Return where its admin API is asked: a port, or the path of a unix socket."""
+        """Return the admin API's port or Unix socket path."""
         return self.admin_port
 
     def log(self) -> str:
-        """Return what it wrote on stderr so far."""
+        """Return the daemon's stderr output so far."""
         return self.err.read_text() if self.err.exists() else ""
 
     def ask(self, path: str = "/", method: str = "GET", **more: Any) -> Answer:
-        """Ask through the listener."""
+        """Send a request to the listener."""
         return ask(self.port, path, method, **more)
 
     def admin(self, path: str, method: str = "GET", **more: Any) -> Answer:
-        """Ask the admin API."""
+        """Send a request to the admin API."""
         more["fields"] = self.credentials | dict(more.get("fields") or {})
         return ask(self.desk, path, method, **more)
 
@@ -268,7 +268,7 @@ class Daemon:
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
     def tick(self) -> None:
-        """Wait until all workers have shown what they have counted so far."""
+        """Wait until all workers have published their current counters."""
 
         def shown() -> list[str]:
             lines = self.admin("/metrics").text.splitlines()
@@ -282,11 +282,11 @@ class Daemon:
         os.kill(self.supervisor, number)
 
     def send_all(self, number: signal.Signals) -> None:
-        """Send a signal to the whole group, as a terminal does."""
+        """Send a signal to the whole process group, as a terminal does."""
         os.killpg(self._running().pid, number)
 
     def wait(self, patience: float = PATIENCE) -> int:
-        """Wait for its end; return its exit status."""
+        """Wait for the daemon to exit, and return its exit status."""
         return self._running().wait(patience)
 
     def children(self, role: str) -> list[int]:
@@ -309,10 +309,10 @@ class Daemon:
         )
 
     def end(self) -> None:
-        """Leave nothing behind, whatever state it is in."""
+        """Kill all of the daemon's processes, whatever their state."""
         if self.process is None:
             return
-        # A child may have lost its parent: the session is all of ours and nobody else's.
+        # A child may be orphaned, but the session contains exactly this daemon's processes.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(PATIENCE)
@@ -323,9 +323,10 @@ class Daemon:
 
 
 def copy_of_package(folder: Path) -> Path:
-    """Return where a copy of the package is that a test may change."""
+    """Copy the package so that a test can modify it, and return the copy's location."""
     for name in ("lb", "conf"):
-        shutil.copytree(ROOT / name, folder / name)  # With what is compiled: that takes seconds.
+        # Include the compiled files, which take seconds to regenerate.
+        shutil.copytree(ROOT / name, folder / name)
     return folder
 
 
@@ -341,7 +342,7 @@ def offspring(parent: int) -> list[int]:
 
 
 def command_line(pid: int) -> str:
-    """Return a process's words, or nothing if it is gone."""
+    """Return a process's command line, which is empty if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
     except OSError:
@@ -358,20 +359,20 @@ def alive(pid: int) -> bool:
 
 class Backend:
     """
-    A toy server that answers with its name, over kept connections.
+    A toy keep-alive server that responds with its name.
 
-    `hold` makes answers to `/hold` wait until it is set; `healthy` decides `/healthz`; `/503`
-    is answered so, as is every status. `where` is an address without port, or `unix:/path`.
+    Responses to `/hold` wait until `hold` is set. `healthy` controls `/healthz`. A path such as
+    `/503` returns that status. `where` is an address without a port, or `unix:/path`.
     """
 
     def __init__(self, name: str, where: str = "127.0.0.1", port: int = 0) -> None:
         self.name = name
         self.healthy = True
-        self.status = "200 OK"  # Of every answer for which the path asks for no other.
+        self.status = "200 OK"  # Used unless the path selects a status.
         self.requests = 0
         self.checks = 0
         self.connections = 0
-        self.asked: dict[str, str] = {}  # The fields of the last request but checks.
+        self.asked: dict[str, str] = {}  # Headers of the last request, excluding health checks.
         self.hold = threading.Event()
         self.holding = threading.Event()
         backend = self
@@ -400,7 +401,7 @@ class Backend:
         self._thread.start()
 
     def answer(self, handler: socketserver.StreamRequestHandler) -> bool:
-        """Answer one request; return whether to go on."""
+        """Handle one request, and return whether to keep the connection open."""
         line = handler.rfile.readline()
         fields = {}
         while (header := handler.rfile.readline()) not in (b"\r\n", b""):
@@ -428,7 +429,7 @@ class Backend:
         return True
 
     def close(self) -> None:
-        """Stop, connections that wait included."""
+        """Stop the server and close waiting connections."""
         self.hold.set()
         self._server.shutdown()
         self._server.server_close()
@@ -437,8 +438,10 @@ class Backend:
 
 class Load:
     """
-    Clients that ask until told to stop; every failure is kept. Over kept connections, or over
-    a `fresh` one each time. They take breath, or daemon and test would have no CPU to live on.
+    Clients that send requests until stopped, and record every failure.
+
+    They reuse connections unless `fresh` is set. They pause between requests to leave CPU for the
+    daemon and the test.
     """
 
     def __init__(self, port: int, clients: int = 4, *, fresh: bool = False) -> None:
@@ -453,16 +456,16 @@ class Load:
 
     @property
     def done(self) -> int:
-        """Return how many good answers there were."""
+        """Return the number of successful responses."""
         return sum(self.answers.values())
 
     def more(self, count: int) -> None:
-        """Wait until there are so many good answers more than now."""
+        """Wait for the given number of additional successful responses."""
         goal = self.done + count
         until(lambda: self.done >= goal, f"{count} more answers; failures: {self.failures[-3:]}")
 
     def stop(self) -> None:
-        """Stop, and wait for the last answers."""
+        """Stop, and wait for in-flight requests."""
         self._stopping.set()
         for thread in self._threads:
             thread.join(PATIENCE)
@@ -488,7 +491,7 @@ class Load:
 
 @contextlib.contextmanager
 def loaded(port: int, clients: int = 4, *, fresh: bool = False) -> Iterator[Load]:
-    """Keep a port under load for the time of the block."""
+    """Send load to a port for the duration of the block."""
     load = Load(port, clients, fresh=fresh)
     try:
         load.more(clients * 5)

@@ -1,4 +1,4 @@
-"""Real programs around the daemon: nginx, Python's file server, curl, wrk, and `lb` itself."""
+"""Wrappers for real programs: nginx, Python's file server, curl, wrk and `lb` itself."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 
 def program(name: str) -> str:
-    """Return where a program is; Debian keeps servers in /usr/sbin."""
+    """Return a program's path. Debian installs servers in /usr/sbin."""
     found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
     assert found is not None, f"{name} is not installed: `make test` does that"
     return found
 
 
 class Server:
-    """A server of somebody else's in the foreground, which may be killed and started again."""
+    """A third-party server that runs in the foreground and can be killed and restarted."""
 
     def __init__(self, command: list[str], port: int, folder: Path) -> None:
         self.command = command
@@ -44,7 +44,7 @@ class Server:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the server, and wait until it responds."""
         with open(self.folder / "server.log", "ab") as log:
             self.process = subprocess.Popen(
                 self.command, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log
@@ -52,7 +52,7 @@ class Server:
         until(lambda: ask(self.port).status, f"{self.command[0]} answers")
 
     def kill(self) -> None:
-        """End it as a crash does: what it was doing is cut."""
+        """Kill the server as in a crash, aborting in-flight requests."""
         if self.process is not None:
             self.process.kill()
             self.process.wait(PATIENCE)
@@ -60,11 +60,12 @@ class Server:
 
 def nginx(folder: Path, name: str) -> Server:
     """
-    Make an nginx that serves files and says who it is; one process, so that a kill is a kill.
+    Create an nginx backend. It runs as a single process, so one kill stops it completely.
 
-    `/name` and every unknown path: its name. `/files/`: what lies there, compressed for those
-    who ask, taken by PUT. `/sink`: reads a body whole and says how long it was. `/asked`: what
-    it was asked for that a proxy should have taken off.
+    - `/name` and unknown paths return its name.
+    - `/files/` serves files, compresses them on request, and accepts PUT.
+    - `/sink` reads the whole body and returns its length.
+    - `/asked` reports request headers that a proxy should have stripped.
     """
     port, sink = free_ports(2)
     for each in (folder, folder / "files"):
@@ -104,7 +105,7 @@ http {{
 
 
 def file_server(folder: Path) -> Server:
-    """Make a `python -m http.server` of a folder."""
+    """Create a `python -m http.server` for a directory."""
     folder.mkdir(parents=True, exist_ok=True)
     (port,) = free_ports(1)
     words = ("-m", "http.server", str(port), "--bind", "127.0.0.1")
@@ -113,7 +114,7 @@ def file_server(folder: Path) -> Server:
 
 @contextlib.contextmanager
 def serving(*servers: Server) -> Iterator[None]:
-    """Run servers for the length of the block."""
+    """Run servers for the duration of the block."""
     with contextlib.ExitStack() as stack:
         for server in servers:
             stack.callback(server.kill)
@@ -123,7 +124,7 @@ def serving(*servers: Server) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Reply:
-    """The last answer that curl got, and how it got it."""
+    """The last response that curl received, with details of the transfer."""
 
     status: int
     version: str
@@ -138,7 +139,7 @@ class Reply:
 
 
 def curl(folder: Path, *words: str, stdin: bytes | None = None) -> Reply:
-    """Run curl with these words; the answer's head and body are kept apart."""
+    """Run curl with these arguments, capturing headers and body separately."""
     head, body = folder / "curl.head", folder / "curl.body"
     for path in (head, body):
         path.write_bytes(b"")
@@ -155,7 +156,7 @@ def curl(folder: Path, *words: str, stdin: bytes | None = None) -> Reply:
     transfers = [line.split() for line in done.stdout.decode().splitlines()]
     status, version, _ = transfers[-1]
     if "--head" in words:
-        head, body = body, head  # There curl takes the head for the output.
+        head, body = body, head  # In this mode curl writes the headers as its output.
         body.write_bytes(b"")
     last = head.read_bytes().decode("latin-1").strip().split("\r\n\r\n")[-1]
     fields = (line.split(": ", 1) for line in last.split("\r\n")[1:])
@@ -170,7 +171,7 @@ def curl(folder: Path, *words: str, stdin: bytes | None = None) -> Reply:
 
 
 def refuses(port: int) -> bool:
-    """Whether nobody listens on a port any more."""
+    """Whether a port refuses connections."""
     try:
         ask(port, timeout=2.0)
     except ConnectionRefusedError:
@@ -179,7 +180,7 @@ def refuses(port: int) -> bool:
 
 
 class Wrk:
-    """wrk, running; `result` waits for its end."""
+    """A running wrk process; `result` waits for it to exit."""
 
     def __init__(
         self,
@@ -205,7 +206,7 @@ class Wrk:
         return self._process.poll() is None
 
     def result(self) -> tuple[int, list[str]]:
-        """Return how many answers it got, and its lines about those that were not good."""
+        """Return wrk's response count and its error lines."""
         said, _ = self._process.communicate(timeout=self._seconds + PATIENCE)
         count = re.search(r"(\d+) requests in", said)
         assert self._process.returncode == 0, said
@@ -214,7 +215,7 @@ class Wrk:
         return int(count[1]), [line for line in said.splitlines() if line.strip().startswith(bad)]
 
     def end(self) -> None:
-        """Leave nothing behind."""
+        """Stop the process and clean up."""
         self._process.kill()
         self._process.communicate()
 
@@ -223,7 +224,7 @@ class Wrk:
 def pressed(
     port: int, path: str = "/", *, seconds: int, connections: int = 16, script: Path | None = None
 ) -> Iterator[Wrk]:
-    """Press on a port with wrk for so many seconds, or until the block ends by an error."""
+    """Run wrk against a port for the given seconds, or until the block raises."""
     wrk = Wrk(port, path, seconds=seconds, connections=connections, script=script)
     try:
         yield wrk
@@ -244,12 +245,12 @@ class Said:
 
 
 class Command:
-    """A command of ours under way, as a session of its own, and what it has said so far."""
+    """An `lb` command running in its own session, and its output so far."""
 
     process: subprocess.Popen[bytes] | Fork
 
     def __init__(self, folder: Path, *words: str, program: bool = False) -> None:
-        """`program`: started as a shell would, and not as a fork of what has imported it."""
+        """If `program` is set, start a new interpreter instead of using the fork server."""
         self._temporary = folder / "tmp"
         self._temporary.mkdir(exist_ok=True)
         environ = {"TMPDIR": str(self._temporary)}
@@ -270,19 +271,19 @@ class Command:
         return sorted(path.name for path in self._temporary.iterdir())
 
     def done(self) -> str:
-        """Wait until it has done its work; return what it said."""
+        """Wait for the command to finish, and return its output."""
         assert self.process.wait(PATIENCE) == 0, self.said
         return self.said
 
     def end(self) -> None:
-        """Leave nothing behind."""
+        """Stop the process and clean up."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(PATIENCE)
 
 
 def lb(daemon: Daemon, *words: str, config: bool = True) -> Said:
-    """Run `lb` with these words for a daemon: found by its config file, or by $LB_ADMIN."""
+    """Run an `lb` command against a daemon, located by its config file or by $LB_ADMIN."""
     environ = {"LB_ADMIN": f"127.0.0.1:{daemon.admin_port}"}
     if config:
         environ = {"LB_CONFIG": str(daemon.path)}

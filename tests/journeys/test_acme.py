@@ -1,4 +1,4 @@
-"""Certificates that are ordered: from a real authority, by one instance or by a group."""
+"""Obtaining certificates from a real ACME CA, on one instance and in a cluster."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ CUSTOMER_KEY = "a2V5" * 16
 
 class Authority(Server):
     """
-    An authority at `directory`, known by `ca`; it asks at `port_asked` whether hosts are ours.
+    An ACME CA at `directory`, trusted through `ca`, that validates hosts on `port_asked`.
 
-    Names lead where `dns` says. With `customers_only` it wants to know whose accounts are.
+    It resolves names through `dns`. With `customers_only`, it requires external account binding.
     """
 
     kind = "pebble"
@@ -67,22 +67,22 @@ class Authority(Server):
 
     @property
     def section(self) -> str:
-        """Return what a config says to order here."""
+        """Return the config section that selects this CA."""
         return f'[acme]\ndirectory = "{self.directory}"\nca = "{self.ca}"\n{self._eab}'
 
     def command(self) -> Sequence[str]:
-        # It waits at random, and refuses one request in twenty, unless told otherwise.
+        # By default the CA adds random delays and rejects one request in twenty.
         told = ("PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0")
         return ["env", *told, "pebble", "-config", "config.json", *self.more]
 
     def root(self) -> str:
-        """Return by what its certificates are known: another at each start."""
+        """Return the CA's root certificate, which changes at each start."""
         trust = ssl.create_default_context(cafile=self.ca)
         with urllib.request.urlopen(f"https://{self.peers_at}/roots/0", context=trust) as answer:
             return str(answer.read().decode())
 
     def said(self, words: str) -> int:
-        """Return in how many lines of its log these words stand."""
+        """Return the number of log lines that contain the text."""
         return sum(words in line for line in (self.folder / "log").read_text().splitlines())
 
 
@@ -90,10 +90,10 @@ QUESTION = "/.well-known/acme-challenge/" + 43 * "a"
 
 
 class Web:
-    """A name service, and an authority that believes it; names lead to the loopback."""
+    """A DNS server that resolves names to loopback, and a CA that uses it."""
 
     def __init__(self, folder: Path, *, customers_only: bool) -> None:
-        [self.port] = free_ports(1)  # What stands for port 80.
+        [self.port] = free_ports(1)  # Stands in for port 80.
         self.dns = DnsServer()
         self.authority = Authority(folder, self.dns, self.port, customers_only=customers_only)
 
@@ -101,7 +101,7 @@ class Web:
         self.dns.records |= {(f"{name}.", "A"): [address], (f"{name}.", "AAAA"): []}
 
     def config(self, names: list[str], backend: Backend) -> str:
-        """Plain at HERE, whence all is sent to https, and TLS beside it."""
+        """Return a config with a TLS listener, and a plain one at HERE that redirects to HTTPS."""
         return (
             f'{self.authority.section}[listener.plain]\naddress = "HERE:{self.port}"\n'
             'plugins = [{ use = "redirect", https = true }]\n'
@@ -120,7 +120,7 @@ def web(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Web]:
 
 
 def shown(daemon: Daemon, name: str, root: str) -> dict[str, Any]:
-    """Return the certificate that who asks for a name is shown, and believes."""
+    """Return the verified certificate that is presented for a name."""
     return shown_at(daemon.port, name, root)
 
 
@@ -139,7 +139,7 @@ def serves(daemon: Daemon, name: str, root: str) -> dict[str, Any]:
 
 
 def ordered_before(web: Web, daemon: Daemon, name: str, *, left: int) -> str:
-    """Give it a certificate with so many days left of 90; return by what that is known."""
+    """Install a 90-day certificate with the given days left, and return its identifier."""
     now, authority = datetime.now(UTC), trustme.CA()
     pair = authority.issue_cert(
         name,
@@ -154,7 +154,9 @@ def ordered_before(web: Web, daemon: Daemon, name: str, *, left: int) -> str:
     return authority.cert_pem.bytes().decode()
 
 
-def test_an_instance_orders_what_it_lacks(web: Web, daemon: Make, backends: list[Backend]) -> None:
+def test_instance_obtains_missing_certificates(
+    web: Web, daemon: Make, backends: list[Backend]
+) -> None:
     names = ["a.example", "b.example"]
     for name in names:
         web.lead(name)
@@ -183,10 +185,10 @@ def test_an_instance_orders_what_it_lacks(web: Web, daemon: Make, backends: list
 
 
 @pytest.mark.parametrize("web", [True], indirect=True, ids=["customers only"])
-def test_what_was_ordered_is_renewed_in_time(
+def test_certificate_is_renewed_before_it_expires(
     web: Web, daemon: Make, backends: list[Backend]
 ) -> None:
-    """Its successor is taken up; until then it is shown, as it is after a restart."""
+    """The old certificate is served until the new one is loaded, also after a restart."""
     web.lead("a.example")
     one = daemon(web.config(["a.example"], backends[0]).replace("HERE", "127.0.0.1"))
     old = ordered_before(web, one, "a.example", left=29)
@@ -204,10 +206,10 @@ def test_what_was_ordered_is_renewed_in_time(
     )
 
 
-def test_a_refusal_is_told_in_the_words_of_the_authority(
+def test_failed_order_reports_the_error_from_the_ca(
     web: Web, daemon: Make, backends: list[Backend]
 ) -> None:
-    """A name that leads nowhere keeps no other waiting, and is not tried again and again."""
+    """An unresolvable name does not delay other names, and is not retried in a loop."""
     began = time.monotonic()
     web.lead("a.example")
     config = web.config(["lost.example", "a.example"], backends[0])
@@ -229,10 +231,8 @@ def test_a_refusal_is_told_in_the_words_of_the_authority(
     assert one.log().count("lost.example: requesting a certificate from") <= most
 
 
-def test_one_order_is_enough_for_a_group(
-    web: Web, group: MakeGroup, backends: list[Backend]
-) -> None:
-    """Whoever is asked can answer; and a wiped instance has all from the others."""
+def test_cluster_shares_a_single_order(web: Web, group: MakeGroup, backends: list[Backend]) -> None:
+    """Any member can answer the challenge, and a wiped member recovers from its peers."""
     names = ["a.example", "b.example", "c.example"]
     three = group(web.config(names, backends[0]))
     for number, (name, instance) in enumerate(zip(names, three, strict=True), 1):
@@ -270,10 +270,10 @@ def test_one_order_is_enough_for_a_group(
     assert "requesting a certificate from" not in wiped.log().rpartition("serving on")[2]
 
 
-def test_without_a_quorum_one_is_ordered_when_time_is_short(
+def test_certificate_near_expiry_is_renewed_without_a_quorum(
     web: Web, group: MakeGroup, backends: list[Backend]
 ) -> None:
-    """Two of three have not come up, and one certificate has days left, the other weeks."""
+    """Two of three members are down. One certificate has days left, the other weeks."""
     names = ["short.example", "long.example"]
     one = group(web.config(names, backends[0]).replace("HERE", "127.0.0.1"))["a"]
     for name in names:
@@ -286,11 +286,11 @@ def test_without_a_quorum_one_is_ordered_when_time_is_short(
     assert "short.example: requesting the certificate without the cluster lock" in one.log()
 
 
-# --- Without a file ---------------------------------------------------------------------------
+# --- Without a config file ---
 
 
 class Runs:
-    """`lb run --tls`, one after the other, with what outlives them in one place."""
+    """Consecutive runs of `lb run --tls` that share their persistent state."""
 
     def __init__(self, folder: Path, web: Web, backend: Backend) -> None:
         self._folder, self._web, self._backend = folder, web, backend
@@ -324,7 +324,7 @@ def runs(
     return Runs(tmp_path, web, backends[0])
 
 
-def test_a_run_without_a_file_orders_once_and_keeps_what_came(web: Web, runs: Runs) -> None:
+def test_run_without_config_orders_once_and_stores_the_certificate(web: Web, runs: Runs) -> None:
     web.lead("a.example")
     root, numbers = web.authority.root(), set()
     for _ in range(2):
@@ -338,7 +338,7 @@ def test_a_run_without_a_file_orders_once_and_keeps_what_came(web: Web, runs: Ru
     assert web.authority.said("Issued certificate") == 1
 
 
-def test_an_order_that_fails_says_why_and_nothing_self_made_is_shown(
+def test_failed_order_is_reported_without_a_self_signed_fallback(
     runs: Runs, tmp_path: Path
 ) -> None:
     own = tmp_path / "kept/accord-lb/self-signed"
@@ -352,7 +352,7 @@ def test_an_order_that_fails_says_why_and_nothing_self_made_is_shown(
     assert list(own.iterdir()) == []
 
 
-def test_a_name_that_no_authority_knows_has_a_certificate_of_its_own(
+def test_non_public_name_gets_a_reusable_self_signed_certificate(
     runs: Runs, tmp_path: Path
 ) -> None:
     own, numbers = tmp_path / "kept/accord-lb/self-signed/localhost.pem", set()

@@ -1,4 +1,4 @@
-"""Backends that stop, refuse, flap, vanish or are too full: what a client notices of it."""
+"""What clients see when backends hang, refuse connections, flap, vanish or are overloaded."""
 
 from __future__ import annotations
 
@@ -70,10 +70,10 @@ def is_out(one: Daemon, address: str) -> bool:
     return bool(one.admin(f"/v1/upstreams/app/backends/{address}").json()["ejected"])
 
 
-def test_one_that_stops_is_taken_out_and_comes_back(
+def test_suspended_backend_is_removed_and_recovers(
     processes: list[Process], shared: Shared
 ) -> None:
-    """Faults 1 and 2: by its check, with a bounded number of slow requests."""
+    """Faults 1 and 2: the health check removes it after a bounded number of slow requests."""
     check = (
         'health = { path = "/healthz", interval = "200ms", timeout = "300ms", fall = 2 }\n'
         'timeouts = { response_header = "500ms" }\nslow_start = "1s"\n'
@@ -93,8 +93,8 @@ def test_one_that_stops_is_taken_out_and_comes_back(
         until(lambda: load.answers["a"] > before, "it is used again")
 
 
-def test_one_that_is_killed_costs_nobody_anything(processes: list[Process], shared: Shared) -> None:
-    """Faults 3 and 4: connections break and are refused; every GET is answered elsewhere."""
+def test_killed_backend_causes_no_failed_requests(processes: list[Process], shared: Shared) -> None:
+    """Faults 3 and 4: connections are reset or refused, and every GET is retried elsewhere."""
     one = shared(config_for(processes, 'outlier = { errors = 3, eject = "1h" }'))
     with loaded(one.port) as load:
         processes[0].send(signal.SIGKILL)
@@ -105,8 +105,8 @@ def test_one_that_is_killed_costs_nobody_anything(processes: list[Process], shar
 
 
 @pytest.mark.parametrize("panic", ["0%", "30%"])
-def test_all_refuse(daemon: Make, panic: str) -> None:
-    """Fault 10: an answer at once, with Retry-After; and none once one is back."""
+def test_requests_fail_fast_while_all_backends_refuse_connections(daemon: Make, panic: str) -> None:
+    """Fault 10: the error is immediate, has Retry-After, and stops when a backend returns."""
     (port,) = free_ports(1)
     config = (
         '[listener.web]\naddress = "127.0.0.1:{port}"\n[upstream.app]\n'
@@ -134,8 +134,8 @@ def test_all_refuse(daemon: Make, panic: str) -> None:
         back.close()
 
 
-def test_one_that_flaps_is_damped(backends: list[Backend], shared: Shared) -> None:
-    """Fault 11: each time it is out for longer, however well it looks in between."""
+def test_flapping_backend_is_damped(backends: list[Backend], shared: Shared) -> None:
+    """Fault 11: each removal lasts longer, even if the backend looks healthy in between."""
     bad = backends[0]
     one = shared(config_of(backends, 'outlier = { errors = 2, eject = "200ms" }'))
     out: list[str] = []
@@ -149,8 +149,8 @@ def test_one_that_flaps_is_damped(backends: list[Backend], shared: Shared) -> No
     assert int(out[-1].partition(" consecutive ejections")[0].rpartition("(")[2]) >= 4
 
 
-def test_one_that_is_full_has_a_queue_with_an_end(backends: list[Backend], daemon: Make) -> None:
-    """Fault 14: what waits too long is told so, and other upstreams do not notice."""
+def test_saturated_backend_has_a_bounded_queue(backends: list[Backend], daemon: Make) -> None:
+    """Fault 14: requests that wait too long get an error; other upstreams are unaffected."""
     full, other = backends
     config = (
         '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "full"\n'
@@ -178,7 +178,9 @@ def is_out_of(one: Daemon, upstream: str, address: str) -> bool:
 
 
 @pytest.mark.parametrize("answers", [1, 2, 3])
-def test_one_that_closes_after_a_few_answers_loses_nothing(shared: Shared, answers: int) -> None:
+def test_backend_closing_keep_alive_connections_loses_no_requests(
+    shared: Shared, answers: int
+) -> None:
     """Fault 13."""
     backend = Backend("a")
     served = 0
@@ -199,8 +201,8 @@ def test_one_that_closes_after_a_few_answers_loses_nothing(shared: Shared, answe
         backend.close()
 
 
-def test_an_answer_in_pieces_is_never_whole(shared: Shared) -> None:
-    """Fault 8: a reply that is cut ends without its last octets, and counts."""
+def test_truncated_response_never_looks_complete(shared: Shared) -> None:
+    """Fault 8: a truncated response lacks its final bytes, and is counted."""
     backend = Backend("a")
 
     def cut(handler: object) -> bool:
@@ -219,10 +221,10 @@ def test_an_answer_in_pieces_is_never_whole(shared: Shared) -> None:
         backend.close()
 
 
-def test_one_that_swallows_connections_is_out_after_a_bounded_time(
+def test_backend_that_drops_syns_is_removed_in_bounded_time(
     backends: list[Backend], daemon: Make
 ) -> None:
-    """Fault 5: a full queue answers no SYN, as a firewall that drops would not."""
+    """Fault 5: a full accept queue ignores SYNs, like a firewall that drops packets."""
     with contextlib.ExitStack() as stack:
         hole = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         address = f"127.0.0.1:{hole.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""Bodies of any size go through in bounded memory, however slow either side is."""
+"""Bodies of any size are streamed in bounded memory, however slow either side is."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from journeys.flows import HUGE, End, end_of
 from journeys.kit import Daemon, ask, until
 
 MEMORY_MAX = 8 * 1024 * 1024
-ON_THE_WAY_MAX = 64 * 1024 * 1024  # In four socket buffers of the kernel, and in ours.
+ON_THE_WAY_MAX = 64 * 1024 * 1024  # In four kernel socket buffers and the proxy's own buffers.
 STILL_LOOKS = 15
 
 
 def memory(pid: int, what: str) -> int:
-    """Return a process's resident memory: now (VmRSS), or at its height (VmHWM)."""
+    """Return a process's current (VmRSS) or peak (VmHWM) resident memory."""
     found = re.search(rf"{what}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert found is not None
     return int(found[1]) * 1024
 
 
 def forget_height(pid: int) -> None:
-    """Let VmHWM begin anew."""
+    """Reset VmHWM."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
 def until_still(end: End) -> int:
-    """Wait until an end cannot move anything more, for nobody takes it; return what it moved."""
+    """Wait until backpressure stalls the sender, and return the bytes sent."""
     before, looks = -1, 0
 
     def still() -> bool:
@@ -57,7 +57,9 @@ def in_front_of(daemon: Make, port: int) -> Daemon:
 
 @pytest.mark.parametrize("how", ["length", "chunked"])
 @pytest.mark.parametrize("kind", ["upload", "download"])
-def test_a_huge_body_costs_little(daemon: Make, tmp_path: Path, kind: str, how: str) -> None:
+def test_huge_body_is_streamed_in_bounded_memory(
+    daemon: Make, tmp_path: Path, kind: str, how: str
+) -> None:
     there, here = ("taker", "sender") if kind == "upload" else ("giver", "asker")
     with end_of(tmp_path, there, how) as backend:
         one = in_front_of(daemon, int(backend.hear()))

@@ -1,4 +1,4 @@
-"""The page for who comes from another proxy: its configurations do the same."""
+"""The equivalent configs in the guide to migrating from other proxies behave the same."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SERVERS = {"10.0.0.11": "p1", "10.0.0.12": "p2", "10.0.0.21": "a1", "10.0.0.22":
 
 
 def configs_for(kind: str, servers: dict[str, Backend]) -> list[str]:
-    """Return the page's files of a kind, with addresses that there are."""
+    """Return the page's configs of one kind, with real addresses substituted."""
     text = "\0".join(re.findall(rf"^```{kind}\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
     for address, backend in servers.items():
         text = text.replace(f"{address}:80", backend.address)
@@ -50,17 +50,17 @@ def running(*command: str | Path) -> Iterator[None]:
 
 
 def answers(port: int) -> dict[str, object]:
-    """Ask for each thing that the site promises."""
+    """Send a request for each documented behavior of the site."""
     moved = ask(port, "/old", fields=HOST)
     return {
         "pages": {ask(port, "/x", fields=HOST).text for _ in range(8)},
-        # Which of the two is no promise: at rest some give all to the stronger one.
+        # Either backend is acceptable: when idle, some proxies always pick the higher weight.
         "api": ask(port, "/api/x", fields=HOST).text[0],
         "moved": (moved.status, moved.headers["Location"].removeprefix("http://shop.example.com")),
     }
 
 
-def test_three_proxies_do_the_same(
+def test_three_proxies_behave_the_same(
     daemon: Make, servers: dict[str, Backend], tmp_path: Path
 ) -> None:
     nginx_port, haproxy_port = free_ports(2)
@@ -85,7 +85,7 @@ def test_three_proxies_do_the_same(
             until(partial(does, port), f"port {port} does so")
 
 
-def test_what_most_sites_have_besides(daemon: Make, servers: dict[str, Backend]) -> None:
+def test_examples_of_common_site_features_work(daemon: Make, servers: dict[str, Backend]) -> None:
     _, text = configs_for("toml", servers)
     ours = daemon(text.replace('":80"', '"127.0.0.1:{port}"'))
     ours.start()
@@ -105,7 +105,7 @@ def test_what_most_sites_have_besides(daemon: Make, servers: dict[str, Backend])
 
 
 @pytest.mark.long
-def test_traefik_does_so_too(servers: dict[str, Backend], tmp_path: Path) -> None:
+def test_traefik_behaves_the_same(servers: dict[str, Backend], tmp_path: Path) -> None:
     traefik = shutil.which("traefik", path=f"{os.environ['PATH']}:{ROOT}/out/traefik/bin")
     if traefik is None:
         pytest.skip("traefik is not installed: Debian has none, and `make soak` needs micromamba")
@@ -121,7 +121,7 @@ def test_traefik_does_so_too(servers: dict[str, Backend], tmp_path: Path) -> Non
 
 
 def does(port: int, moved: int = 308) -> bool:
-    """Whether it does all that; not while nobody listens, or no backend was found healthy yet."""
+    """Whether all behaviors match. False until the proxy listens and has a healthy backend."""
     expected = {"pages": {"p1", "p2"}, "api": "a", "moved": (moved, "/new")}
     with contextlib.suppress(OSError, AttributeError):
         return answers(port) == expected

@@ -1,4 +1,4 @@
-"""The comparison runs, and stands or falls with real programs: nginx, wrk, and Accord itself."""
+"""The comparison benchmark runs with real nginx, wrk and Accord."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TURN = ("--size", "1k,half", "--rounds", "1", "--seconds", "1")
     "kind",
     [pytest.param((), id="alike"), pytest.param(("--vary",), id="varied", marks=pytest.mark.long)],
 )
-def test_the_table_has_a_row_for_each(tmp_path: Path, kind: tuple[str, ...]) -> None:
+def test_table_has_a_row_for_each_proxy(tmp_path: Path, kind: tuple[str, ...]) -> None:
     table = tmp_path / "table.md"
     words = ("--only", "nginx,accord", *TURN, *kind, "--out", str(table))
 
@@ -44,7 +44,7 @@ def test_the_table_has_a_row_for_each(tmp_path: Path, kind: tuple[str, ...]) -> 
     assert all(float(row[2]) > 0 for row in rows)
 
 
-def test_a_word_that_it_does_not_know_is_refused(tmp_path: Path) -> None:
+def test_unknown_argument_is_rejected(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, str(ROOT / "bench" / "compare.py"), "--only", "apache"],
         capture_output=True,
@@ -58,7 +58,7 @@ def test_a_word_that_it_does_not_know_is_refused(tmp_path: Path) -> None:
     assert "apache" in done.stderr
 
 
-def test_what_grows_is_shown_for_backends_and_for_upstreams(tmp_path: Path) -> None:
+def test_scaling_is_reported_for_backends_and_upstreams(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, str(ROOT / "bench" / "scale.py"), "--sizes", "3"],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""The Debian package, installed on a machine with a real systemd: what people meet first."""
+"""Install the Debian package on a machine with a real systemd."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import pytest
 
 from journeys.kit import PATIENCE, ROOT, until
 
-# --- A machine of its own: systemd as process 1 of new namespaces, over a copy of `/` -------------
+# --- Test machine: systemd as PID 1 in new namespaces, on a copy of `/` ---
 
 CLEAN = ("env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "TERM=dumb")
-# $1: a folder for the copy of what is written.
+# $1 is a directory that receives the written files.
 BOOT = r"""
 set -e
 echo $$ > "$2/cgroup.procs"
@@ -46,13 +46,13 @@ exec unshare --cgroup --mount --pid --fork --net --uts --ipc --kill-child=KILL \
 
 
 class Machine:
-    """Runs commands inside."""
+    """Runs commands inside the test machine."""
 
     def __init__(self, init: int) -> None:
         self._enter = ("nsenter", "-t", str(init), "-m", "-p", "-n", "-u", "-i", "-C", "-r", "-w")
 
     def run(self, script: str, *, good: bool = True) -> str:
-        """Run lines of a shell; return all that they print."""
+        """Run a shell script, and return its output."""
         done = subprocess.run(
             [*self._enter, *CLEAN, "bash", "-euo", "pipefail", "-c", f"exec 2>&1\n{script}"],
             capture_output=True,
@@ -64,7 +64,7 @@ class Machine:
         return done.stdout
 
     def put(self, path: str, text: str) -> None:
-        """Write a file there."""
+        """Write a file inside the machine."""
         subprocess.run(
             [*self._enter, *CLEAN, "sh", "-c", f'mkdir -p "$(dirname {path})"; cat > {path}'],
             input=text.encode(),
@@ -74,14 +74,14 @@ class Machine:
 
 
 def cgroups() -> Path | None:
-    """Return where the second version of control groups is, if anywhere."""
+    """Return the cgroup v2 mount point, if there is one."""
     places = (Path("/sys/fs/cgroup/unified"), Path("/sys/fs/cgroup"))
     return next((each for each in places if (each / "cgroup.procs").exists()), None)
 
 
 @contextmanager
 def machine(folder: Path) -> Iterator[Machine]:
-    """Start one, and end it with all that runs there."""
+    """Start a test machine, and stop all of its processes afterwards."""
     above = cgroups()
     assert above is not None, "no cgroup2 is mounted here"
     group = above / f"lb-test-{os.getpid()}"
@@ -101,7 +101,7 @@ def machine(folder: Path) -> Iterator[Machine]:
 
 
 def _first_child(pid: int) -> int:
-    """Return the child of `unshare` once it has become systemd, 0 before."""
+    """Return the child of `unshare` once it has executed systemd, or 0 until then."""
     with suppress(OSError, LookupError):
         child = int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
         return child if Path(f"/proc/{child}/comm").read_text() == "systemd\n" else 0
@@ -153,7 +153,7 @@ PID = "systemctl show --property MainPID --value lb"
 @pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0 or cgroups() is None, reason="namespaces are for root")
 def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
-    """With a key and a token that only root may read; replaced, rotated and removed."""
+    """Covers a key and a token readable only by root, replacement, rotation and removal."""
     (tmp_path / "machine").mkdir()
     subprocess.run(
         ["make", "deb", f"DEB={tmp_path}"],
@@ -166,7 +166,7 @@ def test_the_debian_package_from_install_to_purge(tmp_path: Path) -> None:
     files = subprocess.run(["dpkg-deb", "-c", package], capture_output=True, text=True, check=True)
     assert "/usr/share/doc/accord-lb/docs/how-to/troubleshooting.md\n" in files.stdout
     with machine(tmp_path / "machine") as debian:
-        debian.run(f"cp {package} /lb.deb")  # The disk below is not for it to rely on.
+        debian.run(f"cp {package} /lb.deb")  # The machine must not rely on the underlying disk.
         said = debian.run("dpkg -i /lb.deb; lb version; lb check -c /etc/lb/lb.toml")
         assert "systemctl enable --now lb" in said
         debian.run(MAKE_KEYS)

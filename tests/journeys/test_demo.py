@@ -1,4 +1,4 @@
-"""`lb demo` and `lb run` without a file: they serve, say what to try, and leave nothing behind."""
+"""`lb demo` and `lb run` without a config file serve, suggest commands, and clean up."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ import pytest
 from journeys.kit import PATIENCE, ROOT, Backend, alive, ask, free_ports, until
 from journeys.programs import Command
 
-GROUP_PATIENCE = 60.0  # Three instances start at once, on a machine that may be busy.
+GROUP_PATIENCE = 60.0  # Three instances start concurrently on a possibly busy machine.
 
 
 def session(command: Command) -> set[int]:
-    """Return all processes of its session, whoever started them."""
+    """Return all processes in the session, including orphans."""
     found = set()
     for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
         with contextlib.suppress(OSError):
@@ -31,7 +31,7 @@ def session(command: Command) -> set[int]:
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[list[Command]]:
-    """Whatever a test puts in here is ended after it."""
+    """Processes that a test registers here are stopped afterwards."""
     started: list[Command] = []
     yield started
     for each in started:
@@ -67,7 +67,7 @@ def test_the_demo_serves_and_ends_with_ctrl_c(start: list[Command], tmp_path: Pa
     assert "Traceback" not in each.said
 
 
-def test_what_the_demo_says_to_try_works_where_it_was_started(
+def test_suggested_commands_work_in_the_starting_directory(
     start: list[Command], tmp_path: Path
 ) -> None:
     each, _, _ = demo(start, tmp_path)
@@ -91,7 +91,7 @@ def test_what_the_demo_says_to_try_works_where_it_was_started(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_the_demo_leaves_nothing_behind_however_it_ends(
+def test_demo_cleans_up_however_it_exits(
     start: list[Command], tmp_path: Path, number: signal.Signals
 ) -> None:
     each, _, _ = demo(start, tmp_path)
@@ -102,7 +102,7 @@ def test_the_demo_leaves_nothing_behind_however_it_ends(
     until(lambda: not session(each), "the end of every process")
 
 
-def test_the_demo_says_which_port_is_taken(
+def test_demo_reports_which_port_is_in_use(
     start: list[Command], tmp_path: Path, backends: list[Backend]
 ) -> None:
     (admin,) = free_ports(1)
@@ -117,7 +117,9 @@ def test_the_demo_says_which_port_is_taken(
     assert each.left_on_disk == []
 
 
-def test_a_second_demo_says_that_the_first_one_runs(start: list[Command], tmp_path: Path) -> None:
+def test_second_demo_reports_that_the_first_is_running(
+    start: list[Command], tmp_path: Path
+) -> None:
     _, proxy, admin = demo(start, tmp_path)
     folder = tmp_path / "second"
     folder.mkdir()
@@ -148,7 +150,7 @@ def test_run_without_a_file_serves_and_cleans_up(
     assert each.left_on_disk == []
 
 
-def test_run_serves_a_folder_without_a_file(start: list[Command], tmp_path: Path) -> None:
+def test_run_serves_a_directory_without_a_config_file(start: list[Command], tmp_path: Path) -> None:
     (tmp_path / "public").mkdir()
     (tmp_path / "public/a.txt").write_text("from the folder")
     port, admin = free_ports(2)
@@ -159,11 +161,11 @@ def test_run_serves_a_folder_without_a_file(start: list[Command], tmp_path: Path
     assert ask(port, "/b.txt").status == 404
 
 
-# --- The group's demo -------------------------------------------------------------------------
+# --- Cluster demo ---
 
 
 def group_demo(started: list[Command], folder: Path) -> tuple[Command, list[int], list[int]]:
-    """Start it on ports that nobody uses, three in a row each."""
+    """Start the cluster demo on unused ranges of three consecutive ports."""
     row = ports_in_a_row(10)
     proxies, admins = row[:3], row[3:6]
     words = ("--port", proxies[0], "--admin-port", admins[0], "--backend-port", row[6])
@@ -179,7 +181,7 @@ def group_demo(started: list[Command], folder: Path) -> tuple[Command, list[int]
 
 
 def ports_in_a_row(count: int) -> list[int]:
-    """Return so many ports in a row that nobody has just now."""
+    """Return the given number of consecutive unused ports."""
     for first in range(20_000 + os.getpid() % 500 * 20, 32_000, 37):
         row = list(range(first, first + count))
         if all(map(is_free, row)):
@@ -198,7 +200,7 @@ def is_free(port: int) -> bool:
 
 
 def advice(each: Command, *words: str) -> str:
-    """Return the command that was said to try and that has all these words in it."""
+    """Return the suggested command that contains all of these words."""
     [line] = [
         line.strip()
         for line in each.said.splitlines()
@@ -219,7 +221,7 @@ def tried(line: str, folder: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_group_s_demo_agrees_survives_its_leader_and_ends_with_ctrl_c(
+def test_cluster_demo_replicates_survives_leader_loss_and_stops_on_ctrl_c(
     start: list[Command], tmp_path: Path
 ) -> None:
     each, proxies, admins = group_demo(start, tmp_path)
@@ -250,9 +252,7 @@ def test_the_group_s_demo_agrees_survives_its_leader_and_ends_with_ctrl_c(
 
 
 @pytest.mark.long
-def test_the_group_s_demo_leaves_nothing_running_when_it_is_killed(
-    start: list[Command], tmp_path: Path
-) -> None:
+def test_killed_cluster_demo_leaves_no_processes(start: list[Command], tmp_path: Path) -> None:
     each, _, _ = group_demo(start, tmp_path)
 
     each.process.kill()
@@ -262,7 +262,7 @@ def test_the_group_s_demo_leaves_nothing_running_when_it_is_killed(
 
 
 @pytest.mark.long
-def test_the_group_s_demo_says_which_port_is_taken(
+def test_cluster_demo_reports_which_port_is_in_use(
     start: list[Command], tmp_path: Path, backends: list[Backend]
 ) -> None:
     port, admin = backends[0].port, ports_in_a_row(3)[0]
@@ -278,10 +278,10 @@ def test_the_group_s_demo_says_which_port_is_taken(
     assert each.left_on_disk == []
 
 
-def test_nothing_runs_because_it_lies_where_the_demo_is_started(
+def test_demo_does_not_import_code_from_the_working_directory(
     start: list[Command], tmp_path: Path
 ) -> None:
-    """Python would look there first: /tmp, an unpacked archive."""
+    """Python searches there first, and it may be /tmp or an unpacked archive."""
     ran = tmp_path / "ran"
     folder = tmp_path / "folder"
     folder.mkdir()

@@ -1,4 +1,4 @@
-"""Backends that are names: followed as DNS changes, kept when it fails (fault 12)."""
+"""Backends given by name follow DNS changes, and are retained if DNS fails (fault 12)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def answers(one: Daemon, count: int = 8) -> set[str]:
 
 
 def same_port(wheres: str) -> list[Backend]:
-    """Make backends on several addresses and one port, since a name has only addresses."""
+    """Create backends on several addresses with one port, since address records have no port."""
     with ExitStack() as stack:
         first, *others = wheres.split()
         made = [Backend(first, first)]
@@ -44,7 +44,7 @@ def same_port(wheres: str) -> list[Backend]:
         return made
 
 
-def test_a_name_is_followed_and_kept(dns: DnsServer, daemon: Make) -> None:
+def test_backends_follow_dns_and_survive_a_dns_failure(dns: DnsServer, daemon: Make) -> None:
     backends = same_port("127.0.0.2 127.0.0.3 127.0.0.4")
     two, three, four = (backend.name for backend in backends)
     try:
@@ -74,7 +74,7 @@ def test_a_name_is_followed_and_kept(dns: DnsServer, daemon: Make) -> None:
             backend.close()
 
 
-def test_what_runs_on_an_address_that_left_is_finished(dns: DnsServer, daemon: Make) -> None:
+def test_requests_to_a_removed_address_complete(dns: DnsServer, daemon: Make) -> None:
     backends = same_port("127.0.0.2 127.0.0.3")
     old, new = backends
     try:
@@ -94,7 +94,7 @@ def test_what_runs_on_an_address_that_left_is_finished(dns: DnsServer, daemon: M
             backend.close()
 
 
-def test_services_say_their_ports(dns: DnsServer, daemon: Make, backends: list[Backend]) -> None:
+def test_srv_records_supply_ports(dns: DnsServer, daemon: Make, backends: list[Backend]) -> None:
     service = ("_http._tcp.app.test.", "SRV")
     dns.records = {
         service: [f"1 1 {backend.port} here.test." for backend in backends],

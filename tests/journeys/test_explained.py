@@ -1,4 +1,4 @@
-"""`lb explain ID`: what became of a request, told by the instance that had it."""
+"""`lb explain ID` reports the outcome of a request from the instance that handled it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from journeys.programs import lb
 HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
 
 
-def test_a_recent_request_is_explained_by_what_was_known_then(
+def test_recent_request_is_explained_with_the_state_at_that_time(
     shared: Shared, backends: list[Backend]
 ) -> None:
     first, second = backends
@@ -48,7 +48,7 @@ def test_a_recent_request_is_explained_by_what_was_known_then(
     assert "no: unhealthy" in said
 
 
-def test_without_a_log_those_that_failed_are_remembered(shared: Shared) -> None:
+def test_failed_requests_are_remembered_without_an_access_log(shared: Shared) -> None:
     one = shared(
         '[access_log]\noutput = "off"\n[listener.web]\naddress = "127.0.0.1:{port}"\n'
         '[upstream.app]\nbackends = ["127.0.0.1:1"]\n'
@@ -64,7 +64,7 @@ def test_without_a_log_those_that_failed_are_remembered(shared: Shared) -> None:
     assert "no record of request 1-2" in unknown.err
 
 
-def test_who_asks_most_is_shown_and_kept_out_for_a_while(
+def test_top_client_is_listed_and_temporarily_blocked(
     shared: Shared, backends: list[Backend]
 ) -> None:
     one = shared(config_of(backends))

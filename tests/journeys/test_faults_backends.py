@@ -1,4 +1,4 @@
-"""Backends that are late, slow, or not who they should be; checks that hang or lie."""
+"""Backends that are late, slow or fail TLS verification, and health checks that misbehave."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from journeys.kit import PATIENCE, Backend, Daemon, loaded, until
 
 OLD = datetime.datetime(2001, 1, 1, tzinfo=datetime.UTC)
 SLOW = "/slow"
-SOON = 15.0  # Seconds for what takes one where there is time for it.
+SOON = 15.0  # Timeout for steps that take a second on an idle machine.
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 Script = Callable[[socket.socket], None]
 
 
 class Raw:
-    """A backend that does with each of its connections what `script` says, each in a thread."""
+    """A backend that runs `script` on each connection in a separate thread."""
 
     def __init__(self, script: Script, context: ssl.SSLContext | None = None) -> None:
         self._script, self._context = script, context
@@ -71,7 +71,7 @@ class Raw:
                         self._running.remove(wrapped)
 
     def pause(self, seconds: float) -> None:
-        """Let time pass, but for a close."""
+        """Wait, unless the connection is closed first."""
         self._stopping.wait(seconds)
 
     def close(self) -> None:
@@ -98,7 +98,7 @@ def raw() -> Iterator[MakeRaw]:
 
 
 def beside(backends: list[Backend], slow: str, timeouts: str) -> str:
-    """A config with one route to a slow backend, and all else to a good one."""
+    """Return a config with one route to a slow backend, and all others to a healthy one."""
     return (
         config_of(backends[1:], listener='upstream = "app"')
         + f'[route.slow]\npath = "{SLOW}"\nupstream = "slow"\n'
@@ -107,14 +107,14 @@ def beside(backends: list[Backend], slow: str, timeouts: str) -> str:
 
 
 def connections(one: Daemon, address: str) -> set[float]:
-    """How many there are to a backend, busy or idle."""
+    """Return the number of busy and idle connections to a backend."""
     lines = one.admin("/metrics").text.splitlines()
     wanted = [each for each in lines if each.startswith("lb_backend_connections{")]
     return {float(each.split()[-1]) for each in wanted if address in each}
 
 
-def test_an_answer_that_comes_too_late(backends: list[Backend], daemon: Make) -> None:
-    """Fault 6: 504 at the set time, its connection is not used again, others notice nothing."""
+def test_late_response_times_out_with_504(backends: list[Backend], daemon: Make) -> None:
+    """Fault 6: the connection is not reused, and other requests are unaffected."""
     late = backends[0]
     late.answer = lambda handler: bool(  # type: ignore[method-assign]
         handler.rfile.readline() and late.hold.wait(PATIENCE)
@@ -134,8 +134,10 @@ def test_an_answer_that_comes_too_late(backends: list[Backend], daemon: Make) ->
     until(lambda: connections(one, late.address) == {0.0}, "nothing is left of it")
 
 
-def test_a_head_octet_by_octet(raw: MakeRaw, backends: list[Backend], shared: Shared) -> None:
-    """Fault 7: the time for a head is for all of it."""
+def test_trickled_response_headers_time_out(
+    raw: MakeRaw, backends: list[Backend], shared: Shared
+) -> None:
+    """Fault 7: the timeout covers the whole header section."""
 
     def trickle(sock: socket.socket) -> None:
         for octet in b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok":
@@ -149,12 +151,15 @@ def test_a_head_octet_by_octet(raw: MakeRaw, backends: list[Backend], shared: Sh
     assert time.monotonic() - began < SOON
 
 
-def test_a_body_octet_by_octet(raw: MakeRaw, backends: list[Backend], shared: Shared) -> None:
-    """Fault 7: a body may take as long as it likes, but not stop."""
+def test_trickled_response_body_times_out_only_when_it_stalls(
+    raw: MakeRaw, backends: list[Backend], shared: Shared
+) -> None:
+    """Fault 7: a body may take any time, as long as it makes progress."""
     stops = threading.Event()
 
     def trickle(sock: socket.socket) -> None:
-        silence = PATIENCE if stops.is_set() else 0.15  # Of this answer, to its last octet.
+        # Lasts until the final byte of this response.
+        silence = PATIENCE if stops.is_set() else 0.15
         sock.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\n")
         for octet in b"a long story":
             sock.sendall(bytes((octet,)))
@@ -177,15 +182,15 @@ REPLIES = {
 }
 
 
-def test_checks_that_hang_or_are_answered_otherwise(
+def test_hanging_or_wrong_check_responses_mark_the_backend_down(
     raw: MakeRaw, backends: list[Backend], shared: Shared
 ) -> None:
-    """Fault 15: it is down as configured; there is one check at a time of each backend."""
+    """Fault 15: thresholds apply as configured, and each backend has one check at a time."""
 
     def answering(reply: bytes) -> Raw:
         def script(sock: socket.socket) -> None:
             sock.sendall(reply)
-            sock.recv(1)  # Until we have enough of it.
+            sock.recv(1)  # Block until the checker gives up.
 
         return raw(script)
 
@@ -215,10 +220,10 @@ def context_of(cert: trustme.LeafCert) -> ssl.SSLContext:
     return context
 
 
-def test_backends_that_cannot_prove_who_they_are(
+def test_backend_that_fails_tls_verification_gets_no_request(
     raw: MakeRaw, shared: Shared, tmp_path: Path
 ) -> None:
-    """Fault 16: 502 and a word of why; not one octet of the request, in plain text or not."""
+    """Fault 16: the result is 502 with a reason, and no byte of the request is sent."""
     ca = trustme.CA()
     (tmp_path / "ca.pem").write_bytes(ca.cert_pem.bytes())
     certs = {

@@ -1,7 +1,8 @@
 """
-Clients that cost more than they bring: handshakes without end, and those who leave at any time,
-say half of a word, or claim to be somebody else. One instance takes them all: each test ends
-with its others being served, and nothing is left of it.
+Misbehaving clients: handshake floods, disconnects, partial input and spoofed identities.
+
+The tests share one instance. Each ends by checking that other clients are served and that nothing
+has leaked.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ CA = trustme.CA()
 FLOODS = 4
 FLOOD_SECONDS = 2
 ASKED = 200
-BUSY = 10 * FLOODS  # A request beside so many handshakes may take so many times as long as alone,
-NOISE_S = 0.1  # or this, where that is little.
+BUSY = 10 * FLOODS  # Maximum slowdown of a request during the handshake flood.
+NOISE_S = 0.1  # Minimum allowance, for very fast baselines.
 
 
 @pytest.fixture
@@ -50,7 +51,7 @@ def context() -> ssl.SSLContext:
 
 
 def median_of(one: Daemon, count: int) -> float:
-    """Ask over one kept connection; return what half of the requests took at most."""
+    """Return the median latency of requests over one keep-alive connection."""
     sock = socket.create_connection(("127.0.0.1", one.port), PATIENCE)
     connection = http.client.HTTPConnection("a.example")
     connection.sock = context().wrap_socket(sock, server_hostname="a.example")
@@ -67,7 +68,7 @@ def median_of(one: Daemon, count: int) -> float:
 
 @contextmanager
 def flooded(one: Daemon, *words: str) -> Iterator[list[subprocess.Popen[str]]]:
-    """Shake hands without end."""
+    """Perform TLS handshakes continuously."""
     fixed = ("-connect", f"127.0.0.1:{one.port}", "-time", str(FLOOD_SECONDS))
     command = [program("openssl"), "s_time", *fixed, *words]
     floods = [
@@ -83,8 +84,10 @@ def flooded(one: Daemon, *words: str) -> Iterator[list[subprocess.Popen[str]]]:
 
 
 @pytest.mark.parametrize("kind", ["-new", "-reuse"])
-def test_handshakes_without_end(secure: str, daemon: Make, kind: str) -> None:
-    """Fault 27: whoever is inside is served meanwhile, and so are all afterwards."""
+def test_handshake_flood_does_not_starve_connected_clients(
+    secure: str, daemon: Make, kind: str
+) -> None:
+    """Fault 27: connected clients are served during the flood, and new ones after it."""
     one = daemon(secure).start()
     alone = median_of(one, ASKED)
     with flooded(one, kind) as floods:
@@ -95,7 +98,7 @@ def test_handshakes_without_end(secure: str, daemon: Make, kind: str) -> None:
     assert "Traceback" not in one.log()
 
 
-def test_nobody_renegotiates(secure: str, daemon: Make) -> None:
+def test_tls_renegotiation_is_refused(secure: str, daemon: Make) -> None:
     """Fault 27: one connection costs one handshake."""
     one = daemon(secure).start()
     command = [program("openssl"), "s_client", "-tls1_2", "-connect", f"127.0.0.1:{one.port}"]
@@ -114,7 +117,7 @@ def test_nobody_renegotiates(secure: str, daemon: Make) -> None:
     assert median_of(one, 10) > 0
 
 
-# --- One instance for the rest --------------------------------------------------------------------
+# --- Tests that share one instance ---
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n"
@@ -126,13 +129,13 @@ TUNNEL_S = 1.0
 
 
 class Uploaded:
-    """A backend that takes what comes on one connection at a time, and never answers."""
+    """A backend that reads one connection at a time and never responds."""
 
     def __init__(self) -> None:
         self._server = socket.create_server(("127.0.0.1", 0))
         self._server.settimeout(PATIENCE)
         self.address = f"127.0.0.1:{self._server.getsockname()[1]}"
-        self.ended: list[bytes] = []  # What each connection brought until its end.
+        self.ended: list[bytes] = []  # The bytes received on each finished connection.
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -147,13 +150,13 @@ class Uploaded:
             return
 
     def close(self) -> None:
-        self._server.shutdown(socket.SHUT_RDWR)  # Or its thread would wait on.
+        self._server.shutdown(socket.SHUT_RDWR)  # Wakes the blocked thread.
         self._thread.join(PATIENCE)
         self._server.close()
 
 
 def _all_of(sock: socket.socket) -> bytes:
-    """Read to the end, whatever end that is."""
+    """Read until the connection is closed or reset."""
     taken = b""
     try:
         while data := sock.recv(65536):
@@ -212,7 +215,7 @@ class Field:
         return len(os.listdir(f"/proc/{self.worker}/fd"))
 
     def metric(self, name: str, *labels: str) -> float:
-        """Return what a counter's series add up to, of those with all these labels."""
+        """Return the sum of a counter's series that have all of these labels."""
         lines = self.one.admin("/metrics").text.splitlines()
         found = [line for line in lines if line.startswith(name)]
         return sum(float(each.split()[-1]) for each in found if all(one in each for one in labels))
@@ -237,7 +240,7 @@ def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Field]:
 
 @pytest.fixture
 def field(lasting: Field) -> Iterator[Field]:
-    """It, with nobody there before and after; whatever was done, others are served."""
+    """Provide the instance without clients before and after, and check that it still serves."""
     for each in lasting.backends:
         each.hold.clear()
         each.holding.clear()
@@ -259,13 +262,13 @@ def knock(port: int, octets: bytes = b"", source: str = "127.0.0.1") -> socket.s
 
 
 def leave_at_once(sock: socket.socket) -> None:
-    """End a connection by a reset: after a mere end it might still read its answer."""
+    """Reset a connection. After a plain FIN the client could still read its response."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     sock.close()
 
 
-def test_those_who_say_nothing_are_gone_in_time(field: Field) -> None:
-    """Fault 21: after their time, while who goes on asking stays."""
+def test_silent_clients_time_out(field: Field) -> None:
+    """Fault 21: silent clients are disconnected, while an active client stays."""
     with ExitStack() as stack:
         live = http.client.HTTPConnection("127.0.0.1", field.one.port, timeout=PATIENCE)
         stack.callback(live.close)
@@ -304,7 +307,7 @@ def _is_over(sock: socket.socket) -> bool:
         return False
 
 
-def test_resets_at_any_stage_leave_nothing(field: Field) -> None:
+def test_resets_at_any_stage_leak_nothing(field: Field) -> None:
     """Fault 23."""
     assert field.one.ask().status == 200
     before = field.open()
@@ -316,7 +319,7 @@ def test_resets_at_any_stage_leave_nothing(field: Field) -> None:
     until(lambda: field.open() <= before + len(field.backends), "descriptors")
 
 
-def test_an_upload_that_is_given_up_is_never_whole(field: Field) -> None:
+def test_aborted_upload_never_looks_complete_to_the_backend(field: Field) -> None:
     """Fault 24."""
     seen = len(field.uploaded.ended)
     with knock(field.one.port, POST.replace(b" / ", b" /sink ") + b"x" * 50_000):
@@ -327,8 +330,8 @@ def test_an_upload_that_is_given_up_is_never_whole(field: Field) -> None:
     assert len(body) <= 50_000
 
 
-def test_a_place_in_the_queue_is_free_when_who_waits_leaves(field: Field) -> None:
-    """Fault 25: what left is not done, and the next has its turn."""
+def test_queue_slot_is_freed_when_the_client_disconnects(field: Field) -> None:
+    """Fault 25: the abandoned request is not sent, and the next one proceeds."""
     hold = b"GET /hold HTTP/1.1\r\nHost: a\r\nX-Who: %s\r\n\r\n"
     backend = field.backends[0]
     done = backend.requests
@@ -348,8 +351,8 @@ def test_a_place_in_the_queue_is_free_when_who_waits_leaves(field: Field) -> Non
     assert backend.asked["x-who"] == "last"
 
 
-def test_what_is_no_handshake_of_ours(field: Field) -> None:
-    """Fault 26: an alert or an end, and counted; half of one ends at its time."""
+def test_invalid_tls_handshakes_are_closed_and_counted(field: Field) -> None:
+    """Fault 26: the client gets an alert or a close. A partial handshake times out."""
     before = field.metric("lb_tls_handshakes_total")
     with knock(field.tls_port, GET) as plain, knock(field.tls_port, b"\x16\x03\x01\x02") as half:
         answer = _all_of(plain)
@@ -368,8 +371,8 @@ def test_what_is_no_handshake_of_ours(field: Field) -> None:
         assert sock.recv(4096).startswith(b"HTTP/1.1 200 ")
 
 
-def test_tunnels_that_idle_and_that_outlive_their_route(field: Field) -> None:
-    """Fault 29: silence ends one, a reload ends none."""
+def test_tunnels_time_out_when_idle_and_survive_route_removal(field: Field) -> None:
+    """Fault 29: the idle timeout closes a tunnel, but a reload does not."""
     at = f"ws://127.0.0.1:{field.one.port}"
     config = field.one.config
     route = config.index("[route.talk]")
@@ -403,10 +406,10 @@ PROXIED = b"PROXY TCP4 192.0.2.7 198.51.100.1 4711 80\r\n"
         ("127.0.0.2", GET, "proxy_header"),
     ],
 )
-def test_a_header_of_who_is_not_to_be_believed(
+def test_untrusted_proxy_protocol_header_is_rejected(
     field: Field, source: str, octets: bytes, reason: str
 ) -> None:
-    """Fault 30: refused, counted, and the one that is as it should be is taken."""
+    """Fault 30: bad headers are rejected and counted, and a valid one is accepted."""
     counted = field.metric("lb_connections_refused_total", f'reason="{reason}"')
     with knock(field.proxied_port, octets, source) as sock:
         assert _all_of(sock) == b""
@@ -423,8 +426,8 @@ def test_a_header_of_who_is_not_to_be_believed(
 BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9"
 
 
-def test_too_much_for_the_admin_api_and_on_an_old_revision(field: Field) -> None:
-    """Fault 53: refused with what it was, and nothing of it is done."""
+def test_admin_api_rejects_oversized_and_stale_requests(field: Field) -> None:
+    """Fault 53: the error gives the reason, and nothing is applied."""
     one = field.one
     made = one.admin(BACKEND, "PUT", body={"state": "disabled", "weight": 2})
     assert made.status == 201, made.text
@@ -441,8 +444,8 @@ def test_too_much_for_the_admin_api_and_on_an_old_revision(field: Field) -> None
 
 
 @pytest.mark.long
-def test_too_slow_for_the_admin_api(field: Field) -> None:
-    """Fault 53: it is told so after its ten seconds, and others are answered meanwhile."""
+def test_admin_api_times_out_slow_requests(field: Field) -> None:
+    """Fault 53: the error comes after ten seconds, and other clients are served meanwhile."""
     head = f"PUT {BACKEND} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
     with ExitStack() as stack:
         slow = [

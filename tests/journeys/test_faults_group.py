@@ -1,7 +1,7 @@
 """
-What fate does to one group of three real instances: disks that are slow or full, clocks that
-jump, a file that has lost its `[cluster]`. Traffic goes on throughout, and no write that was
-answered is lost.
+Faults in a three-member cluster: slow or full disks, clock jumps, a removed `[cluster]`.
+
+Traffic continues throughout, and no acknowledged write is lost.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from journeys.group_kit import Group, Instance, running
 from journeys.kit import PATIENCE, Backend, Load, copy_of_package, loaded, until
 
 UNUSED = "127.0.0.1:9"
-DISK_MIB = 96  # Two segments and the reserve are 48.
-BULKY = [f"10.9.9.{number}:80" for number in range(60)]  # Their labels make half a megabyte.
-BULKS_MAX = 60  # Of such writes, until a segment must be full.
-SLOW_S = 0.3  # What one sync takes on a disk that is slow.
+DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
+BULKY = [f"10.9.9.{number}:80" for number in range(60)]  # Their labels total half a megabyte.
+BULKS_MAX = 60  # Enough such writes to fill a segment.
+SLOW_S = 0.3  # Duration of one sync on a slow disk.
 HOUR = 3600
 CLOCK = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
 
@@ -38,7 +38,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Group]:
-    """A group each of whose members has a disk, and a wall clock, of its own."""
+    """A cluster in which each member has its own disk and wall clock."""
     made = Group(tmp_path_factory.mktemp("three"), config_of(farm))
     clock = next(CLOCK, None)
     with contextlib.ExitStack() as stack:
@@ -67,7 +67,7 @@ def three(lasting: Group) -> Group:
 
 @contextlib.contextmanager
 def in_use(group: Group) -> Iterator[list[Load]]:
-    """Keep all instances under a light load; not one of its requests may fail."""
+    """Keep all instances under light load, and check that no request fails."""
     with contextlib.ExitStack() as stack:
         under = [stack.enter_context(loaded(each.port, clients=2)) for each in group]
         yield under
@@ -77,7 +77,7 @@ def in_use(group: Group) -> Iterator[list[Load]]:
 
 
 def write(instance: Instance, key: str = UNUSED, **said: int) -> int:
-    """Write something of a backend that takes no traffic; return the status."""
+    """Write to a backend that receives no traffic, and return the status."""
     return instance.put(key, state="disabled", timeout=8.0, **said).status  # type: ignore[arg-type]
 
 
@@ -86,7 +86,7 @@ def write(instance: Instance, key: str = UNUSED, **said: int) -> int:
 
 @contextlib.contextmanager
 def slow_disk(*instances: Instance) -> Iterator[None]:
-    """Have the kernel take its time for each sync of their controllers."""
+    """Delay every sync call of these instances' controllers."""
     tracer = shutil.which("strace")
     if tracer is None:
         pytest.skip("strace is not installed: it comes with `make test`")
@@ -103,12 +103,12 @@ def slow_disk(*instances: Instance) -> Iterator[None]:
         yield
     finally:
         for each in tracers:
-            each.send_signal(signal.SIGINT)  # It lets go of whom it traces.
+            each.send_signal(signal.SIGINT)  # The tracer detaches on SIGINT.
             each.communicate(timeout=PATIENCE)
 
 
-def test_a_slow_disk_of_one_and_of_all(three: Group) -> None:
-    """Two of three are enough; with all of them slow writes are slow, and nothing else is."""
+def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Group) -> None:
+    """Two fast members suffice. If all are slow, only writes are affected."""
     leader = three.leader()
     term = leader.status()["term"]
     with in_use(three):
@@ -129,7 +129,7 @@ def test_a_slow_disk_of_one_and_of_all(three: Group) -> None:
 
 
 def fill(instance: Instance) -> Path:
-    """Leave no room on a member's disk."""
+    """Fill a member's disk."""
     path = instance.data_dir / "filler"
     with open(path, "wb") as file, contextlib.suppress(OSError):
         while True:
@@ -139,7 +139,7 @@ def fill(instance: Instance) -> Path:
 
 
 def write_much(instance: Instance) -> int:
-    """Write half a megabyte at once, of what cannot be made smaller; return the status."""
+    """Write half a megabyte of incompressible data, and return the status."""
     edits = {
         key: {"labels": {f"label-{n}": os.urandom(125).hex() for n in range(32)}} for key in BULKY
     }
@@ -147,8 +147,8 @@ def write_much(instance: Instance) -> int:
     return instance.admin(path, "PATCH", body={"backends": edits}, timeout=15.0).status
 
 
-def test_full_disks(three: Group) -> None:
-    """A leader without room passes leadership on; without room anywhere writes are refused."""
+def test_full_disks_move_leadership_and_then_reject_writes(three: Group) -> None:
+    """A leader with a full disk transfers leadership. If all disks are full, writes fail."""
     for key in BULKY:
         assert write(three["a"], key) in (200, 201)
     controllers = [each.controller() for each in three]
@@ -157,7 +157,7 @@ def test_full_disks(three: Group) -> None:
     fillers = []
     with in_use(three):
         fillers.append(fill(first))
-        # While it passes leadership on, a write may have to be tried again.
+        # A write may need a retry during the leadership transfer.
         while three.leader() is first and next(writes) is not None:
             assert write_much(first) in (200, 503)
         full = f"{first.name}: the disk of node.data_dir is nearly full"
@@ -191,21 +191,21 @@ def clock_file(instance: Instance) -> Path:
 
 
 def set_clock(instance: Instance, offset: int) -> None:
-    """Have an instance's wall clock step; what time passes by stays as it is."""
+    """Step an instance's wall clock, leaving its monotonic clock unchanged."""
     new = instance.folder / "clock.new"
     new.write_text(f"{offset:+d}\n")
     new.replace(clock_file(instance))
 
 
 def stamp(instance: Instance) -> float:
-    """Return when, by the clock of who leads, a write of now was made."""
+    """Make a write, and return its timestamp from the leader's clock."""
     weight = int(time.monotonic() * 10) % 900 + 1
     assert write(instance, weight=weight) == 200
     return float(instance.backends()[UNUSED]["changed"]["at"])
 
 
-def test_clocks_that_jump(three: Group) -> None:
-    """Leases, elections and checks go by time that passes, not by what a clock shows."""
+def test_wall_clock_jumps_do_not_affect_timers(three: Group) -> None:
+    """Leases, elections and health checks use the monotonic clock."""
     if "LD_PRELOAD" not in three["a"].environ:
         pytest.skip("faketime is not installed: it comes with `make test`")
     assert write(three["a"]) in (200, 201)
@@ -241,8 +241,8 @@ def test_clocks_that_jump(three: Group) -> None:
 # --- Files ----------------------------------------------------------------------------------------
 
 
-def test_a_file_without_its_group(three: Group) -> None:
-    """A member until it is restarted; then it serves by what it knew, and decides nothing."""
+def test_removing_the_cluster_section_takes_effect_at_restart(three: Group) -> None:
+    """After the restart, the instance serves its last known state and commits nothing."""
     victim = three.followers()[0]
     others = [each for each in three if each is not victim]
     whole = victim.config
@@ -275,10 +275,10 @@ HANDSHAKE = Path("lb/control/peers/handshake.py")
 SPOKEN = "PROTOCOL: Final = (1, 1)"
 
 
-def test_members_of_different_versions(
+def test_mixed_builds_work_unless_their_protocols_are_incompatible(
     group: MakeGroup, farm: list[Backend], tmp_path: Path
 ) -> None:
-    """Of another build they agree; of a protocol that the others do not speak one is told so."""
+    """Different builds replicate. A member with an unsupported protocol gets an error."""
     package = copy_of_package(tmp_path)
     handshake = package / HANDSHAKE
     text = handshake.read_text()

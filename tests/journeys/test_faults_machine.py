@@ -1,4 +1,4 @@
-"""What the machine runs out of: ports, memory, CPU, interfaces; and crowds that cost each a bit."""
+"""Exhausted ports, memory and CPU, lost interfaces, and large numbers of connections."""
 
 from __future__ import annotations
 
@@ -26,9 +26,8 @@ from journeys.kit import PATIENCE, ROOT, Backend, Daemon, free_ports, loaded, un
 from journeys.programs import nginx, pressed, program, serving
 from journeys.test_overload import memory
 
-# --- A network of a test's own --------------------------------------------------------------------
-# Linux gives one to a thread: sockets that it makes and processes that it starts are in there,
-# and the other threads of the same process stay where they are.
+# Network namespaces are per thread on Linux. The thread's sockets and child processes use the new
+# namespace, while other threads are unaffected.
 
 T = TypeVar("T")
 
@@ -39,7 +38,7 @@ SETTINGS = Path("/proc/sys/net")
 
 
 def in_namespace(test: Callable[[], T]) -> T:
-    """Run a test in a network that has nothing but a loopback interface."""
+    """Run a test in a network namespace that has only a loopback interface."""
     if os.geteuid():
         pytest.skip("a network namespace is root's to make")
 
@@ -55,24 +54,24 @@ def in_namespace(test: Callable[[], T]) -> T:
 
 
 def set_port_range(first: int, last: int) -> None:
-    """Leave these ports for connections that do not say theirs."""
+    """Set the ephemeral port range."""
     (SETTINGS / "ipv4/ip_local_port_range").write_text(f"{first} {last}")
 
 
-# --- What runs out --------------------------------------------------------------------------------
+# --- Resource exhaustion ---
 
 PORTS = 16
 SPARE = 32 * 1024 * 1024
 BODY = 128 * 1024 * 1024
 DOWNLOADS = 2000
-BYTES_A_DOWNLOAD_MAX = 256 * 1024  # Two buffers of 64 KiB, full, and what goes with them.
+BYTES_A_DOWNLOAD_MAX = 256 * 1024  # Two full 64 KiB buffers plus overhead.
 CLOSED = 10_000
 TIME_WAIT = "06"
 CLOSES = '[route.own]\npath = "/own"\nrespond = { status = 204 }\n'
 
 
-def test_no_local_port_left_for_a_backend(tmp_path: Path) -> None:
-    """Fault 42: kept connections hide it; else 503, no blame, and no crash."""
+def test_ephemeral_port_exhaustion_does_not_blame_the_backend(tmp_path: Path) -> None:
+    """Fault 42: idle connections are reused; without any, the result is 503 and no crash."""
     in_namespace(lambda: without_ports(tmp_path))
 
 
@@ -85,7 +84,7 @@ def without_ports(folder: Path) -> None:
         sources = iter(range(20_000, 30_000))
 
         def ask(path: str) -> bytes:
-            """Ask from a port outside that range, as clients of other machines do."""
+            """Send a request from a port outside that range, as a remote client would."""
             with socket.socket() as sock:
                 sock.settimeout(PATIENCE)
                 sock.bind(("127.0.0.2", next(sources)))
@@ -109,8 +108,8 @@ def without_ports(folder: Path) -> None:
         backend.close()
 
 
-def test_an_interface_goes(tmp_path: Path) -> None:
-    """Fault 45: who came by it is gone; the other listeners, and reloads, do not notice."""
+def test_removed_interface_affects_only_its_own_clients(tmp_path: Path) -> None:
+    """Fault 45: other listeners and reloads are unaffected."""
     in_namespace(lambda: without_interface(tmp_path))
 
 
@@ -148,7 +147,7 @@ def without_interface(folder: Path) -> None:
 
 
 def test_a_machine_without_ipv6(tmp_path: Path) -> None:
-    """Fault 45: a listener that cannot be is named; one for all addresses takes what there is."""
+    """Fault 45: an IPv6 listener is reported; a wildcard listener uses what is available."""
     in_namespace(lambda: without_ipv6(tmp_path))
 
 
@@ -179,7 +178,7 @@ def address_space(pid: int) -> int:
 
 
 def test_workers_with_little_memory(tmp_path: Path, daemon: Make) -> None:
-    """Fault 43: no body is held whole; and one worker without any memory dies alone, if at all."""
+    """Fault 43: bodies are streamed, and a worker that runs out of memory affects no other."""
     server = nginx(tmp_path / "nginx", "a")
     (tmp_path / "nginx/files").mkdir(parents=True, exist_ok=True)
     with open(tmp_path / "nginx/files/big", "wb") as big:
@@ -213,7 +212,7 @@ def test_workers_with_little_memory(tmp_path: Path, daemon: Make) -> None:
 
 @contextmanager
 def starved(one: Daemon, rest: float = 0.36, work: float = 0.04) -> Iterator[None]:
-    """Let a daemon have a tenth of its time, as beside others that take all there is."""
+    """Limit a daemon to a tenth of its CPU time, as on an overloaded machine."""
     over = threading.Event()
 
     def starve() -> None:
@@ -233,8 +232,10 @@ def starved(one: Daemon, rest: float = 0.36, work: float = 0.04) -> Iterator[Non
         one.send_all(signal.SIGCONT)
 
 
-def test_a_daemon_that_gets_little_cpu(backends: list[Backend], daemon: Make) -> None:
-    """Fault 44: it is late, and does not take that for its backends' fault."""
+def test_cpu_starvation_does_not_mark_backends_unhealthy(
+    backends: list[Backend], daemon: Make
+) -> None:
+    """Fault 44: the daemon does not attribute its own delays to its backends."""
     check = 'health = { path = "/healthz", interval = "200ms", timeout = "250ms", fall = 2 }\n'
     one = daemon(config_of(backends, check), workers=1).start()
     before = sum(each.checks for each in backends)
@@ -245,8 +246,8 @@ def test_a_daemon_that_gets_little_cpu(backends: list[Backend], daemon: Make) ->
     assert "is ejected" not in one.log()
 
 
-def test_a_key_that_may_not_be_read(tmp_path: Path, daemon: Make, plain: str) -> None:
-    """Fault 47: the check says so before a reload does."""
+def test_unreadable_key_is_reported_by_check(tmp_path: Path, daemon: Make, plain: str) -> None:
+    """Fault 47: `lb check` reports the problem before a reload would."""
     folder = tmp_path / "one"
     folder.mkdir()
     cert = trustme.CA().issue_cert("a.example")
@@ -256,7 +257,7 @@ def test_a_key_that_may_not_be_read(tmp_path: Path, daemon: Make, plain: str) ->
     tls = 'tls = { cert = "a.pem", key = "a.key" }\n'
     one = daemon(plain.replace("[upstream", f"{tls}[upstream"))
     words = [sys.executable, "-m", "lb.cli", "check", "-c", str(one.path)]
-    if not os.geteuid():  # Root reads all, unless it may no longer.
+    if not os.geteuid():  # Root can read any file unless its capabilities are dropped.
         rights = "-dac_override,-dac_read_search"
         words = [program("setpriv"), f"--bounding-set={rights}", f"--inh-caps={rights}", *words]
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": "1"}
@@ -268,7 +269,7 @@ def test_a_key_that_may_not_be_read(tmp_path: Path, daemon: Make, plain: str) ->
 
 
 def test_many_slow_downloads(tmp_path: Path, daemon: Make) -> None:
-    """Fault 19, for 2,000: what clients do not take is not read, and so not held."""
+    """Fault 19, with 2,000 clients: backpressure keeps unread data out of memory."""
     server = nginx(tmp_path / "nginx", "a")
     config = tmp_path / "nginx/nginx.conf"
     config.write_text(
@@ -309,14 +310,14 @@ def descriptors(pid: int) -> int:
 
 
 def waiting_ends() -> int:
-    """Connections that are over and whose ports are kept back."""
+    """The connections in TIME_WAIT."""
     lines = Path("/proc/thread-self/net/tcp").read_text().splitlines()
     return sum(line.split()[3] == TIME_WAIT for line in lines[1:])
 
 
 @pytest.mark.long
 def test_thousands_of_connections_in_time_wait(tmp_path: Path) -> None:
-    """They are the kernel's: ours is neither memory nor a descriptor, nor a port in the way."""
+    """They cost the daemon no memory or file descriptors, and do not block its ports."""
     in_namespace(lambda: with_ends_waiting(tmp_path))
 
 

@@ -1,7 +1,7 @@
-"""Processes and machines at fault: crashes, stops, bad files, full disks, readers that stopped.
+"""
+Process and machine faults: crashes, stops, bad files, full disks and stalled log readers.
 
-What the operator may do to processes is in test_processes, test_reload and test_upgrade; these
-are the faults beside.
+Operator actions on processes are covered by test_processes, test_reload and test_upgrade.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from journeys.programs import lb, pressed
 
 RELOADS = int(os.environ.get("RELOADS", "16"))
 KILOBYTE = 1024
-SOON = 20.0  # Seconds for what takes one where there is time for it: less than a drain lasts.
+SOON = 20.0  # Timeout for steps that normally take a second. It is shorter than a drain.
 
 root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root may do that to a process")
 
@@ -36,7 +36,7 @@ def descriptors(pid: int) -> int:
 
 
 def memory(pid: int) -> int:
-    """Return how much a process has to itself, in KiB."""
+    """Return a process's private memory in KiB."""
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
         if line.startswith("Private_Dirty:"):
             return int(line.split()[1])
@@ -51,7 +51,7 @@ def metric(daemon: Daemon, name: str) -> float:
 # --- Processes ------------------------------------------------------------------------------------
 
 
-def test_a_killed_worker_is_followed_soon(daemon: Make, plain: str) -> None:
+def test_killed_worker_is_replaced_quickly(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     with loaded(one.port, fresh=True) as load:
         for _ in range(3):
@@ -65,11 +65,11 @@ def test_a_killed_worker_is_followed_soon(daemon: Make, plain: str) -> None:
             load.more(20)
     refused = [each for each in load.failures if "Refused" in each]
     assert not refused, "its queue is never closed"
-    assert len(load.failures) <= 3 * 4  # What four clients had under way, each time.
+    assert len(load.failures) <= 3 * 4  # Each kill may fail the in-flight requests of four clients.
     assert metric(one, "lb_worker_restarts_total") == 3
 
 
-def test_a_killed_supervisor_leaves_a_stale_socket_in_nobodys_way(
+def test_stale_socket_of_a_killed_supervisor_does_not_block_a_restart(
     daemon: Make, backends: list[Backend], tmp_path: Path
 ) -> None:
     path = tmp_path / "app.sock"
@@ -77,7 +77,7 @@ def test_a_killed_supervisor_leaves_a_stale_socket_in_nobodys_way(
     children = [one.controller(), *one.workers()]
     one.send(signal.SIGKILL)
     one.wait()
-    one.start()  # At once: the old children may still be on their way out.
+    one.start()  # Restart immediately, while the old children may still be exiting.
     until(lambda: not any(map(alive, children)), "the old ones end")
     with socket.socket(socket.AF_UNIX) as client:
         client.settimeout(PATIENCE)
@@ -86,13 +86,13 @@ def test_a_killed_supervisor_leaves_a_stale_socket_in_nobodys_way(
         assert client.recv(4096).startswith(b"HTTP/1.1 200")
 
 
-def test_an_idle_instance_stops_at_once(daemon: Make, plain: str) -> None:
+def test_idle_instance_stops_immediately(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     at = time.monotonic()
     said = lb(one, "stop", "--no-wait")
     assert said.status == 0
     assert one.wait() == 0
-    # Somebody has asked for readiness just now: the grace is theirs.
+    # Readiness was just probed, so the grace period applies.
     assert time.monotonic() - at < 5.0 + SOON
     two = daemon(plain, name="two", node='shutdown_delay = "0s"').start()
     at = time.monotonic()
@@ -101,7 +101,7 @@ def test_an_idle_instance_stops_at_once(daemon: Make, plain: str) -> None:
     assert time.monotonic() - at < SOON
 
 
-def test_signals_while_it_starts_end_well(daemon: Make, plain: str) -> None:
+def test_signals_during_startup_are_handled(daemon: Make, plain: str) -> None:
     numbers = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGQUIT)
     for index, pair in enumerate(itertools.product(numbers[:3], numbers[3:])):
         one = daemon(plain, name=str(index))
@@ -119,7 +119,7 @@ def test_signals_while_it_starts_end_well(daemon: Make, plain: str) -> None:
     reason="this machine lets everybody have low ports",
 )
 @root_only
-def test_a_low_port_without_the_right(daemon: Make, plain: str) -> None:
+def test_privileged_port_without_permission_is_an_error(daemon: Make, plain: str) -> None:
     one = daemon(plain.replace("{port}", "81"))
     lacks = "-net_bind_service"
     one.launch(within=("setpriv", "--inh-caps", lacks, "--bounding-set", lacks))
@@ -133,7 +133,7 @@ def test_a_low_port_without_the_right(daemon: Make, plain: str) -> None:
 
 
 class Posting:
-    """Clients that post until told to stop; a POST is never tried twice."""
+    """Clients that send POST requests, which are never retried, until stopped."""
 
     def __init__(self, port: int) -> None:
         self.done = 0
@@ -217,7 +217,7 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(
         if answer.status == 200:
             assert one.ask().headers["X-Stamp"] == number
 
-    for _ in range(8):  # What is made once is made.
+    for _ in range(8):  # Warm up one-time allocations.
         reload()
     processes = [one.supervisor, one.controller(), *one.workers()]
     before = [(descriptors(pid), memory(pid)) for pid in processes]
@@ -241,7 +241,7 @@ def test_many_reloads_cost_no_request_and_leave_nothing_behind(
 
 
 @pytest.mark.long
-def test_reloads_at_once_go_one_after_the_other(daemon: Make, backends: list[Backend]) -> None:
+def test_concurrent_reloads_are_serialized(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends)).start()
     answers: list[Answer] = []
 
@@ -249,7 +249,8 @@ def test_reloads_at_once_go_one_after_the_other(daemon: Make, backends: list[Bac
         answers.append(one.admin("/v1/config/reload", "POST", body={}))
 
     one.write(config_of(backends, 'balance = "random"'))
-    threads = [threading.Thread(target=reload) for _ in range(3)]  # Eight may wait.
+    # Up to eight reloads can be queued.
+    threads = [threading.Thread(target=reload) for _ in range(3)]
     with loaded(one.port) as load:
         for thread in threads:
             thread.start()
@@ -260,7 +261,7 @@ def test_reloads_at_once_go_one_after_the_other(daemon: Make, backends: list[Bac
     assert load.failures == []
     assert {answer.status for answer in answers} == {200}
     changes = [answer.json()["changed"] for answer in answers]
-    assert sum(bool(each) for each in changes) <= 1  # HUP may have been the first.
+    assert sum(bool(each) for each in changes) <= 1  # The SIGHUP reload may have run first.
     assert "Traceback" not in one.log()
 
 
@@ -277,14 +278,14 @@ def test_reloads_at_once_go_one_after_the_other(daemon: Make, backends: list[Bac
          "this machine does not have that address"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_put_into_force_changes_nothing(
+def test_config_that_cannot_be_applied_changes_nothing(
     shared: Shared, backends: list[Backend], more: str, says: str
 ) -> None:
     one = shared(config_of(backends, listener='upstream = "app"'))
     generation = one.admin("/v1/status").json()["config"]["generation"]
     taken = backends[0].address
     good = one.config
-    # A new route and a port that is free come first: neither may be left over.
+    # A new route and a free port come first. Neither may remain after the failure.
     one.write(good + '[route.x]\npath = "/x"\nrespond = { status = 204 }\n'
               + more.replace("{taken}", taken))  # fmt: skip
     processes = [one.controller(), *one.workers()]
@@ -331,19 +332,21 @@ def dropped(daemon: Daemon) -> float:
     return metric(daemon, "lb_access_log_dropped_total")
 
 
-def test_a_full_disk_costs_lines_and_no_request(daemon: Make, plain: str, small_disk: Path) -> None:
+def test_full_disk_drops_log_lines_but_no_requests(
+    daemon: Make, plain: str, small_disk: Path
+) -> None:
     access, own = small_disk / "access.log", small_disk / "lb.log"
     logs = f'[access_log]\noutput = "{access}"\n[log]\noutput = "{own}"\n'
     one = daemon(logs + plain).start()
     with loaded(one.port) as load:
         until(lambda: dropped(one) > 0, "lines are dropped, and counted", 3 * PATIENCE)
-        one.send(signal.SIGHUP)  # Which has something to say in a log that is full.
+        one.send(signal.SIGHUP)  # The reload writes to the full log.
         load.more(200)
         count = dropped(one)
         until(lambda: dropped(one) > count, "and more of them")
         access.rename(small_disk / "access.log.1")
         (small_disk / "access.log.1").unlink()
-        one.send(signal.SIGUSR1)  # As whoever rotates it does.
+        one.send(signal.SIGUSR1)  # As a log rotation tool does.
         until(lambda: access.exists() and access.stat().st_size > 0, "logging goes on")
     assert load.failures == []
     lines = access.read_bytes().splitlines()
@@ -356,15 +359,17 @@ def test_dev_full_for_both_logs(daemon: Make, plain: str) -> None:
     one.start()
     with loaded(one.port) as load:
         load.more(200)
-        os.kill(one.workers()[0], signal.SIGKILL)  # Something to write down.
+        os.kill(one.workers()[0], signal.SIGKILL)  # Trigger a log message.
         one.ready()
     assert len(load.failures) <= 4
     until(lambda: dropped(one) > 0, "what was lost is counted, a moment later")
 
 
 @pytest.mark.parametrize("reader", ["stopped", "gone"])
-def test_a_pipe_that_nobody_reads(daemon: Make, plain: str, tmp_path: Path, reader: str) -> None:
-    """Both logs go to pipes, as under a supervisor that has hung or died."""
+def test_unread_log_pipes_do_not_block_the_daemon(
+    daemon: Make, plain: str, tmp_path: Path, reader: str
+) -> None:
+    """Both logs go to pipes, as under a process manager that has hung or died."""
     one = daemon(f'[access_log]\noutput = "stdout"\n{plain}')
     ours, theirs = os.pipe()
     one.launch(to=theirs)
@@ -372,7 +377,7 @@ def test_a_pipe_that_nobody_reads(daemon: Make, plain: str, tmp_path: Path, read
     one.ready()
     if reader == "gone":
         os.close(ours)
-    long = "/" + "x" * 3000  # Megabytes of lines wait for a reader before one is dropped.
+    long = "/" + "x" * 3000  # Megabytes of lines are buffered before any is dropped.
     with pressed(one.port, long, seconds=200) as wrk, loaded(one.port) as load:
         until(lambda: dropped(one) > 0, "lines are dropped, and counted")
         load.more(100)
@@ -382,7 +387,7 @@ def test_a_pipe_that_nobody_reads(daemon: Make, plain: str, tmp_path: Path, read
         assert wrk.runs
     assert load.failures == []
     one.send(signal.SIGTERM)
-    assert one.wait() == 0  # What waits for that reader holds up no stop.
+    assert one.wait() == 0  # Buffered lines do not delay the stop.
     if reader == "stopped":
         os.close(ours)
 
@@ -410,6 +415,6 @@ def test_logs_are_rotated_under_load(daemon: Make, plain: str, tmp_path: Path) -
     lines = sum(
         path.read_bytes().count(b'"path":"/"') for path in [*kept, access] if "access" in path.name
     )
-    assert lines == load.done  # Each in one of the files, none lost on the way.
+    assert lines == load.done  # Every line is in one of the files.
     held = [pid for pid in offspring(os.getpid()) if pid == one.supervisor and alive(pid)]
     assert not held

@@ -1,4 +1,4 @@
-"""What one instance says of all: whoever is down is named, and nobody is waited for in vain."""
+"""Cluster-wide admin API views report unreachable members instead of waiting for them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from journeys.kit import PATIENCE, TOKEN, Answer, Backend, until
 
 BACKEND = "10.9.8.1:80"
 SPARE = '\n[upstream.spare]\nbackends = ["127.0.0.1:9"]\n'
-QUORUM_SECONDS_MAX = 15.0  # It promises 5; the machine may be slow, and busy.
+QUORUM_SECONDS_MAX = 15.0  # The documented limit is 5; this allows for a slow, busy machine.
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def three(tmp_path: Any, backends: list[Backend]) -> Iterator[Group]:
 
 
 def has_decided(instance: Instance) -> bool:
-    """Whether no file is to be proposed any more, which would be revisions nobody counts on."""
+    """Whether all config file proposals are done, so that no unexpected revisions follow."""
     shown = instance.admin("/v1/upstreams").json()["upstreams"]
     return all(each["revision"] for each in shown)
 
@@ -46,7 +46,7 @@ def events(instance: Instance, query: str = "") -> Iterator[http.client.HTTPResp
 
 
 def next_of(stream: http.client.HTTPResponse, *kinds: str) -> dict[str, Any]:
-    """Read on to a frame of one of these kinds, and return its data."""
+    """Read until an event of one of these kinds arrives, and return its data."""
     while (frame := read_frame(stream.readline)) is not None:
         if frame.get("event", "message") in kinds:
             return dict(json.loads(frame["data"]))
@@ -54,7 +54,7 @@ def next_of(stream: http.client.HTTPResponse, *kinds: str) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_what_one_says_of_all_while_they_go_one_by_one(three: Group) -> None:
+def test_cluster_views_as_members_stop_one_by_one(three: Group) -> None:
     survivor = three.followers()[0]
     lost = [each for each in three if each is not survivor]
     all_are_up(three, survivor)
@@ -74,7 +74,7 @@ def test_what_one_says_of_all_while_they_go_one_by_one(three: Group) -> None:
 
 
 def all_are_up(three: Group, asked: Instance) -> None:
-    """Nobody is behind, all have the same config, and any one may stop."""
+    """Check that no member lags, all have the same config, and any one may stop."""
     written = asked.put(BACKEND, query="?wait=all", state="disabled").json()
     assert (written["routed"], written["behind"], written["unreachable"]) == (True, [], [])
 
@@ -97,7 +97,7 @@ def all_are_up(three: Group, asked: Instance) -> None:
 
 
 def tells_of_anothers_requests(three: Group, asked: Instance) -> None:
-    """A request is explained wherever one asks, by whoever had it."""
+    """Check that any member can explain a request that another member handled."""
     other = next(each for each in three if each is not asked)
     assert other.ask("/somewhere").status == 200
     line = until(lambda: other.out.read_text().splitlines()[-1:], "it is in the log")[0]
@@ -106,7 +106,7 @@ def tells_of_anothers_requests(three: Group, asked: Instance) -> None:
 
 
 def one_is_down(asked: Instance, gone: Instance) -> None:
-    """It is named wherever it is missed, and what needs a quorum only goes on."""
+    """Check that the down member is reported, and that quorum operations still work."""
 
     def missed() -> bool:
         members = {each["name"]: each for each in asked.standing()["members"]}
@@ -125,7 +125,7 @@ def one_is_down(asked: Instance, gone: Instance) -> None:
 
 
 def no_quorum(asked: Instance) -> None:
-    """What needs one is refused in time, and says so; what does not goes on."""
+    """Check that quorum operations fail promptly with a reason, and that others still work."""
     until(lambda: not asked.status()["quorum"], "no quorum any more")
     tries: tuple[Callable[[], Answer], ...] = (
         lambda: asked.put(BACKEND, state="disabled", weight=3),
@@ -144,7 +144,7 @@ def no_quorum(asked: Instance) -> None:
     assert asked.ask().status == 200, "traffic goes on"
 
 
-def test_a_backup_is_put_back_and_events_begin_with_this_controller(three: Group) -> None:
+def test_backup_is_restored_and_events_start_with_the_current_controller(three: Group) -> None:
     first, other = three["a"], three["b"]
     kept = first.admin("/v1/cluster/backup").json()
     first.put(BACKEND, state="disabled")
@@ -175,7 +175,7 @@ def test_a_backup_is_put_back_and_events_begin_with_this_controller(three: Group
         assert next_of(stream, "created")["from"] == back + 1
 
 
-def test_each_tells_what_is_wrong_with_another(three: Group) -> None:
+def test_members_report_problems_of_other_members(three: Group) -> None:
     troubled, *others = three
     troubled.write("nonsense = 1")
     assert troubled.admin("/v1/config/reload", "POST").status == 422

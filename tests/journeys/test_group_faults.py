@@ -1,4 +1,4 @@
-"""What goes wrong with one group, by hand and one thing at a time: traffic goes on throughout."""
+"""Single faults in a cluster, during which traffic continues."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from journeys.group_kit import Group, Instance, running, stopped
 from journeys.kit import Backend, Load, loaded, until
 from lb.raft.election import next_term
 
-NO_QUORUM_SECONDS = 15.0  # The design says 5, and a busy machine takes its share.
-ORDINARY = 20  # Writes that tell how long one takes here.
+NO_QUORUM_SECONDS = 15.0  # The design limit is 5; this allows for a busy machine.
+ORDINARY = 20  # Number of writes used to measure baseline latency.
 UNUSED = "127.0.0.1:9"
 
 Alone = Callable[..., Instance]
@@ -30,7 +30,7 @@ Alone = Callable[..., Instance]
 
 @pytest.fixture(scope="module")
 def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Group]:
-    """One group for most tests: to be whole again after each fault is half of what is asked."""
+    """A cluster shared by most tests, which also checks that it recovers from each fault."""
     with running(Group(tmp_path_factory.mktemp("three"), config_of(farm))) as made:
         yield made
 
@@ -42,24 +42,24 @@ def three(lasting: Group) -> Group:
 
 @contextlib.contextmanager
 def loads(*instances: Instance) -> Iterator[list[Load]]:
-    """Keep several instances under a light load for the time of the block."""
+    """Keep several instances under light load for the duration of the block."""
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(loaded(each.port, clients=2)) for each in instances]
 
 
 def writes(instance: Instance, key: str = UNUSED, **said: Any) -> bool:
-    """Whether a write through an instance is taken now."""
+    """Whether an instance currently accepts a write."""
     return instance.put(key, state="disabled", timeout=3.0, **said).status in (200, 201)
 
 
 def remove(instance: Instance, backend: Backend) -> None:
-    """Take a backend out that one test has put in."""
+    """Remove a backend that a test has added."""
     path = f"/v1/upstreams/app/backends/{backend.address}"
     assert instance.admin(path, "DELETE").status == 200
 
 
 def in_writing(instance: Instance, text: str) -> None:
-    """Wait until the registry that an instance would serve after a cold start has this in it."""
+    """Wait until the registry persisted for a cold start contains the given entry."""
     last_good = instance.data_dir / "last-good.json"
     until(lambda: text in last_good.read_text(), f"{instance.name} has {text} in writing")
 
@@ -68,7 +68,7 @@ def is_past(moment: float) -> bool:
     return time.monotonic() >= moment
 
 
-# --- The leader goes ----------------------------------------------------------------------------
+# --- Leader loss ---
 
 
 def test_the_leader_is_killed(three: Group) -> None:
@@ -82,7 +82,7 @@ def test_the_leader_is_killed(three: Group) -> None:
         gap = time.monotonic() - began
         assert three.leader() in followers
     assert [load.failures for load in under] == [[], []]
-    assert gap < 30.0  # How long it really takes is for the bench.
+    assert gap < 30.0  # The benchmarks measure the real duration.
     leader.start()
     three.formed()
     until(lambda: {"10.9.0.1:80", "10.9.0.2:80"} <= set(leader.backends()), "it catches up")
@@ -97,7 +97,7 @@ def test_only_the_leaders_controller_is_killed(three: Group) -> None:
     assert [load.failures for load in under] == [[], [], []]
 
 
-def test_the_leader_is_stopped_in_order(three: Group) -> None:
+def test_leader_is_stopped_gracefully(three: Group) -> None:
     leader = three.leader()
     followers = three.followers()
     term = leader.status()["term"]
@@ -122,8 +122,8 @@ def test_the_leader_is_stopped_in_order(three: Group) -> None:
         writer.join()
     assert [load.failures for load in under] == [[], []]
     successor = three.leader()
-    # Handed over, not waited out: an election by time-out takes a second more at the least. Where
-    # the machine is busy anything may, and the log of who has gone names its successor.
+    # Leadership is transferred; an election after a timeout would take at least a second longer.
+    # Timing is unreliable on a busy machine, but the old leader's log names its successor.
     saw = f"{successor.name} is the cluster leader" in leader.log().removeprefix(before)
     assert saw or max(took) < 1.0 + usual
     members = successor.standing()["members"]
@@ -132,7 +132,7 @@ def test_the_leader_is_stopped_in_order(three: Group) -> None:
     assert successor.status()["term"] == one_election
 
 
-def test_leadership_is_handed_over_when_asked(three: Group) -> None:
+def test_leadership_is_transferred_on_request(three: Group) -> None:
     to = three.followers()[1]
     answer = three.followers()[0].admin("/v1/cluster/transfer-leader", "POST", body={"to": to.name})
     assert answer.status == 200, answer.text
@@ -141,10 +141,10 @@ def test_leadership_is_handed_over_when_asked(three: Group) -> None:
     assert writes(three["a"])
 
 
-# --- The quorum goes ----------------------------------------------------------------------------
+# --- Quorum loss ---
 
 
-def test_two_are_down(three: Group) -> None:
+def test_traffic_continues_with_two_of_three_members_down(three: Group) -> None:
     leader = three.leader()
     left = three.followers()[0]
     with loads(left) as [load]:
@@ -154,7 +154,8 @@ def test_two_are_down(three: Group) -> None:
         before = load.done
         began = time.monotonic()
         answer = left.put(UNUSED, state="disabled")
-        if answer.status == 504:  # It was sent before the loss was known: once, no more.
+        # Sent before the quorum loss was detected. This may happen only once.
+        if answer.status == 504:
             began = time.monotonic()
             answer = left.put(UNUSED, state="disabled")
         took = time.monotonic() - began
@@ -166,7 +167,7 @@ def test_two_are_down(three: Group) -> None:
         assert left.admin("/v1/upstreams/app").status == 200
         said = left.status()
         assert (said["quorum"], said["leader"], said["state"]) == (False, "", "no-quorum")
-        assert left.admin("/readyz").status == 200  # Readiness does not hang on the quorum.
+        assert left.admin("/readyz").status == 200  # Readiness does not depend on the quorum.
         assert load.done > before
         until(lambda: "has had no leader for 5 s" in left.log(), left.log)
     assert load.failures == []
@@ -175,7 +176,7 @@ def test_two_are_down(three: Group) -> None:
 
 
 def test_a_cold_start_without_the_others(three: Group, farm: list[Backend]) -> None:
-    """It serves what it last knew to be so, not what its file says."""
+    """The instance serves its last known registry rather than its config file."""
     [extra] = [Backend("extra")]
     try:
         assert three["a"].put(extra.address).status == 201
@@ -215,7 +216,7 @@ def test_all_are_restarted_and_nothing_is_lost(three: Group) -> None:
 
 
 @pytest.mark.long
-def test_all_are_stopped_in_order_and_started_one_by_one(three: Group) -> None:
+def test_all_are_stopped_gracefully_and_started_one_by_one(three: Group) -> None:
     assert writes(three["b"], "10.9.0.1:80")
     for each in three:
         each.stop()
@@ -229,7 +230,7 @@ def test_all_are_stopped_in_order_and_started_one_by_one(three: Group) -> None:
 
 
 def flip_a_byte(instance: Instance) -> Path:
-    """Spoil a byte that was once made sure, in the first frame of the newest part of the log."""
+    """Corrupt a synced byte in the first frame of the newest log segment."""
     log = sorted((instance.data_dir / "raft").glob("wal-*"))[-1]
     with open(log, "r+b") as file:
         file.seek(512 + 60)
@@ -240,7 +241,7 @@ def flip_a_byte(instance: Instance) -> Path:
 
 
 @pytest.mark.long
-def test_a_damaged_log(three: Group) -> None:
+def test_member_with_a_damaged_log_serves_but_does_not_vote(three: Group) -> None:
     extra = Backend("extra")
     try:
         assert three["a"].put(extra.address).status == 201
@@ -251,7 +252,7 @@ def test_a_damaged_log(three: Group) -> None:
         victim.end()
         spoilt = flip_a_byte(victim)
         victim.start()
-        assert victim.routes(30) == {"a", "b", "extra"}  # Its last good one.
+        assert victim.routes(30) == {"a", "b", "extra"}  # Served from the last good registry.
         said = victim.standing()
         assert said["state"] == "damaged"
         text = str(said) + victim.log()
@@ -259,13 +260,13 @@ def test_a_damaged_log(three: Group) -> None:
         assert "512" in text
         answer = victim.put(UNUSED, state="disabled")
         assert answer.status == 503, answer.text
-        # Others are enough for each other; it does not vote, whatever is asked of it.
+        # The other members form a quorum, and the damaged one never votes.
         assert writes(others[0])
         others[1].end()
         assert others[0].put(UNUSED, state="disabled", weight=2).status in (503, 504)
         others[1].start()
         until(lambda: writes(others[0]), "a quorum is back")
-        # And the way out.
+        # Recover the member.
         victim.end()
         victim.wipe()
         victim.launch()
@@ -277,8 +278,8 @@ def test_a_damaged_log(three: Group) -> None:
 
 
 @pytest.mark.long
-def test_a_data_dir_that_was_put_back(three: Group, tmp_path: Path) -> None:
-    """As when a machine is reverted to a snapshot: what its member promised since is forgotten."""
+def test_data_directory_restored_from_an_old_copy(three: Group, tmp_path: Path) -> None:
+    """As after reverting a VM snapshot, the member has forgotten its later promises."""
     victim = three.followers()[0]
     victim.stop()
     shutil.copytree(victim.data_dir, tmp_path / "older")
@@ -309,11 +310,11 @@ def test_a_data_dir_that_was_put_back(three: Group, tmp_path: Path) -> None:
     until(lambda: UNUSED in victim.backends(), "it has joined anew")
 
 
-# --- Time stands still --------------------------------------------------------------------------
+# --- Suspended processes ---
 
 
-def test_a_leader_held_still_for_five_seconds(three: Group) -> None:
-    """Its clients wait or go elsewhere; when it wakes up it answers nothing that is old."""
+def test_suspended_leader_serves_no_stale_reads(three: Group) -> None:
+    """During a five-second pause, its clients wait or use another member."""
     old = three.leader()
     others = three.followers()
     assert writes(old, weight=1)
@@ -322,7 +323,7 @@ def test_a_leader_held_still_for_five_seconds(three: Group) -> None:
             began = time.monotonic()
             until(lambda: writes(others[0], weight=2), "writes go on")
             until(partial(is_past, began + 5.0), "five seconds")
-        # Its clock has stood still as well, and a read that it answers by that would be old.
+        # Its clock was paused too, so a read that relied on the clock would be stale.
         shown = old.backends(query="?consistent=true")
         assert shown[UNUSED]["weight"] == 2
         three.formed()

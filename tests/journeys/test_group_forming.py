@@ -1,4 +1,4 @@
-"""How instances become a group, with one kind of file for every case; and who is not let in."""
+"""Bootstrapping and joining a cluster with one kind of config file, and rejecting outsiders."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ Alone = Callable[..., Instance]
 
 
 def ids(group: Group) -> set[str]:
-    """Return the ids of the groups that instances say they are in."""
+    """Return the cluster IDs that the instances report."""
     return {each.standing()["id"] for each in group if each.runs}
 
 
 def member_id(asked: Instance, name: str) -> str:
-    """Return a member's id, as another shows it."""
+    """Return a member's ID as reported by another member."""
     found = [each["id"] for each in asked.standing()["members"] if each["name"] == name]
     return str(found[0]) if found else ""
 
@@ -35,7 +35,7 @@ def is_voter(asked: Instance, name: str) -> bool:
 # --- First starts -------------------------------------------------------------------------------
 
 
-def test_three_started_at_once(group: MakeGroup, plain: str) -> None:
+def test_three_instances_started_concurrently_form_a_cluster(group: MakeGroup, plain: str) -> None:
     three = group(plain).start()
     assert len(ids(three)) == 1
     leader = three.leader()
@@ -44,7 +44,7 @@ def test_three_started_at_once(group: MakeGroup, plain: str) -> None:
         assert (said["quorum"], said["leader"], said["state"]) == (True, leader.name, "ok")
         assert each.routes() == {"a", "b"}
     assert Counter(each.status()["role"] for each in three) == {"leader": 1, "follower": 2}
-    # All three files said the same: that was one change, whoever brought it.
+    # The three files are identical, so they produce a single change.
     assert (
         three["a"].admin("/v1/upstreams/app").json()["revision"]
         <= three.leader().status()["revision"]
@@ -53,9 +53,9 @@ def test_three_started_at_once(group: MakeGroup, plain: str) -> None:
 
 
 @pytest.mark.long
-def test_one_after_another_and_each_serves_at_once(group: MakeGroup, plain: str) -> None:
+def test_instances_started_in_sequence_serve_immediately(group: MakeGroup, plain: str) -> None:
     three = group(plain)
-    for name in "cba":  # The founder comes last.
+    for name in "cba":  # The bootstrapping member starts last.
         three[name].start()
         assert three[name].routes() == {"a", "b"}
         if name != "a":
@@ -66,7 +66,7 @@ def test_one_after_another_and_each_serves_at_once(group: MakeGroup, plain: str)
     assert len(ids(three)) == 1
 
 
-def test_one_missing_is_named_and_need_not_be_waited_for(group: MakeGroup, plain: str) -> None:
+def test_missing_member_is_reported_and_need_not_be_awaited(group: MakeGroup, plain: str) -> None:
     three = group(plain)
     for name in "ab":
         three[name].start()
@@ -89,7 +89,7 @@ def test_one_missing_is_named_and_need_not_be_waited_for(group: MakeGroup, plain
 
 
 @pytest.mark.long
-def test_a_group_that_grows_by_join(group: MakeGroup, plain: str) -> None:
+def test_cluster_grows_by_join(group: MakeGroup, plain: str) -> None:
     one = group(plain, "a").start()
     four = Group(one["a"].folder.parent, plain, "bcd")
     try:
@@ -108,19 +108,19 @@ def test_a_group_that_grows_by_join(group: MakeGroup, plain: str) -> None:
         four.end()
 
 
-# --- Boxes that come back -----------------------------------------------------------------------
+# --- Returning machines ---
 
 
-def test_a_wiped_box_comes_back_under_a_fresh_id(group: MakeGroup, plain: str) -> None:
+def test_wiped_machine_rejoins_with_a_new_id(group: MakeGroup, plain: str) -> None:
     three = group(plain).start()
     before = member_id(three["a"], "c")
-    # Not before the group has what the files say: till then it knows no upstream.
+    # Wait until the config is in the registry; before that the cluster has no upstream.
     until(lambda: three["b"].put("127.0.0.1:9", state="disabled").status == 201, "a write")
     three["c"].end()
     three["c"].wipe()
     three["c"].launch()
     until(lambda: "not a voter" in three["c"].admin("/readyz").text, "it says why it is not ready")
-    # Only when the leader has not heard the old one for ten elections' time.
+    # The leader must first miss the old member for ten election timeouts.
     three["c"].ready()
     assert is_voter(three["c"], "c"), "who restarts the next one now takes no quorum with it"
     assert member_id(three["c"], "c") != before
@@ -129,23 +129,23 @@ def test_a_wiped_box_comes_back_under_a_fresh_id(group: MakeGroup, plain: str) -
 
 
 @pytest.mark.long
-def test_a_name_that_is_taken(group: MakeGroup, alone: Alone, plain: str) -> None:
+def test_duplicate_member_name_is_not_admitted(group: MakeGroup, alone: Alone, plain: str) -> None:
     three = group(plain).start()
     before = member_id(three["a"], "c")
     other = alone("c")
     other.configure(plain, {}, more=f'join = ["{three["a"].peer_address}"]')
     other.launch()
     until(lambda: "already used" in other.log(), lambda: f"it is told\n{other.log()}")
-    assert other.routes() == {"a", "b"}  # From its file, as one that waits.
+    assert other.routes() == {"a", "b"}  # While waiting, it serves from its config file.
     assert member_id(three["a"], "c") == before
     assert three["c"].put("127.0.0.1:9", state="disabled").status == 201
 
 
-# --- Those who are not let in -------------------------------------------------------------------
+# --- Rejected instances ---
 
 
 @pytest.mark.long
-def test_members_of_two_groups_refuse_each_other(
+def test_members_of_different_clusters_reject_each_other(
     group: MakeGroup, alone: Alone, plain: str
 ) -> None:
     three = group(plain).start()
@@ -159,7 +159,7 @@ def test_members_of_two_groups_refuse_each_other(
     until(lambda: "a is refused" in other.log(), lambda: f"it is refused\n{other.log()}")
     [line] = [each for each in other.log().splitlines() if "a is refused" in each]
     assert "belongs to cluster" in line
-    assert "raft/" in line  # What to remove, to wipe it.
+    assert "raft/" in line  # The message says what to delete to wipe the member.
     assert other.routes() == {"a", "b"}
     assert three["a"].voters() == set("abc")
     assert three["b"].put("127.0.0.1:9", state="disabled").status == 201
@@ -171,7 +171,7 @@ def test_a_wrong_secret_is_logged_once(tmp_path: Path, alone: Alone, plain: str)
     three = Group(tmp_path, plain, network=proxy)
     try:
         three.start()
-        other = alone("x", "x")  # Its folder is how the proxy knows it.
+        other = alone("x", "x")  # The proxy identifies the instance by its directory.
         other.configure(
             plain, {}, secret="not-the-same-secret-0123456789", more=f'join = ["{proxied(three)}"]'
         )
@@ -213,7 +213,7 @@ def test_loopback_needs_no_secret(group: MakeGroup, plain: str) -> None:
     until(lambda: "127.0.0.1:9" in three["a"].backends(), "a knows")
 
 
-# --- A group of one -----------------------------------------------------------------------------
+# --- Single-member cluster ---
 
 
 def test_an_instance_alone_keeps_what_the_api_added(alone: Alone, backends: list[Backend]) -> None:
@@ -230,10 +230,10 @@ def test_an_instance_alone_keeps_what_the_api_added(alone: Alone, backends: list
     assert one.backends()[backends[1].address]["source"] == "api"
 
 
-def test_a_group_of_one_becomes_one_of_three(
+def test_single_member_cluster_grows_to_three(
     group: MakeGroup, backends: list[Backend], tmp_path: Path
 ) -> None:
-    """What a single instance had is what the group has: it is joined, not founded anew."""
+    """The new members join the existing instance, so its state is preserved."""
     one = Group(tmp_path, config_of(backends[:1]), "a").start()
     assert one["a"].put(backends[1].address).status == 201
     known = one["a"].standing()["id"]

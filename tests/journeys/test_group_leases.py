@@ -1,4 +1,4 @@
-"""Backends that register themselves: renewed through any instance, gone when nobody renews."""
+"""Self-registered backends renew their leases through any instance, and expire otherwise."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def renew(instance: Instance, key: str) -> Answer:
 
 
 class Service(threading.Thread):
-    """Renews its lease, each time through another instance."""
+    """Renews its lease through a different instance each time."""
 
     def __init__(self, three: Group, key: str) -> None:
         super().__init__(name=key)
@@ -41,7 +41,8 @@ class Service(threading.Thread):
         while not self._over.wait(TTL_SECONDS / 3):
             instances = [each for each in self._three if each.runs]
             number += 1
-            with contextlib.suppress(OSError, http.client.HTTPException):  # It tries elsewhere.
+            # On failure, try the next instance.
+            with contextlib.suppress(OSError, http.client.HTTPException):
                 asked = instances[number % len(instances)]
                 self.statuses.append(renew(asked, self._key).status)
 
@@ -51,7 +52,7 @@ class Service(threading.Thread):
 
 
 @pytest.mark.long
-def test_renewed_through_different_instances_and_then_not(three: Group) -> None:
+def test_lease_renews_through_any_instance_and_then_expires(three: Group) -> None:
     key = "10.9.5.1:80"
     made = three.followers()[0].put(key, ttl=f"{TTL_SECONDS}s")
     assert made.status == 201, made.text
@@ -63,7 +64,7 @@ def test_renewed_through_different_instances_and_then_not(three: Group) -> None:
     finally:
         service.finish()
     assert set(service.statuses) == {200}
-    assert three.leader().status()["revision"] == revision  # To renew takes no revision.
+    assert three.leader().status()["revision"] == revision  # A renewal does not create a revision.
     three.everywhere(lambda each: key in each.backends(), "still there")
     three.everywhere(lambda each: key not in each.backends(), "gone")
     assert three.leader().status()["revision"] == revision + 1
@@ -82,7 +83,7 @@ def test_registering_again_does_not_undo_a_drain(three: Group) -> None:
 
 
 @pytest.mark.long
-def test_a_new_leader_lets_nobody_expire_early(three: Group) -> None:
+def test_new_leader_expires_no_lease_early(three: Group) -> None:
     key = "10.9.5.3:80"
     assert three["a"].put(key, ttl=f"{TTL_SECONDS}s").status == 201
     service = Service(three, key)
@@ -96,12 +97,12 @@ def test_a_new_leader_lets_nobody_expire_early(three: Group) -> None:
         three.formed()
     finally:
         service.finish()
-    # While there was no leader nobody could renew, and nobody could expire.
+    # Without a leader, leases could neither be renewed nor expire.
     assert 404 not in service.statuses
     assert three["b"].admin(f"/v1/upstreams/app/backends/{key}", "DELETE").status == 200
 
 
-def test_what_all_fall_silent_at_once_is_not_believed(three: Group) -> None:
+def test_mass_expiry_removes_only_some_backends(three: Group) -> None:
     keys = [f"10.9.5.{number}:80" for number in range(10, 16)]
     for key in keys:
         assert three["a"].put(key, ttl=f"{TTL_SECONDS}s").status == 201
@@ -113,7 +114,7 @@ def test_what_all_fall_silent_at_once_is_not_believed(three: Group) -> None:
     found = until(suspect, "some are suspect", 30.0)
     assert found
     left = set(three["c"].backends()) & set(keys)
-    assert len(left) >= 4, left  # 30 % of six may go, and no more.
+    assert len(left) >= 4, left  # At most 30% of the six may be removed.
     key = sorted(found)[0]
     assert renew(three["c"], key).status == 200
     three.everywhere(lambda each: not each.backends()[key].get("suspect"), "no longer suspect")

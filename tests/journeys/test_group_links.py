@@ -1,9 +1,9 @@
 """
-Single links between real instances fail, and writes go on.
+Writes continue when individual links between real instances fail.
 
-Each instance has a network of its own, and what one sends to another can be lost. TCP needs both
-ways, so what is lost one way ends both connections between the two; the rest of the group hears
-them all the same.
+Each instance has its own network namespace, and packets between any two can be dropped. TCP needs
+both directions, so one-way loss breaks both connections of a pair. The other members can still
+reach both.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.skipif(
 
 
 class Apart(Instance):
-    """An instance in a network of its own."""
+    """An instance in its own network namespace."""
 
     def __init__(self, folder: Path, name: str, *, network: Wires, **more: Any) -> None:
         super().__init__(folder, name, network=network, **more)
@@ -55,7 +55,7 @@ class Apart(Instance):
 
 
 class Web:
-    """A group, and the links between its members."""
+    """A cluster and the links between its members."""
 
     def __init__(self, group: Group, wires: Wires) -> None:
         self.group = group
@@ -63,13 +63,13 @@ class Web:
         self._writes = 0
 
     def cut(self, links: Links) -> None:
-        """Lose what these members send each other; all else arrives."""
+        """Drop packets on these links, and deliver all others."""
         self._wires.heal()
         for frm, to in sorted(links):
             self._wires.cut(frm, to)
 
     def write(self, names: str) -> Instance:
-        """Write through any of these, trying them in turn until one takes it."""
+        """Try a write on each of these members until one accepts it."""
         self._writes += 1
         weight = self._writes % 100 + 1
 
@@ -85,7 +85,7 @@ class Web:
         return found
 
     def heal(self) -> None:
-        """Mend all links, and see that all come to the same."""
+        """Restore all links, and check that the members converge."""
         self.cut(set())
         self.group.leader()
         self.group.agree("weight")
@@ -93,7 +93,7 @@ class Web:
 
 @pytest.fixture
 def web(tmp_path: Path) -> Iterator[Callable[[str], Web]]:
-    """Make a group of these names, each in a network of its own, and start it."""
+    """Create and start a cluster with each member in its own network namespace."""
     with contextlib.ExitStack() as stack:
 
         def make(names: str) -> Web:
@@ -111,12 +111,12 @@ def web(tmp_path: Path) -> Iterator[Callable[[str], Web]]:
 
 
 def both(links: Links) -> Links:
-    """Return them with their ways back."""
+    """Return the links together with their reverse directions."""
     return links | {(to, frm) for frm, to in links}
 
 
 def lost_touch(one: Instance, leader: str) -> Callable[[], bool]:
-    """Whether a member has noticed that it does not hear the leader."""
+    """Whether a member has detected that it lost contact with the leader."""
     return lambda: one.status()["leader"] != leader
 
 
@@ -126,8 +126,8 @@ def test_any_link_of_three_fails(web: Callable[[str], Web]) -> None:
     one, other = sorted(set("abc") - {leader})
 
     for links in (
-        {(leader, one)},  # One way: it hears nothing.
-        {(other, leader)},  # One way: it is not heard.
+        {(leader, one)},  # One-way loss: the follower receives nothing.
+        {(other, leader)},  # One-way loss: the follower's packets are dropped.
         both({(leader, other)}),
         both({(one, other)}),
     ):
@@ -143,9 +143,9 @@ def test_any_link_of_three_fails(web: Callable[[str], Web]) -> None:
 
 def test_only_one_of_five_reaches_the_others(web: Callable[[str], Web]) -> None:
     """
-    Quorum loss, then constrained election: the leader hears too few, and is then gone.
+    Quorum loss, then constrained election: the leader loses its quorum and then disappears.
 
-    The one that reaches the others had been cut off meanwhile: what it lacks, they tell it.
+    The only well-connected member was partitioned earlier, so it must catch up from the others.
     """
     five = web("abcde")
     names = set("abcde")

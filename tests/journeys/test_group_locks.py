@@ -1,4 +1,4 @@
-"""Locks of a real group: a cron job that runs once, a line without its leader, fencing."""
+"""Locks in a real cluster: a run-once cron job, waiters across leader loss, and fencing."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def holder(instance: Instance, name: str) -> dict[str, Any]:
 
 
 def test_the_cron_job_of_the_docs_runs_once(three: Group, tmp_path: Path) -> None:
-    """On three machines at the same time, and on one whose clock is late."""
+    """The job starts on three machines simultaneously, and on one whose clock is behind."""
     [line] = re.findall(r"^0 2 \* \* \* +(lb lock run .*)$", DOCS.read_text(), re.MULTILINE)
     ran = tmp_path / "ran"
     line = line.replace("/usr/local/bin/backup", f"sh -c 'echo $LB_LOCK_TOKEN >> {ran}'")
@@ -71,15 +71,15 @@ def test_the_cron_job_of_the_docs_runs_once(three: Group, tmp_path: Path) -> Non
         assert len(ran.read_text().split()) == 1
         assert said.read_text() == ""
     finally:
-        for job in jobs:  # The first one has done its job, and keeps the lock.
+        for job in jobs:  # The first job has finished but still holds the lock.
             if job.poll() is None:
                 os.killpg(job.pid, signal.SIGKILL)
             job.wait(PATIENCE)
 
 
 @pytest.mark.long
-def test_a_line_outlives_its_leader(three: Group) -> None:
-    """Who waits on the instances that stay is served in order, by whoever leads then."""
+def test_lock_queue_survives_leader_loss(three: Group) -> None:
+    """The new leader serves the waiters on surviving instances in order."""
     leader = three.leader()
     one, two = three.followers()
     token = take(one, "line", "first").json()["token"]
@@ -97,14 +97,14 @@ def test_a_line_outlives_its_leader(three: Group) -> None:
         assert answer.status == 201, answer.text
         assert answer.json()["owner"] == "second"
         assert not third.done()
-        # The second one never gives it up, nor renews it.
+        # The second holder neither releases nor renews the lock.
         assert third.result().json()["token"] > answer.json()["token"] > token
     leader.start()
     three.formed()
 
 
 class Shelf:
-    """A resource that holds a set, written whole. With `fenced` it refuses old tokens."""
+    """A resource that stores a set as a whole. With `fenced`, it rejects old fencing tokens."""
 
     def __init__(self, *, fenced: bool) -> None:
         self.items: frozenset[str] = frozenset()
@@ -123,13 +123,13 @@ class Shelf:
             return True
 
     def sleep_through(self, writes: int) -> None:
-        """Return when others have written so often."""
+        """Wait until other clients have made the given number of writes."""
         awake = self.writes + writes
         until(lambda: self.writes >= awake, "the lock went on", PATIENCE)
 
 
 def add(instance: Instance, shelf: Shelf, lock: str, item: str, *, sleeps: bool = False) -> str:
-    """Add to the set under a lock: read it, perhaps sleep, write it; until that is taken."""
+    """Read, optionally pause, and write the set under a lock; retry until accepted."""
     while True:
         answer = take(instance, lock, item, "60s")
         assert answer.status == 201, answer.text
@@ -145,7 +145,7 @@ def add(instance: Instance, shelf: Shelf, lock: str, item: str, *, sleeps: bool 
 
 
 def add_all(three: Group, shelf: Shelf, lock: str) -> set[str]:
-    """Have three clients add, each of whom sleeps once while the others go on; what they added."""
+    """Run three clients that each pause once while the others continue; return their additions."""
     slept = [threading.Event() for _ in range(3)]
 
     def work(number: int) -> set[str]:
@@ -165,7 +165,7 @@ def add_all(three: Group, shelf: Shelf, lock: str) -> set[str]:
 
 
 @pytest.mark.long
-def test_fencing_loses_nothing_when_locks_end_in_the_middle_of_writes(three: Group) -> None:
+def test_fencing_loses_no_update_when_a_lock_expires_mid_write(three: Group) -> None:
     fenced, bare = Shelf(fenced=True), Shelf(fenced=False)
     with ThreadPoolExecutor(2) as pool:
         safe = pool.submit(add_all, three, fenced, "fenced")

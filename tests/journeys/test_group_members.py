@@ -1,4 +1,4 @@
-"""Members added, removed and replaced by hand; tokens and certificates between all of them."""
+"""Adding, removing and replacing members, and tokens and certificates across a cluster."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_member_is_added_and_follows(three: Group, alone: Alone, plain: str) -
     assert added.status in (200, 201, 202), added.text
     until(lambda: fourth.standing()["state"] == "ok", lambda: f"it has joined\n{fourth.log()}")
     assert names(three["a"]) == set("abcd")
-    assert three["a"].voters() == set("abc")  # Three vote already.
+    assert three["a"].voters() == set("abc")  # The cluster already has three voters.
     wrote = fourth.put("127.0.0.1:9", state="disabled")
     assert wrote.status == 201, wrote.text + fourth.log()
     three.everywhere(lambda each: "127.0.0.1:9" in each.backends(), "known")
@@ -60,7 +60,7 @@ def test_a_member_is_removed_and_knows_it(three: Group) -> None:
     until(lambda: all(gone.name not in names(each) for each in others), "it is out")
     until(lambda: gone.standing()["state"] == "removed", lambda: f"it knows\n{gone.log()}")
     assert gone.admin("/readyz").status == 503
-    assert gone.routes() == {"a", "b"}  # Who still asks it is still served.
+    assert gone.routes() == {"a", "b"}  # It still serves its clients.
     assert gone.put("127.0.0.1:9", state="disabled").status == 503
     assert others[0].put("127.0.0.1:9", state="disabled").status == 201
     told = f"{gone.name}: the instance was removed from the cluster but is still running"
@@ -68,7 +68,7 @@ def test_a_member_is_removed_and_knows_it(three: Group) -> None:
         lambda: any(told in each for each in others[1].admin("/v1/status").json()["elsewhere"]),
         "whoever asks another hears that it serves on",
     )
-    # It stays out, and disturbs nobody, when it starts again.
+    # After a restart it stays removed and does not disrupt the cluster.
     term = others[0].status()["term"]
     gone.end()
     gone.launch()
@@ -85,7 +85,7 @@ def test_the_leader_is_removed(three: Group) -> None:
     until(lambda: all(leader.name not in names(each) for each in left), "it is out")
 
 
-def test_the_leader_takes_itself_out(three: Group) -> None:
+def test_leader_removes_itself(three: Group) -> None:
     leader = three.leader()
     removed = leader.admin(f"/v1/cluster/members/{leader.name}", "DELETE")
     assert removed.status == 200, removed.text + leader.log()
@@ -93,7 +93,7 @@ def test_the_leader_takes_itself_out(three: Group) -> None:
 
 
 def test_a_member_is_replaced(three: Group, plain: str) -> None:
-    """As a box is: removed while it is down, wiped, and started again under its name."""
+    """The member is removed while down, wiped, and restarted under the same name."""
     old = three.followers()[0]
     other = three.leader()
     old.end()
@@ -108,10 +108,10 @@ def test_a_member_is_replaced(three: Group, plain: str) -> None:
 # --- Tokens -------------------------------------------------------------------------------------
 
 
-def test_a_copy_of_a_member_may_not_take_the_others_for_lost(
+def test_cloned_member_cannot_declare_its_peers_lost(
     three: Group, alone: Alone, plain: str
 ) -> None:
-    """They refuse it, so they live; else a cloned machine would found a second group."""
+    """A rejection proves that the peers are alive. Otherwise a clone would split the cluster."""
     member, copy = three.followers()[0], alone("d")
     member.stop()
     shutil.copytree(member.data_dir, copy.data_dir)
@@ -119,7 +119,7 @@ def test_a_copy_of_a_member_may_not_take_the_others_for_lost(
     copy.configure(plain, three.members)
     copy.start()
     until(lambda: "is a copy" in copy.standing()["detail"], lambda: f"it knows\n{copy.log()}")
-    others = sorted(copy.voters() - {member.name})  # Those that it knew of when it was copied.
+    others = sorted(copy.voters() - {member.name})  # The peers that it knew when it was cloned.
     answer = copy.admin("/v1/cluster/recover", "POST", body={"lost": others})
     assert answer.status == 409, answer.text
     assert "not lost" in answer.text
@@ -165,7 +165,7 @@ def test_roles_hold_on_every_instance(group: MakeGroup, plain: str) -> None:
         fields=bearer("register-0123456789abcdef"),
     )
     assert leased.status == 201, leased.text
-    # Who wrote is told on every member, and no token is anywhere to be read.
+    # Every member reports the author of the write, and none exposes a token.
     for each in three:
         shown = each.admin("/v1/upstreams/app", fields=boss)
         [mine] = [b for b in shown.json()["backends"] if b["address"] == "10.9.6.1:80"]
@@ -182,7 +182,7 @@ def bearer(token: str) -> dict[str, str]:
 
 
 class Papers:
-    """A certificate authority, and what it has signed, as files."""
+    """A CA and the certificates that it has signed, as files."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
@@ -192,7 +192,7 @@ class Papers:
         self._authority.cert_pem.write_to_path(self.authority)
 
     def of(self, name: str) -> str:
-        """Return the line of [cluster] for a member of this name."""
+        """Return the [cluster] line for a member with this name."""
         cert, key = self._folder / f"{name}.pem", self._folder / f"{name}.key"
         made = self._authority.issue_cert(name, common_name=name)
         made.private_key_pem.write_to_path(key)
@@ -208,7 +208,7 @@ def papers(tmp_path: Path) -> Papers:
 
 
 @pytest.mark.long
-def test_members_know_each_other_by_certificates(
+def test_members_authenticate_each_other_with_certificates(
     group: MakeGroup, alone: Alone, papers: Papers, plain: str, tmp_path: Path
 ) -> None:
     three = group(plain, secret="")
@@ -218,7 +218,7 @@ def test_members_know_each_other_by_certificates(
     assert three["b"].put("127.0.0.1:9", state="disabled").status == 201
     three.everywhere(lambda each: "127.0.0.1:9" in each.backends(), "known")
     join = f'join = ["{three["a"].peer_address}"]\n'
-    # Of another authority; of ours, in somebody else's name; and without any.
+    # A certificate from another CA, one for another name, and none at all.
     strangers = Papers(tmp_path / "strangers")
     for name, more in [
         ("x", strangers.of("x")),

@@ -1,4 +1,4 @@
-"""A purge is one write that all workers of all instances go by."""
+"""A purge is a single write that applies to all workers of all instances."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def purge(instance: Instance, query: str = "", **said: str) -> Answer:
 
 
 class Shop:
-    """A backend whose answers take a while: their price is that of when they were asked for."""
+    """A slow backend that returns the price as it was when the request arrived."""
 
     def __init__(self) -> None:
         self.price = 0
@@ -43,7 +43,7 @@ class Shop:
                 self.wfile.write(body)
 
             def log_message(self, *_: object) -> None:
-                """Say nothing."""
+                """Suppress request logging."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.address = f"127.0.0.1:{self._server.server_port}"
@@ -58,10 +58,10 @@ class Shop:
 
 
 class Customers:
-    """Ask all instances all the time, each over a new connection, so that every worker is asked."""
+    """Clients that query all instances continuously, over new connections to reach every worker."""
 
     def __init__(self, instances: Iterable[Instance]) -> None:
-        self.seen: list[tuple[float, int]] = []  # When they asked, and the price that they saw.
+        self.seen: list[tuple[float, int]] = []  # Pairs of request time and price seen.
         self._over = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(each,)) for each in instances]
 
@@ -76,7 +76,7 @@ class Customers:
             each.join()
 
     def come(self) -> None:
-        """Wait for more of them."""
+        """Wait for more responses."""
         before = len(self.seen)
         until(lambda: len(self.seen) > before + 60, "customers")
 
@@ -100,12 +100,13 @@ backends = ["{}"]
 DEPLOYS = 8
 
 
-def test_after_a_deploy_nobody_sees_an_old_price(group: MakeGroup) -> None:
-    """Of whichever worker of whichever instance, and though old answers were on their way."""
+def test_no_stale_response_is_served_after_a_purge(group: MakeGroup) -> None:
+    """This holds on every worker of every instance, even with old responses in flight."""
     shop = Shop()
     try:
         three = group(CACHED.format(shop.address), workers=4).start()
-        purged: list[tuple[float, int]] = []  # From when on nobody may see less.
+        # Pairs of purge time and lowest price allowed after it.
+        purged: list[tuple[float, int]] = []
         with Customers(three) as customers:
             for number in range(DEPLOYS):
                 customers.come()

@@ -1,4 +1,4 @@
-"""One config for three instances: everywhere or nowhere, whoever dies in between."""
+"""A config rollout applies to all three instances or none, even if members crash during it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def three(tmp_path_factory: pytest.TempPathFactory, backends: list[Backend]) -> 
 
 @pytest.fixture
 def config(backends: list[Backend]) -> str:
-    """What is rolled out: another backend, and a listener that needs each instance's own files."""
+    """Return the rollout config: a new backend, and a listener that needs per-instance files."""
     return f"""
 [listener.web]
 address = "127.0.0.1:${{PORT}}"
@@ -56,7 +56,7 @@ backends = ["{backends[1].address}"]
 
 
 def put(instance: Instance, cert: trustme.LeafCert, key: trustme.LeafCert) -> None:
-    """Give an instance a certificate and a key, which may be another's."""
+    """Give an instance a certificate and a key, which need not match."""
     (instance.folder / "web.pem").write_bytes(cert.cert_chain_pems[0].bytes())
     (instance.folder / "web.key").write_bytes(key.private_key_pem.bytes())
 
@@ -76,7 +76,7 @@ def rollouts(instance: Instance) -> dict[str, Any]:
 
 
 def hashes(three: Group) -> dict[str, str]:
-    """Return what the config of each is known by, once the first one knows it of all."""
+    """Return each instance's config hash, once the first instance knows them all."""
 
     def known() -> dict[str, str]:
         own = {each.name: shown(each)[each.name] for each in three}
@@ -92,7 +92,9 @@ def goes_by(instance: Instance, source: str) -> bool:
     return source in instance.admin("/v1/status", timeout=5.0).json()["config"]["source"]
 
 
-def test_everywhere_in_one_revision_and_back(three: Group, config: str) -> None:
+def test_rollout_applies_everywhere_in_one_revision_and_rolls_back(
+    three: Group, config: str
+) -> None:
     asked = three.followers()[0]
     answer = offer(asked, config)
     assert answer.status == 201, answer.text
@@ -105,7 +107,7 @@ def test_everywhere_in_one_revision_and_back(three: Group, config: str) -> None:
         assert "${PORT}" in kept.read_text()
         assert stat.S_IMODE(kept.stat().st_mode) == 0o600
 
-    # Nobody takes what is on disk for what is in force, and all say what became different.
+    # No member reports the file on disk as active, and all report the changes.
     assert three["a"].admin("/v1/status").json()["config"]["own_file_differs"] is True
     for instance in three:
         [known, *_] = rollouts(instance)["rollouts"]
@@ -113,7 +115,7 @@ def test_everywhere_in_one_revision_and_back(three: Group, config: str) -> None:
         changes = instance.admin("/v1/changes").json()["changes"]
         assert any("listener.secure added" in each["text"] for each in changes)
 
-    # The file may change in what is its own, and nowhere else.
+    # Only the instance-specific parts of the file may change.
     instance = three["b"]
     before = instance.path.read_text()
     instance.path.write_text(before + '\n[log]\nlevel = "debug"\n')
@@ -144,7 +146,7 @@ def test_a_certificate_that_one_instance_lacks(three: Group, config: str) -> Non
 
 
 class Offer(threading.Thread):
-    """An operator who waits for the outcome."""
+    """An operator who waits for the outcome of a rollout."""
 
     def __init__(self, instance: Instance, config: str) -> None:
         super().__init__()
@@ -164,15 +166,15 @@ class Offer(threading.Thread):
 
 
 def awaited(asked: Instance) -> list[str]:
-    """Return who has not voted yet."""
+    """Return the members that have not voted yet."""
     shown = rollouts(asked)
     votes = shown["rollouts"][0]["votes"] if shown["voting"] else {}
     return [name for name, each in votes.items() if not each["vote"]]
 
 
-def test_who_dies_before_it_has_voted_is_not_waited_for(three: Group, config: str) -> None:
+def test_member_that_dies_before_voting_is_not_awaited(three: Group, config: str) -> None:
     asked, slow = three.followers()
-    put(slow, GOOD, OTHER)  # A pair that does not match is looked at again for a while.
+    put(slow, GOOD, OTHER)  # A mismatched key pair is retried for a while, which delays the vote.
     operator = Offer(asked, config)
     until(lambda: awaited(asked) == [slow.name], lambda: f"two votes\n{three.log()}")
     slow.end()
@@ -188,9 +190,9 @@ def test_who_dies_before_it_has_voted_is_not_waited_for(three: Group, config: st
 
 
 def test_the_leader_dies_while_others_vote(three: Group, config: str) -> None:
-    """Its vote is in the log, and so counts; when it is back, it goes by what was decided."""
+    """Its vote is in the log, so it counts. After a restart it applies the outcome."""
     leader, (asked, slow) = three.leader(), three.followers()
-    put(slow, GOOD, OTHER)  # A pair that does not match is looked at again for a while.
+    put(slow, GOOD, OTHER)  # A mismatched key pair is retried for a while, which delays the vote.
     operator = Offer(asked, config)
 
     until(lambda: awaited(asked) == [slow.name], lambda: f"two votes\n{three.log()}")
@@ -206,7 +208,7 @@ def test_the_leader_dies_while_others_vote(three: Group, config: str) -> None:
 
 
 def test_the_leader_dies_before_it_is_confirmed(three: Group, config: str) -> None:
-    """Whoever leads then takes it back, on all."""
+    """The new leader rolls back on all members."""
     leader, asked = three.leader(), three.followers()[0]
     answer = offer(asked, config, confirm_within="2s")
     assert answer.status == 201, answer.text
@@ -216,13 +218,13 @@ def test_the_leader_dies_before_it_is_confirmed(three: Group, config: str) -> No
         until(lambda: instance.routes(3) == {"old"}, lambda: f"the old one\n{three.log()}")  # noqa: B023
     leader.launch()
     three.formed()
-    # It may have died before it went by the new one, and so the old one alone says nothing.
+    # It may have died before applying the new config, so the old config alone proves nothing.
     why = "the rollout was not confirmed within 2 s"
     until(lambda: rollouts(leader)["rollouts"][0]["reason"] == why, lambda: f"it\n{three.log()}")
     until(lambda: leader.routes(3) == {"old"}, lambda: f"the old one\n{three.log()}")
 
 
-def test_who_comes_later_gets_it_too_and_keeps_the_last_good_if_it_cannot(
+def test_late_member_applies_the_rollout_or_keeps_its_last_good_config(
     three: Group, config: str
 ) -> None:
     newcomer = three.followers()[0]

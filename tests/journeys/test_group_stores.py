@@ -1,4 +1,4 @@
-"""Instances whose group lives in an etcd, from nothing, through its loss, and a restart of both."""
+"""Clusters stored in etcd: bootstrap, loss of etcd, and a restart of both."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
         b.stop()
         b.launch()
         b.ready()
-        assert b.routes() == {"one", "two"}  # By the last good registry.
+        assert b.routes() == {"one", "two"}  # Served from the last good registry.
 
         server.start()
         until(lambda: b.put(backends[1].address, weight=3).status == 200, "it is written to")
@@ -54,7 +54,7 @@ def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
         server.kill()
 
 
-def test_a_running_group_moves_into_an_etcd_without_its_workers(tmp_path: Path) -> None:
+def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Path) -> None:
     server, backend = Etcd(tmp_path), Backend("one")
     group = Group(tmp_path, config_of([backend]), "ab", token=TOKEN)
     a = group["a"]

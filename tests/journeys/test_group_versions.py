@@ -1,4 +1,4 @@
-"""The next version, imagined, beside this one: locks came with it; see `next_version`."""
+"""Mixed clusters of this version and a simulated next one that adds locks; see `next_version`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from journeys.group_kit import Group, Instance
 from journeys.kit import Answer, copy_of_package, until
 from lb.registry import LEVEL
 
-SAYS = "\nLEVEL = {}\n"  # Where the program says what it knows.
+SAYS = "\nLEVEL = {}\n"  # The source line that declares the feature level.
 BRINGS = f"""
 for _kind in (TakeLock, ReleaseLock, EndLocks):
     _kind.needs_level = {NEXT}
@@ -21,7 +21,7 @@ for _kind in (TakeLock, ReleaseLock, EndLocks):
 
 
 def make_next_version(folder: Path) -> dict[str, str]:
-    """Make such a program; return its environment."""
+    """Create the simulated next version, and return its environment."""
     copy_of_package(folder)
     values, package = (folder / "lb" / "registry" / name for name in ("values.py", "__init__.py"))
     text = values.read_text()
@@ -37,8 +37,8 @@ def take(instance: Instance, name: str) -> Answer:
 
 
 @pytest.mark.long
-def test_two_versions_are_one_group(group: MakeGroup, plain: str, tmp_path: Path) -> None:
-    """New kinds of writes wait until the last member knows them; all others go on."""
+def test_two_versions_form_one_cluster(group: MakeGroup, plain: str, tmp_path: Path) -> None:
+    """New kinds of writes wait until every member supports them; other writes continue."""
     three, newer = group(plain), make_next_version(tmp_path / "next")
     three.start()
     for name in "ab":
@@ -59,15 +59,15 @@ def test_two_versions_are_one_group(group: MakeGroup, plain: str, tmp_path: Path
 
 
 def renew_program(three: Group, instance: Instance, environ: dict[str, str] | None = None) -> None:
-    """Have an instance run this version, or another."""
+    """Switch an instance to this version or another one."""
     instance.end()
     instance.environ = environ or {}
     instance.start()
     three.formed()
 
 
-def test_an_upgrade_can_be_taken_back(alone: Callable[[str], Instance], tmp_path: Path) -> None:
-    """Until something is used that only the new version knows, the old one reads all there is."""
+def test_upgrade_can_be_rolled_back(alone: Callable[[str], Instance], tmp_path: Path) -> None:
+    """The old version can read all data until a new feature is used."""
     one, newer = alone("a"), make_next_version(tmp_path / "next")
     one.write("[listener.web]\naddress = '127.0.0.1:{port}'\n[upstream.app]\nbackends = []")
     for number, environ in enumerate(({}, newer, {}, newer)):

@@ -1,4 +1,4 @@
-"""One group in good health: what is written anywhere is known, and routed by, everywhere."""
+"""In a healthy cluster, a write through any member affects routing on all members."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def farm() -> Iterator[dict[str, Backend]]:
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory, farm: dict[str, Backend]) -> Iterator[Group]:
-    """One group for all tests here; each has names of its own for what it writes."""
+    """A cluster shared by all tests here. Each test uses its own names."""
     with running(Group(tmp_path_factory.mktemp("three"), config(farm))) as made:
         yield made
 
@@ -42,7 +42,7 @@ def config(farm: dict[str, Backend], *names: str) -> str:
 
 
 def everywhere(three: Group, key: str, what: str, value: object) -> None:
-    """Wait until every instance shows something of a backend."""
+    """Wait until every instance reports the given state of a backend."""
     three.everywhere(
         lambda each: each.backends().get(key, {}).get(what) == value, f"{what} of {key} is {value}"
     )
@@ -54,7 +54,7 @@ def test_written_anywhere_routed_everywhere(three: Group, farm: dict[str, Backen
         assert answer.status == 201, answer.text
         said = answer.json()
         assert (said["routed"], said["behind"]) == (True, [])
-        for each in three:  # Everybody has it by now, and every worker routes by it.
+        for each in three:  # By now every member and every worker has applied the write.
             shown = each.admin("/v1/upstreams/app")
             assert int(shown.headers["X-Revision"]) >= said["revision"]
             assert name in each.routes(30)
@@ -64,14 +64,16 @@ def test_written_anywhere_routed_everywhere(three: Group, farm: dict[str, Backen
     three.everywhere(lambda each: each.routes() == {"a", "b"}, "gone")
 
 
-def test_an_answer_comes_when_the_asked_instance_routes_by_it(
+def test_write_is_acknowledged_once_the_receiving_instance_routes_by_it(
     three: Group, farm: dict[str, Backend]
 ) -> None:
     follower = three.followers()[0]
     path = f"/v1/upstreams/app/backends/{farm['p'].address}"
 
     def routed(method: str, **more: object) -> bool:
-        """Whether it says so: it waits for no more than a second, which a busy machine may need."""
+        """
+        Whether the response confirms routing. It waits only a second, so a busy machine may not.
+        """
         return bool(follower.admin(path, method, **more).json()["routed"])
 
     until(lambda: routed("PUT", body={"weight": 100}), "it is routed to")
@@ -129,7 +131,7 @@ def test_several_backends_in_one_revision(three: Group) -> None:
         everywhere(three, key, "revision", revision)
 
 
-def test_nobody_can_empty_an_upstream(three: Group) -> None:
+def test_write_cannot_empty_an_upstream(three: Group) -> None:
     path = "/v1/upstreams/spare/backends/127.0.0.1:9"
     for each in three:
         refused = each.admin(path, "PATCH", body={"state": "draining"})
@@ -139,7 +141,7 @@ def test_nobody_can_empty_an_upstream(three: Group) -> None:
     assert three["c"].admin(path, "PATCH", body={"state": "active"}).status == 200
 
 
-def test_who_changed_it_is_known_everywhere(three: Group) -> None:
+def test_author_of_a_change_is_known_on_every_member(three: Group) -> None:
     three["b"].put("10.9.1.6:80", state="disabled", query="?note=for%20the%20test")
     everywhere(three, "10.9.1.6:80", "weight", 1)
     for each in three:
@@ -154,7 +156,7 @@ def test_consistent_reads_see_what_was_written_elsewhere(three: Group) -> None:
         assert reader.backends(query="?consistent=true")["10.9.1.7:80"]["weight"] == number
 
 
-def test_the_view_of_the_group(three: Group) -> None:
+def test_cluster_status_view(three: Group) -> None:
     shown = three["a"].admin("/v1/upstreams/app?view=cluster").json()
     text = json.dumps(shown)
     assert all(f'"{name}"' in text for name in "abc"), text
@@ -180,7 +182,7 @@ def test_bad_writes_change_nothing(three: Group) -> None:
 
 
 class Stream:
-    """One instance's events, from a revision on."""
+    """An instance's event stream, starting at a given revision."""
 
     def __init__(self, instance: Instance, path: str, last: int | None = None) -> None:
         self._connection = http.client.HTTPConnection(
@@ -191,7 +193,7 @@ class Stream:
         self.answer = self._connection.getresponse()
 
     def next_revision(self) -> tuple[int, dict[str, Any]]:
-        """Return the next event that tells of a revision."""
+        """Return the next event that reports a revision."""
         while (frame := read_frame(self.answer.readline)) is not None:
             if "id" in frame and frame.get("event") not in ("bookmark", "created", "closed"):
                 return int(frame["id"]), json.loads(frame["data"])
@@ -221,8 +223,10 @@ def test_events_are_the_same_everywhere_and_can_be_resumed(three: Group) -> None
 # --- Files --------------------------------------------------------------------------------------
 
 
-def test_an_edit_that_all_files_carry_acts_once(three: Group, farm: dict[str, Backend]) -> None:
-    """The last to reload is late: what was done in between through the API stands."""
+def test_same_edit_in_all_config_files_is_applied_once(
+    three: Group, farm: dict[str, Backend]
+) -> None:
+    """A late reload does not undo API changes made in the meantime."""
     members = three.members
     q = farm["q"].address
     for each in three:
@@ -238,7 +242,7 @@ def test_an_edit_that_all_files_carry_acts_once(three: Group, farm: dict[str, Ba
         assert three[name].admin("/v1/config/reload", "POST", body={}).status == 200
     assert three.leader().status()["revision"] == revision
     everywhere(three, q, "state", "draining")
-    # And taken out again, in another order.
+    # Remove it again, reloading in a different order.
     for name in "cab":
         three[name].configure(config(farm), members)
         assert three[name].admin("/v1/config/reload", "POST", body={}).status == 200

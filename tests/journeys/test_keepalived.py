@@ -1,4 +1,4 @@
-"""An address that moves to a living instance: keepalived, two machines and a client on one wire."""
+"""Virtual IP failover with keepalived, using two machines and a client on one network."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MACHINES = "abc"  # The last is the client.
 
 @contextlib.contextmanager
 def machines() -> Iterator[dict[str, Place]]:
-    """Join networks by a switch, each with the interface that the file names."""
+    """Connect the namespaces with a bridge, using the interface name from the config file."""
     with ThreadPoolExecutor(1) as switch, contextlib.ExitStack() as stack:
         switch.submit(leave_the_network).result()
         places = {}
@@ -97,7 +97,7 @@ def test_the_address_moves_before_an_instance_ends_and_after_one_dies(tmp_path: 
             return "b" in heard
 
         until(moved, "the second has it")
-        assert "" not in heard  # Nobody was turned away meanwhile.
+        assert "" not in heard  # No request was refused during the move.
         instances["a"].wait(PATIENCE)
 
         instances["a"] = serve("a")

@@ -1,4 +1,4 @@
-"""Language models that think for two minutes, asked by their makers' own clients."""
+"""Language model APIs that take two minutes to respond, called through their official SDKs."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from journeys.conftest import Make
 from journeys.kit import ROOT
 
 CLIENTS = ROOT / "out" / "models" / "bin" / "python"
-THINKS_S = 120.0  # Longer than any default that is no matter of quiet answers.
+THINKS_S = 120.0  # Longer than every default timeout that is not meant for slow responses.
 PARTS = "forty", "-two"
 USAGE = {"input_tokens": 1, "output_tokens": 1}
 
 
 class Model(BaseHTTPRequestHandler):
-    """Thinks, and answers as the API of the path does: whole, or half of it first."""
+    """A slow model that mimics the API selected by the path, with whole or streamed responses."""
 
     protocol_version = "HTTP/1.1"
     thinks_s: ClassVar[float] = THINKS_S
@@ -59,11 +59,11 @@ class Model(BaseHTTPRequestHandler):
             self.wfile.write(f"{len(text):x}\r\n{text}\r\n".encode())
 
     def log_message(self, *_: Any) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 def whole(path: str, text: str) -> dict[str, Any]:
-    """Return an answer in one piece."""
+    """Return a non-streamed response."""
     if path.endswith("/responses"):
         part = {"type": "output_text", "text": text, "annotations": []}
         said = {"type": "message", "id": "1", "role": "assistant", "status": "completed"}
@@ -79,7 +79,7 @@ def whole(path: str, text: str) -> dict[str, Any]:
 
 
 def events(path: str) -> Iterator[dict[str, Any]]:
-    """Return an answer in parts."""
+    """Return a streamed response."""
     if path.endswith("/messages"):
         yield {"type": "message_start", "message": {**whole(path, ""), "content": []}}
         block = {"type": "text", "text": ""}
@@ -102,7 +102,7 @@ def events(path: str) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.long
-def test_their_clients_get_what_was_thought_about_for_long(daemon: Make) -> None:
+def test_sdk_clients_receive_slow_model_responses(daemon: Make) -> None:
     if not CLIENTS.exists():
         pytest.skip("openai, anthropic and ollama are not there: `make soak-packages`")
     server = ThreadingHTTPServer(("127.0.0.1", 0), Model)

@@ -1,4 +1,4 @@
-"""The main job: in front of two nginx and Python's file server, with curl and wrk as clients."""
+"""Basic load balancing to two nginx servers and Python's file server, with curl and wrk."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ backends = ["{python}"]
 
 
 class Job:
-    """The daemon and what it stands in front of."""
+    """The daemon and its backends."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -52,24 +52,24 @@ class Job:
         self.daemon = Daemon(folder / "daemon", self.config())
 
     def config(self, more: str = "") -> str:
-        """Return the file, with more lines at its end."""
+        """Return the config with extra lines appended."""
         addresses = {"a": self.a.address, "b": self.b.address, "python": self.python.address}
         return CONFIG.format(**addresses) + more
 
     def curl(self, path: str, *words: str, stdin: bytes | None = None) -> Reply:
-        """Have curl ask through the daemon."""
+        """Send a request through the daemon with curl."""
         url = f"http://127.0.0.1:{self.daemon.port}{path}"
         return curl(self.folder, *words, url, stdin=stdin)
 
     def shown(self, server: Server, upstream: str = "web") -> dict[str, Any]:
-        """Return what the admin API shows of a backend."""
+        """Return the admin API's view of a backend."""
         path = f"/v1/upstreams/{upstream}/backends/{server.address}"
         return dict(self.daemon.admin(path).json())
 
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
-    """One daemon for all tests here, as in life."""
+    """One long-running daemon shared by all tests here."""
     job = Job(tmp_path_factory.mktemp("job"))
     with contextlib.ExitStack() as stack:
         stack.enter_context(serving(job.a, job.b, job.python))
@@ -88,17 +88,17 @@ def test_many_requests_over_one_connection(job: Job) -> None:
     assert {job.curl("/").text for _ in range(8)} == {"a", "b"}
 
 
-def test_an_old_client(job: Job) -> None:
+def test_http_1_0_client(job: Job) -> None:
     plain = job.curl("/files/text.txt", "-0")
     assert (plain.status, plain.body) == (200, TEXT)
-    # Compressed, its length is not known beforehand; this client knows nothing of chunks.
+    # The compressed length is unknown in advance, and this client does not support chunking.
     squeezed = job.curl("/files/text.txt", "-0", "--compressed")
     assert squeezed.body == TEXT
     assert "transfer-encoding" not in squeezed.headers
 
 
 @pytest.mark.parametrize("path", ["/files/text.txt", "/python/text.txt"])
-def test_head_tells_a_length_and_sends_nothing(job: Job, path: str) -> None:
+def test_head_returns_a_length_and_no_body(job: Job, path: str) -> None:
     reply = job.curl(path, "--head")
     assert (reply.status, reply.headers["content-length"]) == (200, str(len(TEXT)))
     again = job.curl(path.replace(".txt", ".[t-u]xt"), "--head")
@@ -115,7 +115,7 @@ def test_an_upload(job: Job) -> None:
 
 def test_an_upload_of_unknown_length_arrives_as_it_was_sent(job: Job) -> None:
     sent = job.movie[: 5 * 1024 * 1024 + 1]
-    for number in range(2):  # One for each nginx: they take turns.
+    for number in range(2):  # One upload per nginx, since requests alternate between them.
         path = f"/files/taken-{number}"
         reply = job.curl(path, "-H", "Expect:", "-T", "-", stdin=sent)
         assert reply.status == 201
@@ -128,7 +128,7 @@ def test_an_upload_of_unknown_length_arrives_as_it_was_sent(job: Job) -> None:
     assert all(each == sent for each in taken)
 
 
-def test_an_offer_of_http2_is_not_passed_on(job: Job) -> None:
+def test_http2_upgrade_offer_is_not_forwarded(job: Job) -> None:
     reply = job.curl("/asked", "--http2")
     assert (reply.status, reply.version) == (200, "1.1")
     asked = f"GET|HTTP/1.1||||127.0.0.1|127.0.0.1:{job.daemon.port}"
@@ -146,14 +146,14 @@ def test_a_client_that_waits_for_100_continue(job: Job) -> None:
     assert "Done waiting for 100-continue" not in reply.said
 
 
-def test_a_range(job: Job) -> None:
+def test_range_request(job: Job) -> None:
     reply = job.curl("/files/movie", "-r", "1000000-1999999")
     assert reply.status == 206
     assert reply.headers["content-range"] == f"bytes 1000000-1999999/{MOVIE_BYTES}"
     assert reply.body == job.movie[1_000_000:2_000_000]
 
 
-def test_compressed(job: Job) -> None:
+def test_compressed_response(job: Job) -> None:
     reply = job.curl("/files/text.txt", "--compressed")
     assert (reply.headers["content-encoding"], reply.body) == ("gzip", TEXT)
 
@@ -170,7 +170,7 @@ def test_pythons_file_server(job: Job) -> None:
     assert found.headers["server"].startswith("SimpleHTTP")
     assert job.curl("/python/nothing").status == 404
     refused = job.curl("/python/text.txt", "-H", "Expect:", "-d", "x=1")
-    assert refused.status == 501  # It takes no POST, and closes without reading the body.
+    assert refused.status == 501  # It rejects POST, and closes without reading the body.
 
 
 # --- wrk ----------------------------------------------------------------------------------------
@@ -189,22 +189,22 @@ def test_wrk_and_the_counters_agree(job: Job) -> None:
     job.daemon.tick()
     for server in (job.a, job.b):
         until(lambda server=server: job.shown(server)["in_flight"] == 0, "all is over")  # type: ignore[misc]
-    # wrk leaves while its last requests are under way: one of each connection at most.
+    # wrk exits with up to one request in flight per connection.
     assert answered <= counted() - before <= answered + 16
     errors = [job.shown(server)["errors"] for server in (job.a, job.b)]
     assert errors == [0, 0]
 
 
-# --- Things that happen under load ----------------------------------------------------------------
+# --- Changes under load ---
 
 
 def become(job: Job, server: Server, health: str) -> None:
-    """Wait until a backend is thought to be so."""
+    """Wait until a backend has the given health status."""
     until(lambda: job.shown(server)["health"] == health, f"{server.address} is {health}")
 
 
 def only_from(load: Load, names: set[str]) -> bool:
-    """Whether the next answers come from these, and from all of them."""
+    """Whether the next responses come from exactly these backends."""
     before = load.answers.copy()
     load.more(40)
     return set(load.answers - before) == names
@@ -244,7 +244,8 @@ def test_a_reload_that_adds_a_backend_a_route_and_a_listener_under_load(job: Job
         daemon.write(config)
         said = lb(daemon, "reload")
         assert (said.status, said.err) == (0, "done\n")
-        assert ask(port, "/python/text.txt").body == TEXT  # Live once the answer is there.
+        # The change is active as soon as the reload returns.
+        assert ask(port, "/python/text.txt").body == TEXT
         assert job.curl("/new").status == 204
         until(lambda: only_from(load, {"a", "b", "c"}), "the third answers too")
         daemon.write(job.config())
@@ -259,8 +260,8 @@ def test_a_reload_that_adds_a_backend_a_route_and_a_listener_under_load(job: Job
     assert answered > 500
 
 
-def test_workers_do_not_grow(job: Job) -> None:
-    """After all of the above, under more load, resident memory stays where it is."""
+def test_worker_memory_does_not_grow(job: Job) -> None:
+    """After the previous tests, resident memory stays constant under further load."""
 
     def resident() -> int:
         pages = [Path(f"/proc/{pid}/statm").read_text().split()[1] for pid in job.daemon.workers()]

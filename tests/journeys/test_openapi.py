@@ -1,8 +1,8 @@
 """
-What `/openapi.json` says, held to: requests that it allows, and ones that it forbids.
+Check the admin API against `/openapi.json` with valid and invalid requests.
 
-Whatever comes, the answer is one that the document names, and never a mistake of ours.
-`API_EXAMPLES=100` sends more of them.
+Every response must be documented, and none may be an internal error. Set `API_EXAMPLES=100` to send
+more requests.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from journeys.group_kit import Group
 from journeys.kit import PATIENCE, Daemon
 from lb.control.admin.server import document
 
-EXAMPLES = int(os.environ.get("API_EXAMPLES", "6"))  # For each operation.
+EXAMPLES = int(os.environ.get("API_EXAMPLES", "6"))  # Per operation.
 API = schemathesis.openapi.from_dict(document())
-# What ends the instance, or never ends: other tests ask for those.
+# Operations that stop the instance or never finish. Other tests cover them.
 LEFT_OUT = {"POST /v1/stop", "POST /v1/upgrade", "GET /v1/events"}
 OPERATIONS = {
     label: API[path][method.upper()]
@@ -39,7 +39,7 @@ CHECKS = [
     checks.response_headers_conformance,
     checks.response_schema_conformance,
 ]
-# Names that there are, or "" for the one made up, which leads no further than 404.
+# Existing names, or "" to use the generated name, which only produces a 404.
 THERE = {
     "upstream": st.sampled_from(["app", "app", ""]),
     "backend": st.sampled_from(["leased", "127.0.0.1:1", ""]),
@@ -70,7 +70,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    """One that does not lead its group of three."""
+    """A follower in a three-member cluster."""
     group = Group(tmp_path_factory.mktemp("api"), SITE)
     try:
         made = group.start().followers()[0]
@@ -82,7 +82,7 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 
 
 def furnish(instance: Daemon) -> None:
-    """Let there be something of everything."""
+    """Create a resource of every kind."""
     backend = {"address": "127.0.0.1:2", "ttl": "1h"}
     for path, body in (
         ("upstreams/app/backends/leased", backend),
@@ -92,7 +92,7 @@ def furnish(instance: Daemon) -> None:
 
 
 def hold_to(instance: Daemon, label: str) -> None:
-    """Send requests of one operation; they are the same in every run."""
+    """Send a deterministic series of requests for one operation."""
     operation = OPERATIONS[label]
     requests = st.one_of([operation.as_strategy(generation_mode=mode) for mode in GenerationMode])
 
@@ -114,8 +114,8 @@ def hold_to(instance: Daemon, label: str) -> None:
     each()
 
 
-def test_every_name_in_a_path_is_described() -> None:
-    """Clients are made from the document, and have no argument for a name that it leaves out."""
+def test_every_path_parameter_is_documented() -> None:
+    """Generated clients have no argument for an undocumented parameter."""
     for path, methods in document()["paths"].items():
         named = set(re.findall(r"{(\w+)}", path))
         for operation in methods.values():
@@ -124,11 +124,11 @@ def test_every_name_in_a_path_is_described() -> None:
 
 
 @pytest.mark.parametrize("label", OPERATIONS)
-def test_whatever_is_asked_the_answer_is_in_the_document(alone: Daemon, label: str) -> None:
+def test_every_response_matches_the_document(alone: Daemon, label: str) -> None:
     hold_to(alone, label)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("label", OPERATIONS)
-def test_so_it_is_in_a_group(member: Daemon, label: str) -> None:
+def test_every_response_matches_the_document_in_a_cluster(member: Daemon, label: str) -> None:
     hold_to(member, label)

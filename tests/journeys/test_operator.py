@@ -1,4 +1,4 @@
-"""What an operator is told: by metrics, by the log, and by `lb` itself."""
+"""What metrics, the log and the CLI report to an operator."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise
 
 
 def samples(one: Daemon) -> dict[tuple[str, ...], float]:
-    """Scrape: the value of each series by its name and, in the names' order, its labels."""
+    """Scrape the metrics, and return values keyed by series name and sorted labels."""
     return {
         (sample.name, *(sample.labels[label] for label in sorted(sample.labels))): sample.value
         for family in text_string_to_metric_families(one.admin("/metrics").text)
@@ -22,7 +22,7 @@ def samples(one: Daemon) -> dict[tuple[str, ...], float]:
     }
 
 
-def test_metrics_show_late_loops_open_connections_and_checks(
+def test_metrics_show_loop_lag_open_connections_and_checks(
     daemon: Make, backends: list[Backend]
 ) -> None:
     one = daemon(config_of(backends, HEALTH)).start()
@@ -45,7 +45,7 @@ def test_metrics_show_late_loops_open_connections_and_checks(
     assert 0 <= seen["lb_health_check_seconds", backends[0].address, "app"] < 5
 
 
-def test_the_log_tells_of_each_reload_in_one_line(daemon: Make, backends: list[Backend]) -> None:
+def test_each_reload_is_logged_in_one_line(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends)).start()
 
     one.write(config_of(backends[:1], "wieght = 1\npanick = 2"))

@@ -1,4 +1,4 @@
-"""A backend that fails leaves by what traffic shows, and comes back the same way."""
+"""Outlier detection ejects failing backends and restores them based on real traffic."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def ejected(daemon: Daemon, address: str) -> bool:
     return bool(plain["ejected"])
 
 
-def test_a_failing_backend_is_out_for_all_workers_and_returns(
+def test_failing_backend_is_ejected_on_all_workers_and_returns(
     backends: list[Backend], shared: Shared
 ) -> None:
     bad, _ = backends
@@ -54,14 +54,14 @@ def metrics(daemon: Daemon) -> list[str]:
 
 
 def counted(daemon: Daemon, address: str) -> float:
-    """Return how often a backend was ejected for its answers, which has to be known."""
+    """Return how often a backend was ejected for its responses. The metric must exist."""
     labels = f'{{backend="{address}",reason="status",upstream="app"}}'
     [line] = [each for each in metrics(daemon) if each.startswith(f"lb_ejections_total{labels}")]
     return float(line.rpartition(" ")[2])
 
 
 def test_connect_errors_eject_and_cost_no_request(backends: list[Backend], shared: Shared) -> None:
-    """Fault 3 and 4: whatever method a request has, nothing was sent."""
+    """Faults 3 and 4: nothing was sent, so any method can be retried."""
     config = config_of(backends, rule("1h"))
     one = shared(config.replace(backends[0].address, REFUSING))
     for _ in range(20):
@@ -70,7 +70,7 @@ def test_connect_errors_eject_and_cost_no_request(backends: list[Backend], share
     assert "connections to it fail" in one.log()
 
 
-def test_the_last_one_stays(backends: list[Backend], shared: Shared) -> None:
+def test_last_backend_is_not_ejected(backends: list[Backend], shared: Shared) -> None:
     """Fault 9."""
     last = backends[1]
     config = config_of(backends, rule("1h")).replace(backends[0].address, REFUSING)
@@ -83,7 +83,9 @@ def test_the_last_one_stays(backends: list[Backend], shared: Shared) -> None:
     assert until(lambda: "it is the last healthy backend" in one.log(), "a word about it")
 
 
-def test_what_is_the_applications_own_never_counts(backends: list[Backend], shared: Shared) -> None:
+def test_application_errors_do_not_count_towards_ejection(
+    backends: list[Backend], shared: Shared
+) -> None:
     one = shared(config_of(backends, rule("1h")))
     for status in ("500 Oh", "501 No", "404 Not Found"):
         backends[0].status = status
@@ -113,7 +115,7 @@ def test_ejections_outlive_reloads_and_processes(backends: list[Backend], daemon
     assert bad.requests == asked
 
 
-def test_a_check_that_turns_to_healthy_ends_it(backends: list[Backend], shared: Shared) -> None:
+def test_check_turning_healthy_ends_an_ejection(backends: list[Backend], shared: Shared) -> None:
     bad = backends[0]
     check = 'health = { path = "/healthz", interval = "200ms", rise = 1, fall = 1 }\n'
     one = shared(config_of(backends, rule("1h") + check))

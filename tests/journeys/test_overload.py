@@ -1,4 +1,4 @@
-"""More than there is room for: descriptors, idle clients, connections beyond a limit."""
+"""Overload: exhausted file descriptors, many idle clients, and connections beyond the limit."""
 
 from __future__ import annotations
 
@@ -39,17 +39,17 @@ def cpu_seconds(pid: int) -> float:
 
 
 def memory(pid: int) -> int:
-    """Return what a process has in memory, in bytes."""
+    """Return a process's memory use in bytes."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def test_descriptors_used_up(backends: list[Backend], daemon: Make) -> None:
-    """Fault 41: who is inside is served, new ones wait, nothing spins, and it recovers."""
+def test_worker_recovers_from_descriptor_exhaustion(backends: list[Backend], daemon: Make) -> None:
+    """Fault 41: connected clients are served, new ones wait, and the worker does not spin."""
     one = daemon(config_of(backends), workers=1).start()
     assert one.process is not None
     resource.prlimit(one.process.pid, resource.RLIMIT_NOFILE, (LIMIT, LIMIT))
     (first,) = one.workers()
-    os.kill(first, signal.SIGKILL)  # The next one inherits it.
+    os.kill(first, signal.SIGKILL)  # The replacement worker inherits the limit.
     until(lambda: first not in one.workers() and one.ask().status == 200, "another worker")
     (worker,) = one.workers()
     with ExitStack() as stack:
@@ -82,15 +82,16 @@ def test_descriptors_used_up(backends: list[Backend], daemon: Make) -> None:
     assert "Traceback" not in one.log()
 
 
-def test_descriptors_gone_all_at_once(backends: list[Backend], daemon: Make) -> None:
+def test_descriptor_limit_drops_below_the_open_count(backends: list[Backend], daemon: Make) -> None:
     """
-    Fault 41, without a warning: the limit falls below what is open. Who came in the quarter of a
-    second until that is seen is closed; then new ones wait, and those inside notice nothing.
+    Fault 41, without warning: connected clients are unaffected.
+
+    Clients that connect in the quarter second before detection are closed; later ones wait.
     """
     one = daemon(config_of(backends), workers=1).start()
     (worker,) = one.workers()
     with ExitStack() as stack:
-        # No crowd: of that some would have to make room for who waits.
+        # Use few clients, or some would be evicted for the waiting ones.
         inside = [stack.enter_context(connect(one)) for _ in range(CROWD_MIN - 1)]
         assert all(served(sock) for sock in inside)
         before = resource.prlimit(worker, resource.RLIMIT_NOFILE)
@@ -124,7 +125,7 @@ def test_idle_clients_are_cheap(backends: list[Backend], daemon: Make) -> None:
 
 
 def memory_of_idle_clients(one: Daemon, count: int) -> tuple[int, int]:
-    """Have so many clients idle after one request each; return what that takes of memory."""
+    """Leave clients idle after one request each, and return the memory that they use."""
     (worker,) = one.workers()
     with ExitStack() as stack:
         assert all(served(stack.enter_context(connect(one))) for _ in range(20))
@@ -140,7 +141,7 @@ def memory_of_idle_clients(one: Daemon, count: int) -> tuple[int, int]:
 
 
 def test_a_flood_beyond_the_limit(backends: list[Backend], daemon: Make) -> None:
-    """Fault 22: new ones wait or get 503, those inside notice nothing."""
+    """Fault 22: new clients wait or get 503, and connected clients are unaffected."""
     limits = "limits = { connections = 8 }\n"
     one = daemon(config_of(backends, listener=limits), workers=1).start()
     (worker,) = one.workers()

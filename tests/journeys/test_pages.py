@@ -1,4 +1,4 @@
-"""Commands of the book, run as they stand, in the order of their pages."""
+"""Run the commands in the documentation verbatim and in page order."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from journeys.group_kit import Group, Instance
 from journeys.kit import PATIENCE, ROOT, TOKEN
 
 PAGES = ("how-to/locks", "how-to/config-rollouts", "how-to/backup-and-restore", "how-to/clustering")
-# Pages whose commands other tests run, as these do not stand beside each other.
+# Other tests run the commands on these pages, which cannot share one setup.
 ELSEWHERE = {
     "README.md": "tests/journeys/test_demo.py",
     "docs/how-to/caching.md": "tests/journeys/test_group_purges.py",
@@ -34,7 +34,7 @@ address = "127.0.0.1:${PORT}"
 [upstream.app]
 backends = ["127.0.0.1:1"]
 """
-# What is not ours; the unit itself is for test_debian.py.
+# Third-party commands. test_debian.py covers the systemd unit.
 STUBS = ("systemctl", "migrate.sh")
 
 
@@ -51,7 +51,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
 
 @pytest.fixture(scope="module")
 def desk(three: Group, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the folder that an operator of the first instance sits in."""
+    """Return the operator's working directory for the first instance."""
     folder = tmp_path_factory.mktemp("desk")
     (folder / "lb").write_text(f'#!/bin/sh\nexec {sys.executable} -m lb.cli "$@"\n')
     (folder / ".curlrc").write_text(f'header = "Authorization: Bearer {TOKEN}"\n')
@@ -69,7 +69,7 @@ def lines_of(page: Path) -> list[str]:
 
 
 def run(line: str, instance: Instance, desk: Path) -> subprocess.CompletedProcess[str]:
-    """Run a line at a terminal, where somebody says yes."""
+    """Run a command line in a terminal, and confirm any prompt."""
     line = line.replace("127.0.0.1:9900", f"127.0.0.1:{instance.admin_port}")
     environ = {
         "PATH": f"{desk}:{os.environ['PATH']}",

@@ -1,4 +1,4 @@
-"""Plugins in a whole daemon: the tutorial as written, reloads under load, and what may go wrong."""
+"""Plugins in a running daemon: the tutorial, reloads under load, and failures."""
 
 from __future__ import annotations
 
@@ -112,14 +112,16 @@ def test_the_tutorial_as_it_is_written(daemon: Make, backends: list[Backend]) ->
     tea.write_text(tea.read_text().replace("I am a teapot", "Still a teapot"))
     made.admin("/v1/config/reload", "POST", body={})
     assert made.ask("/shop/coffee").text == "Still a teapot.\n"
-    # These backends wait to be asked and greet nobody, so the check finds them unhealthy.
+    # These backends send no greeting, so the check finds them unhealthy.
     until(lambda: made.ask("/first").status == 503, "the plugin's check has judged")
     listed = made.admin("/v1/plugins").json()["plugins"]
     assert {each["name"] for each in listed} == {"tea", "shout", "patience", "first", "greeting"}
     assert "Traceback" not in made.log()
 
 
-def test_code_changes_under_load_and_nobody_notices(daemon: Make, backends: list[Backend]) -> None:
+def test_plugin_code_reloads_under_load_without_failed_requests(
+    daemon: Make, backends: list[Backend]
+) -> None:
     made = daemon(with_plugins(backends, '"mark"'))
     write_plugin(made, "mark", MARK.format(mark="0"))
     made.start()
@@ -142,7 +144,7 @@ BROKEN = {
 }
 
 
-def test_a_bad_file_is_refused_with_its_line_and_the_old_one_runs_on(
+def test_bad_plugin_is_rejected_with_its_line_and_the_old_one_keeps_running(
     daemon: Make, backends: list[Backend]
 ) -> None:
     made = daemon(with_plugins(backends, '"mark"'))
@@ -159,9 +161,7 @@ def test_a_bad_file_is_refused_with_its_line_and_the_old_one_runs_on(
     assert {made.ask().headers["X-Mark"] for _ in range(20)} == {"good"}
 
 
-def test_what_a_plugin_does_wrong_costs_its_own_requests_alone(
-    daemon: Make, backends: list[Backend]
-) -> None:
+def test_plugin_error_fails_only_its_own_requests(daemon: Make, backends: list[Backend]) -> None:
     made = daemon(with_trouble(backends), workers=1)
     write_plugin(made, "trouble", TROUBLE)
     made.start()
@@ -181,7 +181,7 @@ def test_what_a_plugin_does_wrong_costs_its_own_requests_alone(
 
 
 @pytest.mark.long
-def test_a_worker_that_a_plugin_holds_or_ends_is_replaced(
+def test_worker_blocked_or_terminated_by_a_plugin_is_replaced(
     daemon: Make, backends: list[Backend]
 ) -> None:
     made = daemon(with_trouble(backends))

@@ -1,4 +1,4 @@
-"""Plugins that come with us, in a whole daemon: together, over all workers, and through reloads."""
+"""Bundled plugins in a running daemon: in combination, across workers and across reloads."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PAGE = b"It is all the same to me. " * 200
 
 @dataclass
 class Asked:
-    """One request that a server got."""
+    """A request that a server received."""
 
     method: str
     path: str
@@ -37,7 +37,7 @@ class Asked:
 
 @dataclass
 class Recorder:
-    """A server that keeps what it is asked, and answers as it is told."""
+    """A server that records requests and returns configured responses."""
 
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
@@ -99,7 +99,7 @@ def with_route(to: str, plugins: str) -> str:
 
 
 def clean(daemon: Daemon) -> None:
-    """Nothing that plugins left open or failed at may show in the log."""
+    """Check that the log shows no plugin errors or leaked resources."""
     for word in ("Traceback", "Unclosed", "never awaited", "failed in"):
         assert word not in daemon.log(), daemon.log()
 
@@ -108,7 +108,7 @@ def test_all_workers_count_together(daemon: Make, backends: list[Backend]) -> No
     uses = '[plugins]\nuse = [{ use = "rate_limit", rate = "1/m", burst = 10 }]\n'
     made = daemon(config_of(backends) + uses, workers=2).start()
 
-    answers = [made.ask() for _ in range(40)]  # Each over a connection of its own.
+    answers = [made.ask() for _ in range(40)]  # Each request uses a new connection.
 
     statuses = [answer.status for answer in answers]
     assert (statuses.count(200), statuses.count(429)) == (10, 30)
@@ -119,7 +119,7 @@ def test_all_workers_count_together(daemon: Make, backends: list[Backend]) -> No
 
 
 def sent_raw(port: int, octets: bytes) -> bytes:
-    """Send a whole request at once, over a connection that ends with it."""
+    """Send a complete request in one write, over a single-use connection."""
     with socket.create_connection(("127.0.0.1", port), PATIENCE) as sock:
         sock.sendall(octets)
         got = b""
@@ -128,8 +128,8 @@ def sent_raw(port: int, octets: bytes) -> bytes:
     return got
 
 
-def test_asked_copied_and_compressed(daemon: Make) -> None:
-    """Three that wait, watch and change: the body comes with the head, before anybody answers."""
+def test_forward_auth_mirroring_and_compression_combine(daemon: Make) -> None:
+    """The body arrives with the headers, before any of the three plugins has finished."""
     body = bytes(range(256)) * 20
     head = b"POST /x HTTP/1.1\r\nHost: a\r\nConnection: close\r\nAccept-Encoding: gzip\r\n"
     by_length = head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
@@ -158,7 +158,7 @@ def test_asked_copied_and_compressed(daemon: Make) -> None:
         assert [each.body for each in judge.asked] == [b""] * 4
         assert {each.headers["X-User"] for each in app.asked} == {"alice"}
         assert {each.headers["X-Mirrored"] for each in shadow.asked} == {"1"}
-        # Small chunks that have all come go on with their length.
+        # Small chunks that have all arrived are forwarded with a Content-Length.
         assert [each.headers["Content-Length"] for each in app.asked] == [str(len(body))] * 4
         got = made.ask(fields={"Accept-Encoding": "gzip"})
         assert gzip.decompress(got.body) == PAGE
@@ -190,8 +190,8 @@ def token(secret: str, seconds: float) -> str:
     return (signed + b"." + part(mac)).decode()
 
 
-def test_who_may_come_in(daemon: Make) -> None:
-    """By password on one route and by token on the other; files are looked at again."""
+def test_authentication_plugins_control_access(daemon: Make) -> None:
+    """One route uses a password and the other a token. Changed files are reread."""
     with recording(Recorder(body=b"in")) as app:
         made = daemon("", workers=1)
         users = made.folder / "users"

@@ -1,4 +1,4 @@
-"""Plugins that read and write heads, in a whole daemon: what clients and backends get of them."""
+"""Header plugins in a running daemon, as seen by clients and backends."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ASKED = "Access-Control-Request-Method"
 
 
 def config_with(address: str, routes: dict[str, str], everywhere: str = "") -> str:
-    """Write a config with a route for each of these paths, and the plugins of each."""
+    """Return a config with a route for each path, using the given plugins."""
     text = f"[plugins]\nuse = [{everywhere}]\n" if everywhere else ""
     text += '[listener.web]\naddress = "127.0.0.1:{port}"\n[upstream.app]\n'
     text += f'backends = ["{address}"]\n'
@@ -24,7 +24,7 @@ def config_with(address: str, routes: dict[str, str], everywhere: str = "") -> s
     return text
 
 
-def test_paths_fields_and_ids(shared: Shared) -> None:
+def test_plugins_set_paths_headers_and_request_ids(shared: Shared) -> None:
     with recording(Recorder(headers={"Server": "app"}, body=b"in")) as app:
         made = shared(
             config_with(
@@ -54,7 +54,7 @@ def test_paths_fields_and_ids(shared: Shared) -> None:
         clean(made)
 
 
-def test_browsers_are_told_of_errors_too(shared: Shared) -> None:
+def test_error_responses_get_browser_headers_too(shared: Shared) -> None:
     (nobody,) = free_ports(1)
     with recording(Recorder(headers={"Access-Control-Allow-Origin": "*"}, body=b"in")) as app:
         cors = '{ use = "cors", origins = "https://a.example", credentials = true }'
@@ -79,7 +79,7 @@ def test_browsers_are_told_of_errors_too(shared: Shared) -> None:
         clean(made)
 
 
-def test_closed_kept_out_and_harmed(daemon: Make, backends: list[Backend]) -> None:
+def test_maintenance_blocking_and_fault_injection(daemon: Make, backends: list[Backend]) -> None:
     made = daemon("")
     switch = made.folder / "closed"
     made.write(
@@ -120,7 +120,7 @@ def cookie_from(made: Daemon) -> tuple[str, str]:
     return answer.text, answer.headers["Set-Cookie"].partition(";")[0]
 
 
-def test_a_client_stays_where_it_is(shared: Shared, backends: list[Backend]) -> None:
+def test_client_sticks_to_its_backend(shared: Shared, backends: list[Backend]) -> None:
     addresses = ", ".join(f'"{backend.address}"' for backend in backends)
     text = (
         '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "app"\n'
@@ -156,7 +156,7 @@ def test_a_client_stays_where_it_is(shared: Shared, backends: list[Backend]) -> 
         ('{ use = "headers", request = { set = { Host = "a" } } }', "Accord manages this header"),
     ],
 )
-def test_settings_that_cannot_be_refuse_a_reload(
+def test_invalid_plugin_settings_fail_a_reload(
     shared: Shared, backends: list[Backend], plugin: str, says: str
 ) -> None:
     made = shared(config_with(backends[0].address, {"/": ""}))

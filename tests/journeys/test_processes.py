@@ -1,4 +1,4 @@
-"""Processes come and go; clients do not notice, and what cannot start says why."""
+"""Process restarts are invisible to clients, and startup failures are explained."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HEALTH = 'health = { path = "/healthz", interval = "60s" }'
 
 
 def answers(daemon: Daemon, count: int) -> set[str]:
-    """Ask over fresh connections, so that every worker has its turn."""
+    """Send requests over new connections, so that every worker gets some."""
     return {daemon.ask().text for _ in range(count)}
 
 
@@ -42,8 +42,8 @@ def test_a_killed_controller_costs_no_request(daemon: Make, backends: list[Backe
         one.ready()
         load.more(200)
     assert load.failures == []
-    # The verdicts came through the edition: a check that had begun anew would say "checking"
-    # only for a moment, so look at what was asked instead.
+    # Health statuses were restored from the worker config snapshot. A restarted check would show
+    # "checking" only briefly, so inspect the requests instead.
     shown = one.admin("/v1/upstreams/app").json()["backends"]
     assert {backend["health"] for backend in shown} == {"healthy"}
 
@@ -67,12 +67,12 @@ def test_a_restarted_controller_does_not_adopt_a_changed_or_broken_file(
     )
 
 
-def test_a_killed_worker_is_back_at_once(daemon: Make, plain: str) -> None:
+def test_killed_worker_is_replaced_immediately(daemon: Make, plain: str) -> None:
     one = daemon(plain, workers=1).start()
     [before] = one.workers()
     killed_at = time.monotonic()
     os.kill(before, signal.SIGKILL)
-    assert one.ask().status == 200  # The queue was never closed: nobody is refused.
+    assert one.ask().status == 200  # The listening socket stayed open, so no connection is refused.
     assert time.monotonic() - killed_at < PATIENCE / 2
     assert one.workers() != [before]
     status = until(lambda: one.admin("/v1/status").json(), "a status")
@@ -80,14 +80,14 @@ def test_a_killed_worker_is_back_at_once(daemon: Make, plain: str) -> None:
     assert "possibly out of memory" in one.log()
 
 
-def test_killed_workers_lose_only_what_they_were_doing(daemon: Make, plain: str) -> None:
+def test_killed_workers_lose_only_in_flight_requests(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     with loaded(one.port, clients=8) as load:
         victim = one.workers()[0]
         os.kill(victim, signal.SIGKILL)
         until(lambda: victim not in one.workers(), "another worker")
         load.more(200)
-    # Each client had one request under way; a new connection may still have met the old queue.
+    # Each client had one request in flight, and a new connection may have hit the old queue.
     assert len(load.failures) <= 16, load.failures
 
 
@@ -106,7 +106,7 @@ def test_a_worker_killed_while_the_controller_is_down_serves_again(
     one.ready()
 
 
-def test_controller_and_workers_killed_at_once(daemon: Make, plain: str) -> None:
+def test_controller_and_workers_killed_simultaneously(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     for pid in [one.controller(), *one.workers()]:
         os.kill(pid, signal.SIGKILL)
@@ -114,9 +114,7 @@ def test_controller_and_workers_killed_at_once(daemon: Make, plain: str) -> None
     one.ready()
 
 
-def test_a_worker_that_cannot_stay_backs_off_and_its_clients_are_served(
-    daemon: Make, plain: str
-) -> None:
+def test_crashing_worker_backs_off_and_its_clients_are_served(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     kept = one.workers()[1]
     over = threading.Event()
@@ -145,7 +143,7 @@ def test_a_worker_that_cannot_stay_backs_off_and_its_clients_are_served(
     assert answers(one, 20) == {"a", "b"}
 
 
-def test_a_killed_supervisor_leaves_nothing_in_the_way(daemon: Make, plain: str) -> None:
+def test_killed_supervisor_does_not_block_a_restart(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     children = [one.controller(), *one.workers()]
     one.send(signal.SIGKILL)
@@ -189,7 +187,7 @@ def test_a_config_error_at_the_start(daemon: Make, backends: list[Backend]) -> N
 
 
 def test_it_starts_without_stdin_stdout_and_stderr(daemon: Make, plain: str) -> None:
-    """As old scripts start a daemon; what they closed, others would have got."""
+    """Old init scripts close these descriptors, so other files could be given their numbers."""
     one = daemon(plain)
     one.launch(within=("/bin/sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"))
     one.ready()
@@ -199,7 +197,7 @@ def test_it_starts_without_stdin_stdout_and_stderr(daemon: Make, plain: str) -> 
     assert one.wait() == 0
 
 
-def test_python_without_asserts_is_refuses(daemon: Make, plain: str) -> None:
+def test_python_with_asserts_disabled_is_rejected(daemon: Make, plain: str) -> None:
     one = daemon(plain)
     one.launch("-O")
     assert one.wait() == 2
@@ -211,19 +209,19 @@ def test_python_without_asserts_is_refuses(daemon: Make, plain: str) -> None:
 def test_a_graceful_stop(daemon: Make, plain: str, number: signal.Signals) -> None:
     one = daemon(plain, node='shutdown_delay = "100ms"').start()
     children = [one.controller(), *one.workers()]
-    one.send_all(number)  # As a terminal does it: children are not to take it for theirs.
+    one.send_all(number)  # Signal the process group as a terminal does. Children must ignore it.
     assert one.wait() == 0
     assert not any(map(alive, children))
     assert "Traceback" not in one.log()
 
 
-def test_a_stop_finishes_what_runs_and_is_not_ready_meanwhile(
+def test_stop_completes_in_flight_requests_and_reports_not_ready(
     daemon: Make, backends: list[Backend]
 ) -> None:
     listener = 'ready_path = "/-/ready"'
     config = config_of(backends, listener=listener)
     one = daemon(config, workers=1, node='shutdown_delay = "2s"').start()
-    assert one.ask("/-/ready").status == 200  # Now somebody looks, so the grace is kept.
+    assert one.ask("/-/ready").status == 200  # Probing readiness makes the grace period apply.
     got: list[Answer] = []
     client = threading.Thread(target=lambda: got.append(one.ask("/hold")))
     client.start()
@@ -252,11 +250,11 @@ def test_a_second_signal_stops_now(
         until(lambda: refuses(one.port), "no more clients are accepted")
         one.send(second)
         assert client.recv(4096).startswith(b"HTTP/1.1 503 ")
-        assert one.wait() == 0  # Well before the drain is over.
+        assert one.wait() == 0  # Long before the drain would end.
 
 
-def test_a_stop_at_once_cuts_what_is_half_said(daemon: Make) -> None:
-    """Where only its end says how long an answer is, one that just ends would look whole."""
+def test_immediate_stop_aborts_partial_responses(daemon: Make) -> None:
+    """A response delimited by connection close would look complete after a normal close."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(PATIENCE)
         address = f"127.0.0.1:{server.getsockname()[1]}"
@@ -299,7 +297,7 @@ def test_hup_reloads_listeners_included(daemon: Make, backends: list[Backend]) -
     one = daemon(config_of(backends[:1])).start()
     old = one.port
     with loaded(old) as load:
-        two = daemon("", name="unused")  # For a free port.
+        two = daemon("", name="unused")  # Only used to get a free port.
         one.port = two.port
         second = config_of(backends).replace("[listener.web]", "[listener.other]")
         both = second.replace("{port}", str(old)) + (
@@ -349,7 +347,7 @@ def test_the_admin_on_a_unix_socket(daemon: Make, plain: str, tmp_path: Path) ->
     assert not path.exists()
 
 
-def test_usr1_opens_log_files_anew(daemon: Make, plain: str, tmp_path: Path) -> None:
+def test_usr1_reopens_log_files(daemon: Make, plain: str, tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     one = daemon(f'[access_log]\noutput = "{log}"\n{plain}', workers=1).start()
     one.ask()

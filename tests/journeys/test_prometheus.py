@@ -1,4 +1,4 @@
-"""Debian's Prometheus scrapes a real instance, and an alert goes off when its backends are gone."""
+"""Debian's Prometheus scrapes a real instance, and an alert fires when its backends are down."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise
 
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="there is no prometheus here")
-def test_an_alert_goes_off_for_real(tmp_path: Path, daemon: Make, backends: list[Backend]) -> None:
+def test_alert_fires_when_backends_are_down(
+    tmp_path: Path, daemon: Make, backends: list[Backend]
+) -> None:
     one = daemon(config_of(backends, HEALTH)).start()
     [port] = free_ports(1)
     rules = tmp_path / "alerts.yml"

@@ -14,7 +14,7 @@ from journeys.kit import ROOT, Backend, loaded, until
 from journeys.programs import lb
 from versions.record import archives, unpacked
 
-# The oldest is furthest from today's; `make soak` tries the others.
+# The oldest version differs most from this one; `make soak` tests the others.
 pytestmark = pytest.mark.parametrize(
     "version",
     [
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.parametrize(
 )
 
 
-def test_an_upgrade_from_it_and_back_costs_no_request(
+def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
     daemon: Make, backends: list[Backend], tmp_path: Path, version: Path
 ) -> None:
     program = unpacked(version, tmp_path / "left") / "program"
@@ -46,10 +46,10 @@ def test_an_upgrade_from_it_and_back_costs_no_request(
     assert one.admin("/v1/status").json()["version"] == before
 
 
-def test_it_is_a_member_beside_this_one(
+def test_recorded_version_runs_in_a_mixed_cluster(
     group: MakeGroup, plain: str, tmp_path: Path, version: Path
 ) -> None:
-    """It follows, leads, and is followed."""
+    """The recorded version acts as both follower and leader."""
     three = group(plain)
     program = unpacked(version, tmp_path / "left") / "program"
     three["b"].environ = {"PYTHONPATH": str(program)}

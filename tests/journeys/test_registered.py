@@ -1,4 +1,4 @@
-"""What the API names is dialled from our place in the network: who may lead where."""
+"""Limits on backend addresses registered through the API, which the proxy will connect to."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def put(one: Daemon, address: str, who: dict[str, str]) -> int:
     return one.admin(path, "PUT", body=body, fields=who).status
 
 
-def test_an_agent_leads_nowhere_near_and_nobody_to_an_admin(
+def test_registered_addresses_cannot_reach_forbidden_targets(
     dns: DnsServer, daemon: Make, backends: list[Backend]
 ) -> None:
     [first, _] = backends
@@ -62,7 +62,7 @@ def test_an_agent_leads_nowhere_near_and_nobody_to_an_admin(
     shown = one.admin(f"/v1/upstreams/app/backends/{named}", fields=DEPLOY).json()
     assert f"127.0.0.1:{first.port} is outside" in shown["reason"]
 
-    # Whoever may write may name what is on this machine, as a sidecar is, but no admin.
+    # A writer may register local addresses, such as a sidecar, but not an admin API.
     for address in (f"127.0.0.1:{one.admin_port}", f"app.test:{one.admin_port}"):
         assert put(one, address, DEPLOY) in (200, 201)
         assert one.ask("/livez").status == 503
@@ -72,8 +72,8 @@ def test_an_agent_leads_nowhere_near_and_nobody_to_an_admin(
     until(lambda: one.ask().text == first.name, "it is served")
 
 
-def test_an_admin_behind_its_own_site_wants_a_token(daemon: Make) -> None:
-    """A file may name it; then the world comes to it from this machine."""
+def test_admin_api_behind_a_listener_requires_a_token(daemon: Make) -> None:
+    """A config file may proxy to the admin API, so remote requests then appear to be local."""
     one = daemon(CONFIG).start()
     one.write(CONFIG.replace("backends = []", f'backends = ["127.0.0.1:{one.admin_port}"]'))
     assert one.admin("/v1/config/reload", "POST", body={}).status == 200

@@ -1,4 +1,4 @@
-"""Reloads under traffic: what changes is live with the answer, what runs is not disturbed."""
+"""Reloads under traffic are active when acknowledged, and do not disturb in-flight requests."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def generation(daemon: Daemon) -> int:
 
 @contextmanager
 def kept(port: int) -> Iterator[http.client.HTTPConnection]:
-    """Open a connection that stays."""
+    """Open a keep-alive connection."""
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
         connection.connect()
         yield connection
@@ -51,7 +51,7 @@ def get(connection: http.client.HTTPConnection, path: str = "/") -> Answer:
 
 @contextmanager
 def held(daemon: Daemon, backend: Backend, path: str = "/hold") -> Iterator[list[Answer]]:
-    """Have a request under way for the length of the block; its answer is in the list after it."""
+    """Keep a request in flight during the block. The list holds its response afterwards."""
     answers: list[Answer] = []
     backend.holding.clear()
     with kept(daemon.port) as connection:
@@ -65,10 +65,10 @@ def held(daemon: Daemon, backend: Backend, path: str = "/hold") -> Iterator[list
             client.join(PATIENCE)
 
 
-# --- Three ways to ask, and what is said ----------------------------------------------------------
+# --- Triggering a reload, and its output ---
 
 
-def test_three_ways(daemon: Make, backends: list[Backend]) -> None:
+def test_all_three_reload_triggers_work(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends, listener='upstream = "app"')).start()
     before = one.config
     one.write(before + ROUTE.format(name="one"))
@@ -117,7 +117,7 @@ def test_a_bad_file_changes_nothing_and_is_explained(daemon: Make, backends: lis
     assert config["generation"] == 1
     assert 'unknown key "wieght"' in config["error"]
     shown = lb(one, "status")
-    assert shown.status == 0  # It serves as before.
+    assert shown.status == 0  # The old config is still served.
     assert "the last reload failed" in shown.out
     assert {one.ask().text for _ in range(20)} == {"a", "b"}
     assert "lb_config_last_reload_success 0.0" in one.admin("/metrics").text
@@ -135,7 +135,7 @@ def test_a_missing_file_changes_nothing(shared: Shared, plain: str) -> None:
     assert one.ask().status == 200
 
 
-def test_a_dry_run_only_tells(daemon: Make, backends: list[Backend]) -> None:
+def test_dry_run_only_reports(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1])).start()
     one.write(config_of(backends))
     said = lb(one, "reload", "--dry-run")
@@ -149,10 +149,11 @@ def test_a_dry_run_only_tells(daemon: Make, backends: list[Backend]) -> None:
     assert {one.ask().text for _ in range(20)} == {"a"}
     one.write("no TOML")
     assert lb(one, "reload", "--dry-run").status == 3
-    assert one.admin("/v1/status").json()["config"]["error"] is None  # Nobody wanted it live.
+    # A dry run records no config error.
+    assert one.admin("/v1/status").json()["config"]["error"] is None
 
 
-def test_what_would_empty_an_upstream_is_refused_and_the_rest_stands(
+def test_change_that_empties_an_upstream_is_rejected_and_the_rest_applied(
     shared: Shared, backends: list[Backend]
 ) -> None:
     one = shared(config_of(backends, listener='upstream = "app"'))
@@ -177,10 +178,10 @@ def test_keys_that_need_a_restart_are_named(daemon: Make, backends: list[Backend
     assert len(one.workers()) == 2
 
 
-# --- The file looked after ------------------------------------------------------------------------
+# --- Watching the config file ---
 
 
-def test_a_watched_file_is_taken_up_by_itself(daemon: Make, backends: list[Backend]) -> None:
+def test_watched_file_is_reloaded_automatically(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1]), node="watch = true").start()
     one.write(config_of(backends))
     until(lambda: {one.ask().text for _ in range(10)} == {"a", "b"}, "the change is live")
@@ -194,12 +195,12 @@ def test_a_watched_file_is_taken_up_by_itself(daemon: Make, backends: list[Backe
     fresh = one.path.with_suffix(".new")
     one.write(config_of(backends[1:]))
     one.path.rename(fresh)
-    fresh.rename(one.path)  # As an editor does it.
+    fresh.rename(one.path)  # Replace the file as an editor does.
     until(lambda: {one.ask().text for _ in range(10)} == {"b"}, "the good one is live")
     assert on_disk() == "same"
 
 
-def test_a_watched_file_that_was_undone_stays_away(daemon: Make, backends: list[Backend]) -> None:
+def test_undone_watched_file_is_not_reapplied(daemon: Make, backends: list[Backend]) -> None:
     one = daemon(config_of(backends[:1]), node="watch = true").start()
 
     def config() -> dict[str, Any]:
@@ -246,7 +247,7 @@ def test_a_file_that_is_not_watched_shows_as_changed(
 
 
 @pytest.mark.long
-def test_listeners_come_and_go_and_a_kept_one_never_refuses(
+def test_unchanged_listener_never_refuses_while_others_change(
     daemon: Make, backends: list[Backend]
 ) -> None:
     one = daemon("")
@@ -313,7 +314,7 @@ def test_the_queue_of_a_removed_listener_is_accepted_to_its_end(
 
 
 def read_to_end(sock: socket.socket) -> bytes:
-    """Read one answer, and whatever comes until the connection ends or falls silent."""
+    """Read one response, and any further data until the connection closes or goes idle."""
     data = b""
     while more := sock.recv(65536):
         data += more
@@ -321,7 +322,7 @@ def read_to_end(sock: socket.socket) -> bytes:
 
 
 @pytest.mark.long
-def test_clients_of_a_listener_while_it_goes_get_an_answer_or_are_refused(
+def test_clients_of_a_closing_listener_are_served_or_refused(
     daemon: Make, backends: list[Backend]
 ) -> None:
     one = daemon("")
@@ -339,7 +340,7 @@ def test_clients_of_a_listener_while_it_goes_get_an_answer_or_are_refused(
         assert set(load.failures) == {"ConnectionRefusedError(111, 'Connection refused')"}
 
 
-def test_what_runs_on_a_removed_listener_ends_with_a_close(
+def test_in_flight_request_on_a_removed_listener_ends_with_a_close(
     daemon: Make, backends: list[Backend]
 ) -> None:
     one = daemon("", workers=1)
@@ -360,7 +361,7 @@ def test_what_runs_on_a_removed_listener_ends_with_a_close(
     assert ask(other).status == 200
 
 
-# --- What runs meanwhile --------------------------------------------------------------------------
+# --- In-flight requests ---
 
 
 def test_a_long_download_outlives_its_route_its_upstream_and_its_listener(
@@ -379,7 +380,7 @@ def test_a_long_download_outlives_its_route_its_upstream_and_its_listener(
         until(lambda: giver.moved > 0, "the download has begun")
         one.write(rest)
         assert lb(one, "reload").status == 0
-        assert one.ask("/huge").text in "ab"  # For others there is no such route any more.
+        assert one.ask("/huge").text in "ab"  # New requests no longer match the route.
         one.write(upstream(backends) + listener(other))
         assert lb(one, "reload").status == 0
         assert ask(other).text in "ab"
@@ -388,7 +389,7 @@ def test_a_long_download_outlives_its_route_its_upstream_and_its_listener(
         assert asker.moved >= HUGE
 
 
-def test_a_removed_backend_finishes_what_runs_and_is_shown_as_leaving(
+def test_removed_backend_finishes_its_requests_and_shows_as_leaving(
     shared: Shared, backends: list[Backend]
 ) -> None:
     one = shared(config_of(backends[:1]))
@@ -406,7 +407,9 @@ def test_a_removed_backend_finishes_what_runs_and_is_shown_as_leaving(
     until(lambda: one.admin("/v1/upstreams/app").json()["leaving"] == [], "it is gone")
 
 
-def test_turns_and_kept_connections_outlive_a_reload(daemon: Make, backends: list[Backend]) -> None:
+def test_balancer_position_and_idle_connections_survive_a_reload(
+    daemon: Make, backends: list[Backend]
+) -> None:
     with closing(Backend("c")) as third:
         three = [*backends, third]
         patient = 'keepalive = { idle = "60s" }'  # The machine may be slow.
@@ -424,7 +427,7 @@ def test_turns_and_kept_connections_outlive_a_reload(daemon: Make, backends: lis
             assert [backend.connections for backend in three] == opened
 
 
-def test_an_upstreams_new_policy_and_weights_are_live_with_the_answer(
+def test_new_policy_and_weights_are_active_when_the_reload_returns(
     daemon: Make, backends: list[Backend]
 ) -> None:
     a, b = (backend.address for backend in backends)

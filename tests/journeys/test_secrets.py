@@ -1,4 +1,4 @@
-"""A config with a mark in every secret: no command, answer or log has it, whatever goes wrong."""
+"""With a marker in every secret, no command, response or log may show it, even on errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def secret() -> str:
 
 ADMIN = secret()
 (GROUP,) = free_ports(1)
-LINES = [  # Each with a secret at least, and one a plugin that has two.
+LINES = [  # Each line has at least one secret, and one has a plugin with two.
     f'tokens = [{{ name = "ops", token = "{ADMIN}", role = "admin" }},'
     f' {{ name = "board", token = "{secret()}", role = "read" }}]  # It was {secret()}',
     "[log]",
@@ -49,7 +49,7 @@ LINES = [  # Each with a secret at least, and one a plugin that has two.
     f'{{ use = "jwt", algorithms = ["HS256"], secret = "{secret()}-{secret()}" }},',
     "]",
 ]
-# What goes wrong, by hand or by a template.
+# Mistakes that a person or a template might make.
 WRONG: dict[str, Callable[[str], str]] = {
     "a key that is none": lambda line: (
         line.replace("{ ", "{ zzz = 1, ") if "{ " in line else f"zz{line}"
@@ -69,7 +69,7 @@ def config(lines: list[str]) -> str:
 @pytest.fixture(scope="module")
 def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     made = Daemon(tmp_path_factory.mktemp("secrets"), config(LINES), workers=1)
-    made.launch()  # Without a token it is not told whether it is ready.
+    made.launch()  # Readiness cannot be queried without a token.
     try:
         until(lambda: made.admin("/readyz", fields=bearer()).status, made.log)
         yield made
@@ -88,14 +88,14 @@ def typed(daemon: Daemon, *words: str) -> tuple[str, str]:
 
 
 def commands(daemon: Daemon) -> Iterator[tuple[str, str]]:
-    """Run those that read a config, or what the instance says of it."""
+    """Run the commands that read a config file or the instance's view of it."""
     ours = ("check", "config show", "config diff", "plugin list")
     for words in (*ours, "status", "cluster status", "rollout history", "explain GET http://a/"):
         yield typed(daemon, *words.split())
 
 
 def answers(daemon: Daemon) -> Iterator[tuple[str, str]]:
-    """Ask for all that can be read; a backup has the rollouts' texts, as it is to restore them."""
+    """Query all readable endpoints. Backups must contain rollout texts to restore them."""
     for row in operations():
         if row.method == "GET" and row.path not in ("/v1/events", "/v1/cluster/backup"):
             target = row.path.replace("{upstream}", "app").replace("{backend}", "127.0.0.1:9")
@@ -103,7 +103,7 @@ def answers(daemon: Daemon) -> Iterator[tuple[str, str]]:
 
 
 def shown(found: Iterable[tuple[str, str]]) -> list[str]:
-    """Return where the mark is, and what stands around it."""
+    """Return each occurrence of the marker with its context."""
     return [
         f"{where}: ...{text[max(0, text.index(MARK) - 150) :][:200]}"
         for where, text in found
@@ -139,7 +139,7 @@ def test_a_broken_config_shows_no_secret(daemon: Daemon, how: str) -> None:
 
 
 def test_a_rollout_shows_no_secret(daemon: Daemon) -> None:
-    """Whether it is refused or in force. The last test, as files count no more after it."""
+    """Covers rejected and active rollouts. Runs last, since a rollout overrides the files."""
     daemon.write(config(LINES))
     offered = daemon.folder / "new.toml"
     (number,) = (at for at, line in enumerate(LINES) if "jwt" in line)

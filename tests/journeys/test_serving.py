@@ -1,4 +1,4 @@
-"""What a daemon serves, and how it shows it: routes, policies, logs, counters, the command line."""
+"""Routing, balancing policies, logs, counters and the CLI of a running daemon."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def upstream(name: str, *addresses: object, more: str = "") -> str:
 
 
 class Shop:
-    """A daemon with many routes, and a backend behind each upstream that says which it is."""
+    """A daemon with many routes, whose backends identify their upstream."""
 
     def __init__(self, folder: Path, backends: Mapping[str, Backend]) -> None:
         self.backends = backends
@@ -87,7 +87,7 @@ class Shop:
         self.daemon = Daemon(folder / "daemon", config)
 
     def get(self, path: str, method: str = "GET", **fields: str) -> Answer:
-        """Ask with these header fields, `_` written for `-`."""
+        """Send a GET with these headers, writing `_` for `-`."""
         connection = http.client.HTTPConnection("127.0.0.1", self.daemon.port, timeout=PATIENCE)
         with contextlib.closing(connection):
             named = {name.replace("_", "-"): value for name, value in fields.items()}
@@ -97,7 +97,7 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    """One daemon for all tests that only look."""
+    """One daemon shared by all read-only tests."""
     with contextlib.ExitStack() as stack:
         backends = {}
         for name in NAMES:
@@ -138,7 +138,7 @@ def test_routes(shop: Shop, path: str, method: str, fields: dict[str, str], by: 
     assert (answer.status, answer.text) == (200, by)
 
 
-def test_the_backend_gets_the_path_as_it_came_and_our_fields(shop: Shop) -> None:
+def test_backend_gets_the_original_path_and_proxy_headers(shop: Shop) -> None:
     shop.get("/%61pi//x?y=%20", X_Forwarded_For="6.6.6.6", Connection="close, x-hop", X_Hop="1")
     asked = shop.backends["api"].asked
     assert asked["x-forwarded-for"] == "127.0.0.1"
@@ -148,7 +148,7 @@ def test_the_backend_gets_the_path_as_it_came_and_our_fields(shop: Shop) -> None
     assert "x-hop" not in asked
 
 
-def test_what_routes_answer_themselves(shop: Shop) -> None:
+def test_routes_with_direct_responses(shop: Shop) -> None:
     moved = shop.get("/old")
     assert (moved.status, moved.headers["Location"]) == (308, "https://example.com/new")
     assert shop.get("/old/er").status == 200
@@ -166,11 +166,11 @@ def test_a_listener_of_its_own(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("path", ["/../etc", "/api/%00", "/api/..%2fx", "/api/..;x/y"])
-def test_paths_that_two_could_read_differently_are_refused(shop: Shop, path: str) -> None:
+def test_ambiguous_paths_are_rejected(shop: Shop, path: str) -> None:
     assert shop.get(path).status == 400
 
 
-def test_a_split_keeps_each_to_one_side(shop: Shop) -> None:
+def test_traffic_split_is_sticky(shop: Shop) -> None:
     def side(user: int) -> str:
         return shop.get("/split", Cookie=f"a=b; user=u{user}").text
 
@@ -181,12 +181,12 @@ def test_a_split_keeps_each_to_one_side(shop: Shop) -> None:
     assert 110 < counts["api"] < 170  # 140, give or take four standard deviations.
 
 
-def test_the_ready_path_is_the_workers_own(shop: Shop) -> None:
+def test_ready_path_is_answered_by_the_worker(shop: Shop) -> None:
     answer = shop.get("/-/ready")
     assert (answer.status, answer.text) == (200, "ready\n")
 
 
-# --- What is shown --------------------------------------------------------------------------------
+# --- Observability ---
 
 
 def counted(daemon: Daemon, metric: str, **labels: str) -> float:
@@ -201,7 +201,7 @@ def counted(daemon: Daemon, metric: str, **labels: str) -> float:
     return total
 
 
-def test_the_counters_say_what_was_sent(shop: Shop) -> None:
+def test_counters_match_the_requests_sent(shop: Shop) -> None:
     daemon = shop.daemon
 
     def figures() -> dict[str, float]:
@@ -238,13 +238,13 @@ def test_the_counters_say_what_was_sent(shop: Shop) -> None:
     def grown() -> dict[str, float]:
         return {name: value - before[name] for name, value in figures().items()}
 
-    # A client may have its answer a moment before it is counted.
+    # A client may receive its response just before it is counted.
     until(lambda: grown() == expected, f"{expected} more, not {grown()}")
     assert counted(daemon, "lb_metrics_dropped_total") == 0
     assert counted(daemon, "lb_worker_up") == 2
 
 
-def test_the_upstreams_figures(shop: Shop) -> None:
+def test_upstream_statistics(shop: Shop) -> None:
     def blog() -> dict[str, Any]:
         [backend] = shop.daemon.admin("/v1/upstreams/blog").json()["backends"]
         return dict(backend)
@@ -330,7 +330,7 @@ def test_explain(shop: Shop) -> None:
 
 
 def shares(daemon: Daemon, count: int, path: str = "/", **fields: str) -> Counter[str]:
-    """Count who answers over one connection."""
+    """Count responses per backend over one connection."""
     connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=PATIENCE)
     answers: Counter[str] = Counter()
     with contextlib.closing(connection):
@@ -364,7 +364,7 @@ def test_policies(daemon: Make) -> None:
         for policy in policies[2:]:
             counts = shares(one, 200, f"/{policy}")
             assert counts["backup"] == 0
-            if policy == "peak_ewma":  # It goes by latency, which here is the machine's noise.
+            if policy == "peak_ewma":  # This policy uses latency, which is only noise here.
                 assert set(counts) <= {"heavy", "light"}
             else:
                 assert counts["heavy"] > counts["light"], policy
@@ -372,7 +372,7 @@ def test_policies(daemon: Make) -> None:
         assert all(len(counts) == 1 for counts in by_user)
         total = sum(by_user, Counter())
         assert set(total) == {"heavy", "light"}
-        assert 140 < total["heavy"] < 220  # Of 240: 180 is due.
+        assert 140 < total["heavy"] < 220  # 180 of 240 are expected.
 
 
 def test_a_drained_backend_gets_nothing_and_a_backup_steps_in(
@@ -391,14 +391,14 @@ def test_a_drained_backend_gets_nothing_and_a_backup_steps_in(
         assert lb(one, "backend", "disable", "app", b).status == 0
         assert set(shares(one, 12)) == {"spare"}
         last = lb(one, "backend", "drain", "app", spare.address)
-        assert last.status == 5  # Nobody would be left.
+        assert last.status == 5  # No backend would remain.
         assert lb(one, "backend", "enable", "app", a).status == 0
         assert set(shares(one, 12)) == {"a"}
         shown = lb(one, "upstream", "show", "app")
         assert re.search(rf"{re.escape(b)} .*disabled", shown.out)
 
 
-# --- Other logs, other addresses, other ends ------------------------------------------------------
+# --- Other log formats, address types and outcomes ---
 
 
 def test_combined_lines_on_stdout(daemon: Make, backends: list[Backend]) -> None:
@@ -461,7 +461,7 @@ def test_ipv6_on_both_sides(daemon: Make) -> None:
         assert (answer.status, answer.text) == (200, "six")
         assert backend.asked["x-forwarded-for"] == "::1"
         assert backend.asked["host"] == f"[::1]:{one.port}"
-        assert refuses(one.port)  # On 127.0.0.1 nobody listens.
+        assert refuses(one.port)  # Nothing listens on 127.0.0.1.
         [shown] = one.admin("/v1/upstreams/app").json()["backends"]
         assert (shown["address"], shown["health"]) == (backend.address, "healthy")
         url = f"http://[::1]:{one.port}/"
@@ -505,7 +505,8 @@ def test_an_unhealthy_backend_gets_nothing_and_the_status_says_why(
 ) -> None:
     health = 'health = { path = "/healthz", interval = "100ms", rise = 1, fall = 2 }'
     one = shared(config_of(backends, health))
-    until(lambda: set(shares(one, 10)) == {"a", "b"}, "both answer")  # Once each was checked.
+    # Wait until each has been checked.
+    until(lambda: set(shares(one, 10)) == {"a", "b"}, "both answer")
     backends[0].healthy = False
     until(lambda: set(shares(one, 10)) == {"b"}, "only the healthy one answers")
     said = lb(one, "status")
@@ -516,8 +517,10 @@ def test_an_unhealthy_backend_gets_nothing_and_the_status_says_why(
     until(lambda: set(shares(one, 10)) == {"a", "b"}, "both answer again")
 
 
-def test_a_page_of_ones_own_where_no_backend_answers(shared: Shared, tmp_path: Path) -> None:
-    """By default nobody outside learns what an upstream is called; a page may ask for it."""
+def test_custom_error_page_is_served_when_no_backend_responds(
+    shared: Shared, tmp_path: Path
+) -> None:
+    """The upstream's name is hidden by default, but a custom page can include it."""
     page = tmp_path / "down.html"
     page.write_text("<h1>Back soon</h1> ({status}, {upstream})")
     config = (

@@ -1,4 +1,4 @@
-"""A service manager's protocol, spoken with a real datagram socket in systemd's place."""
+"""The systemd notification protocol, tested with a real datagram socket in place of systemd."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from journeys.kit import PATIENCE, ROOT, Backend, Daemon, ask, free_ports, loade
 from journeys.programs import lb, refuses
 from lb.telemetry.line_writer import FILE_MODE
 
-# Takes the place of systemd's last step before the program: descriptors from 3 on, and our pid.
+# Mimics systemd's last step before exec: descriptors start at 3, and the PID is set.
 STARTER = """\
 import os, sys
 fds = [int(word) for word in sys.argv[1].split(",")]
@@ -33,14 +33,14 @@ os.execve(sys.executable, [sys.executable, "-m", "lb.cli", *sys.argv[2:]], envir
 
 
 class Manager:
-    """systemd's end of the socket; keeps every message as its lines."""
+    """systemd's end of the socket. Stores each message as its lines."""
 
     def __init__(self, address: str) -> None:
         self.address = address
         self.said: list[dict[str, str]] = []
         self._sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._sock.bind("\0" + address[1:] if address.startswith("@") else address)
-        # As systemd does: whoever speaks is never kept waiting.
+        # Like systemd, never block the sender.
         self._thread = threading.Thread(target=self._listen)
         self._thread.start()
 
@@ -49,11 +49,11 @@ class Manager:
             self.said.append(dict(line.split("=", 1) for line in text.split("\n")))
 
     def hear(self) -> list[dict[str, str]]:
-        """Return all that was said so far."""
+        """Return all messages received so far."""
         return list(self.said)
 
     def wait_for(self, word: str, after: int = 0) -> dict[str, str]:
-        """Wait for a message with this word, past so many messages."""
+        """Wait for a message with this key, skipping the given number of messages."""
         return (
             until(
                 lambda: next((each for each in self.hear()[after:] if word in each), None),
@@ -89,14 +89,14 @@ def service(daemon: Make, config: str, manager: Manager, **more: str) -> Daemon:
     return daemon(config, environ=environ, node='drain_timeout = "1s"')
 
 
-def test_start_reload_and_stop_are_told(
+def test_start_reload_and_stop_are_notified(
     daemon: Make, backends: list[Backend], any_manager: Manager
 ) -> None:
     manager = any_manager
     one = service(daemon, config_of(backends), manager)
     one.launch()
     ready = manager.wait_for("READY")
-    assert one.ask().status == 200  # It is so with that word.
+    assert one.ask().status == 200  # The daemon already serves when it sends that notification.
     until(lambda: one.admin("/readyz").status == 200, "and its checks are through")
     assert ready["STATUS"] == f"serving on 127.0.0.1:{one.port} with 2 workers"
     heard = len(manager.hear())
@@ -110,12 +110,13 @@ def test_start_reload_and_stop_are_told(
     assert lb(one, "reload", config=False).status == 3
     assert "the last reload failed" in manager.wait_for("READY", heard)["STATUS"]
     one.send(signal.SIGTERM)
-    assert int(manager.wait_for("STOPPING")["EXTEND_TIMEOUT_USEC"]) > 1_000_000  # `drain`.
+    # Covers the `drain` time.
+    assert int(manager.wait_for("STOPPING")["EXTEND_TIMEOUT_USEC"]) > 1_000_000
     assert one.wait() == 0
     assert "WATCHDOG" not in str(manager.hear())
 
 
-def test_an_upgrade_names_the_new_process(daemon: Make, plain: str, manager: Manager) -> None:
+def test_upgrade_notifies_the_new_pid(daemon: Make, plain: str, manager: Manager) -> None:
     one = service(daemon, plain, manager, WATCHDOG_USEC="400000", WATCHDOG_PID="1")
     one.start()
     manager.wait_for("WATCHDOG")
@@ -126,11 +127,11 @@ def test_an_upgrade_names_the_new_process(daemon: Make, plain: str, manager: Man
     assert said[moved]["MAINPID"] == str(now)
     manager.wait_for("READY", moved)
     assert one.wait() == 0
-    manager.wait_for("WATCHDOG", len(manager.hear()))  # From the new one alone.
+    manager.wait_for("WATCHDOG", len(manager.hear()))  # Only the new process sends this.
     assert "STOPPING" not in str(manager.hear())
 
 
-def test_a_supervisor_that_hangs_is_not_called_alive(
+def test_hung_supervisor_sends_no_watchdog_notifications(
     daemon: Make, plain: str, manager: Manager
 ) -> None:
     one = service(daemon, plain, manager, WATCHDOG_USEC="200000")
@@ -144,14 +145,14 @@ def test_a_supervisor_that_hangs_is_not_called_alive(
     manager.wait_for("WATCHDOG", len(manager.hear()))
 
 
-def test_a_manager_who_is_not_there_changes_nothing(daemon: Make, plain: str) -> None:
+def test_missing_service_manager_is_harmless(daemon: Make, plain: str) -> None:
     one = daemon(plain, environ={"NOTIFY_SOCKET": "/nowhere/at/all", "WATCHDOG_USEC": "100000"})
     one.start()
     assert one.ask().status == 200
     assert "Traceback" not in one.log()
 
 
-# --- Sockets that it bound ------------------------------------------------------------------------
+# --- Socket activation ---
 
 
 def activate(one: Daemon, socks: list[socket.socket], **environ: str) -> None:
@@ -164,7 +165,7 @@ def activate(one: Daemon, socks: list[socket.socket], **environ: str) -> None:
 
 
 @pytest.mark.long
-def test_sockets_that_are_given_are_used_and_refuse_nobody(
+def test_inherited_sockets_are_used_and_refuse_no_connection(
     daemon: Make, backends: list[Backend], tmp_path: Path
 ) -> None:
     one = daemon(config_of(backends), node='drain_timeout = "1s"')
@@ -180,7 +181,7 @@ def test_sockets_that_are_given_are_used_and_refuse_nobody(
         file.bind(str(path))
         file.listen()
         activate(one, [web, unused, file], LISTEN_FDNAMES="web:unused:file")
-        assert one.ask().status == 200  # It waited in the queue.
+        assert one.ask().status == 200  # The connection waited in the accept queue.
         one.ready()
         assert (
             f"received a socket from the service manager: web, ('127.0.0.1', {one.port})"
@@ -190,7 +191,7 @@ def test_sockets_that_are_given_are_used_and_refuse_nobody(
             lambda: f"{other}) from the service manager matches no address" in one.log(), "so it is"
         )
         with loaded(one.port, fresh=True) as load:
-            assert lb(one, "upgrade").status == 0  # The sockets go along.
+            assert lb(one, "upgrade").status == 0  # The new process inherits the sockets.
             one.upgraded()
             load.more(50)
             one.write(config_of([*backends], listener='upstream = "app"'))
@@ -207,12 +208,12 @@ def test_sockets_that_are_given_are_used_and_refuse_nobody(
         one.send(signal.SIGTERM)
         until(lambda: not Path(f"/proc/{now}").exists(), "it stops")
         assert one.wait() == 0
-        assert path.exists()  # Not ours to remove.
+        assert path.exists()  # The socket file belongs to systemd.
         with socket.create_connection(("127.0.0.1", one.port), PATIENCE) as client:
             client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             activate(one, [web, file])
             client.settimeout(PATIENCE)
-            assert client.recv(4096).startswith(b"HTTP/1.1 200")  # Whoever waited is served.
+            assert client.recv(4096).startswith(b"HTTP/1.1 200")  # The queued client is served.
 
 
 def test_a_listener_removed_and_added_on_a_given_port(
@@ -229,7 +230,7 @@ def test_a_listener_removed_and_added_on_a_given_port(
         assert ask(other).status == 200
         one.write(rest)
         assert lb(one, "reload").status == 0
-        assert not refuses_at_once(other)  # Its queue is the manager's.
+        assert not refuses_at_once(other)  # The service manager still holds the socket.
         one.write(rest + more)
         assert lb(one, "reload").status == 0
         assert {ask(other).status for _ in range(10)} == {200}
@@ -239,7 +240,7 @@ def test_a_listener_removed_and_added_on_a_given_port(
 
 
 def refuses_at_once(port: int) -> bool:
-    """Whether nobody holds a port."""
+    """Whether no process has the port bound."""
     try:
         socket.create_connection(("127.0.0.1", port), PATIENCE).close()
     except ConnectionRefusedError:
@@ -247,11 +248,11 @@ def refuses_at_once(port: int) -> bool:
     return False
 
 
-# --- The files that come along --------------------------------------------------------------------
+# --- Unit files ---
 
 
 @pytest.mark.parametrize("name", ["lb.service", "lb.socket"])
-def test_the_units_say_what_we_keep(name: str) -> None:
+def test_unit_files_match_the_daemon_behavior(name: str) -> None:
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.optionxform = str  # type: ignore[assignment,method-assign]
     unit.read(ROOT / "conf" / name)
@@ -262,11 +263,11 @@ def test_the_units_say_what_we_keep(name: str) -> None:
     assert run["Type"] == "notify"
     assert run["ExecStart"].endswith("lb run -c /etc/lb/lb.toml")
     assert run["ExecReload"].endswith("lb reload -c /etc/lb/lb.toml")
-    assert run["KillMode"] == "mixed"  # The supervisor tells the others.
-    assert run["OOMPolicy"] == "continue"  # And has another follow who was killed.
-    # An address may come late, and systemd closes the socket of a service that it gives up.
+    assert run["KillMode"] == "mixed"  # The supervisor signals its children.
+    assert run["OOMPolicy"] == "continue"  # The supervisor replaces a killed child.
+    # An address may appear late, and systemd closes the socket of a service that it gives up on.
     assert unit["Unit"]["StartLimitIntervalSec"] == "0"
-    assert run["RestartPreventExitStatus"] == "3"  # The config is wrong.
+    assert run["RestartPreventExitStatus"] == "3"  # Exit status for an invalid config.
     assert run["SystemCallFilter"] == "@system-service"
     assert run["SystemCallErrorNumber"] == "EPERM"
     assert run["ProtectProc"] == "invisible"

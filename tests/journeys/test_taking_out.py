@@ -1,4 +1,4 @@
-"""Taking a backend out by hand: drained and watched, cut, or forced on one instance."""
+"""Removing a backend manually: draining, aborting requests, and forcing it on one instance."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from journeys.programs import Command
 
 
 def command(one: Daemon, *words: str) -> Command:
-    """Start a command about an instance."""
+    """Start a command against an instance."""
     return Command(one.folder, *words, "--admin", f"http://127.0.0.1:{one.admin_port}")
 
 
 def active(one: Daemon) -> int:
-    """Return how many requests run on all backends."""
+    """Return the number of in-flight requests on all backends."""
     plain = one.admin("/v1/upstreams/app").json()
     return sum(int(each["in_flight"]) for each in plain["backends"])
 
 
 def hold(one: Daemon, backend: Backend, pool: ThreadPoolExecutor) -> list[Future[Answer]]:
-    """Have a request run on a backend; others may have got one on the way."""
+    """Hold a request on a backend. Other backends may receive one in the process."""
     running = []
     while not backend.holding.is_set():
         running.append(pool.submit(one.ask, "/hold"))
@@ -33,9 +33,7 @@ def hold(one: Daemon, backend: Backend, pool: ThreadPoolExecutor) -> list[Future
     return running
 
 
-def test_a_drain_shows_what_is_left_until_it_is_done(
-    backends: list[Backend], shared: Shared
-) -> None:
+def test_drain_shows_remaining_requests_until_done(backends: list[Backend], shared: Shared) -> None:
     one = shared(config_of(backends))
     with ThreadPoolExecutor() as pool:
         hold(one, backends[0], pool)
@@ -48,7 +46,7 @@ def test_a_drain_shows_what_is_left_until_it_is_done(
         assert "has no requests left" in draining.done()
 
 
-def test_a_removed_backend_is_listed_as_leaving_and_can_be_cut(
+def test_removed_backend_shows_as_leaving_and_can_be_aborted(
     backends: list[Backend], shared: Shared
 ) -> None:
     one = shared(config_of(backends))
@@ -63,7 +61,7 @@ def test_a_removed_backend_is_listed_as_leaving_and_can_be_cut(
         until(lambda: not one.admin(path).json()["leaving"], "it is gone")
 
 
-def test_now_cuts_what_runs(backends: list[Backend], shared: Shared) -> None:
+def test_now_aborts_in_flight_requests(backends: list[Backend], shared: Shared) -> None:
     one = shared(config_of(backends))
     with ThreadPoolExecutor() as pool:
         running = hold(one, backends[0], pool)
@@ -73,7 +71,7 @@ def test_now_cuts_what_runs(backends: list[Backend], shared: Shared) -> None:
         assert 503 in statuses, "told, not left hanging"
 
 
-def test_force_acts_here_whatever_state_and_check_say(
+def test_force_overrides_state_and_health_check_locally(
     backends: list[Backend], shared: Shared
 ) -> None:
     check = 'health = { path = "/healthz", interval = "100ms", rise = 1, fall = 1 }\n'

@@ -1,4 +1,4 @@
-"""TLS from the file to the wire: certificates come and go, and bad ones change nothing."""
+"""End-to-end TLS: certificates can be replaced, and bad ones change nothing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OLD = datetime(2001, 1, 1, tzinfo=UTC)
 
 
 class Files:
-    """A certificate and its key as a daemon has them, replaced as people replace them."""
+    """A daemon's certificate and key files, replaced as an operator would."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -59,7 +59,7 @@ def files(tmp_path: Path) -> Files:
 
 @pytest.fixture
 def secure(backends: list[Backend]) -> str:
-    """One listener that speaks TLS, before both backends."""
+    """One TLS listener in front of both backends."""
     addresses = ", ".join(f'"{each.address}"' for each in backends)
     return (
         '[listener.web]\naddress = "127.0.0.1:{port}"\n'
@@ -86,7 +86,7 @@ def ask(connection: http.client.HTTPSConnection) -> bytes:
 
 
 def names(daemon: Daemon) -> set[str]:
-    """Return whom the certificate is for that a new connection is shown."""
+    """Return the names in the certificate that a new connection receives."""
     connection = connect(daemon)
     try:
         connection.connect()
@@ -98,7 +98,7 @@ def names(daemon: Daemon) -> set[str]:
 
 @contextmanager
 def asking(daemon: Daemon, clients: int = 3) -> Iterator[list[str]]:
-    """Ask over new and kept connections until the end; what fails is in the list."""
+    """Send requests over new and reused connections, and collect failures in the list."""
     failures: list[str] = []
     done = [0]
     stopping = threading.Event()
@@ -137,7 +137,7 @@ def certificate(daemon: Daemon) -> dict[str, Any]:
     return found
 
 
-def test_a_replaced_certificate_is_taken_up_under_traffic(
+def test_replaced_certificate_is_loaded_under_traffic(
     daemon: Make, secure: str, files: Files
 ) -> None:
     one = daemon(secure).start()
@@ -154,7 +154,7 @@ def test_a_replaced_certificate_is_taken_up_under_traffic(
     assert float(lifetime) > 86_400
 
 
-def test_a_pair_that_does_not_match_keeps_the_old_and_alarms(
+def test_mismatched_key_keeps_the_old_certificate_and_raises_an_alarm(
     daemon: Make, secure: str, files: Files
 ) -> None:
     one = daemon(secure).start()
@@ -191,7 +191,7 @@ def test_a_new_controller_knows_the_certificate_that_is_served(
     assert names(one) == {"a.example", "old.example"}
 
 
-def test_a_demand_for_certificates_comes_by_reload(daemon: Make, secure: str, files: Files) -> None:
+def test_reload_can_require_client_certificates(daemon: Make, secure: str, files: Files) -> None:
     one = daemon(secure).start()
     with asking(one, 1) as failures:
         one.write(secure.replace("tls =", 'client_auth = "request"\nclient_ca = "ca.pem"\ntls ='))
@@ -207,8 +207,8 @@ def test_a_demand_for_certificates_comes_by_reload(daemon: Make, secure: str, fi
         refused.close()
 
 
-def test_a_start_serves_whom_it_can(daemon: Make, secure: str, files: Files) -> None:
-    """One certificate has expired, one is gone, and one is well: the rest is served."""
+def test_start_serves_the_usable_certificates(daemon: Make, secure: str, files: Files) -> None:
+    """One certificate has expired, one is missing, and one is valid."""
     more = Files(files.cert.parent / "more")
     more.put(CA.issue_cert("old.example", not_after=OLD))
     pairs = ", ".join(

@@ -1,4 +1,4 @@
-"""Another program takes over while the first one serves: nobody notices, or nothing has changed."""
+"""An upgrade is either invisible to clients or fails without changing anything."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ HOLD = 'timeouts = { response_header = "5m" }'  # For a request that outlasts an
 
 @pytest.fixture
 def package(tmp_path: Path) -> Path:
-    """A copy of the package that a test may change; daemons run it by `environ`."""
+    """A modifiable copy of the package. Daemons select it through `environ`."""
     return copy_of_package(tmp_path)
 
 
@@ -48,7 +48,7 @@ def of(package: Path) -> dict[str, str]:
 
 
 def change(package: Path, module: str, *, old: str = "", new: str = "# Another build.\n") -> None:
-    """Replace the package on disk, as far as anybody can tell."""
+    """Make the package on disk look like a different build."""
     path = package / "lb" / module
     text = path.read_text()
     assert old in text
@@ -61,14 +61,14 @@ def status(daemon: Daemon) -> dict[str, object]:
 
 
 def counted(daemon: Daemon) -> int:
-    """Return how many requests its counters know of."""
+    """Return the request count from the daemon's metrics."""
     lines = daemon.admin("/metrics").text.splitlines()
     return int(sum(float(line.split()[-1]) for line in lines if line.startswith("lb_requests_to")))
 
 
 @contextmanager
 def under_way(daemon: Daemon, backends: list[Backend]) -> Iterator[list[Answer]]:
-    """Have a request under way for the length of the block."""
+    """Keep a request in flight for the duration of the block."""
     got: list[Answer] = []
     client = threading.Thread(target=lambda: got.append(daemon.ask("/hold", timeout=3 * PATIENCE)))
     client.start()
@@ -81,7 +81,7 @@ def under_way(daemon: Daemon, backends: list[Backend]) -> Iterator[list[Answer]]
         client.join(PATIENCE)
 
 
-# --- Nobody notices -------------------------------------------------------------------------------
+# --- Successful upgrades ---
 
 
 def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> None:
@@ -111,16 +111,16 @@ def test_an_upgrade_costs_no_request(daemon: Make, backends: list[Backend]) -> N
     assert [answer.status for answer in held] == [200]
     assert not any(map(alive, before))
     until(lambda: counted(one) >= kept.done + fresh.done + 1, "all are counted")
-    assert counted(one) == kept.done + fresh.done + 1  # None twice.
+    assert counted(one) == kept.done + fresh.done + 1  # No request is counted twice.
     assert "Traceback" not in one.log()
     one.send(signal.SIGTERM)
     until(lambda: not alive(now), "the new one stops")
 
 
-def test_who_stays_with_the_program_before_gets_nothing_that_was_kept(
+def test_old_workers_serve_no_cached_responses_after_an_upgrade(
     daemon: Make, backends: list[Backend]
 ) -> None:
-    """No purge reaches it any more."""
+    """Purges no longer reach the old workers."""
     cached = '[route.all]\nupstream = "app"\ncache = { default_ttl = "1h" }\n'
     one = daemon(config_of(backends) + cached).start()
     client = HTTPConnection("127.0.0.1", one.port)
@@ -196,7 +196,9 @@ def test_a_websocket_lives_until_its_worker_has_drained(daemon: Make) -> None:
         thread.join(PATIENCE)
 
 
-def test_sockets_that_are_files_stay(daemon: Make, backends: list[Backend], tmp_path: Path) -> None:
+def test_unix_socket_files_survive_an_upgrade(
+    daemon: Make, backends: list[Backend], tmp_path: Path
+) -> None:
     path = tmp_path / "app.sock"
     one = daemon(config_of(backends).replace('"127.0.0.1:{port}"', f'"unix:{path}"')).start()
     one.send(signal.SIGUSR2)
@@ -223,7 +225,7 @@ def test_workers_change_with_an_upgrade(daemon: Make, backends: list[Backend]) -
     assert load.failures == []
 
 
-def test_what_changes_meanwhile_reaches_the_new_workers(
+def test_changes_during_an_upgrade_reach_the_new_workers(
     daemon: Make, backends: list[Backend], package: Path, tmp_path: Path
 ) -> None:
     hold = tmp_path / "hold"
@@ -233,7 +235,7 @@ def test_what_changes_meanwhile_reaches_the_new_workers(
     start = '    daemon_log.start("controller")\n'
     change(package, "control/__main__.py", old=start, new=wait + start)
     one = daemon(config_of(backends), environ=of(package)).start()
-    hold.touch()  # The new controller takes its time.
+    hold.touch()  # Delay the new controller.
     one.send(signal.SIGUSR2)
     until(lambda: "taking over" in one.log(), "it is under way")
 
@@ -273,14 +275,14 @@ def listening_for(supervisor: int, port: int) -> list[int]:
 
 
 @pytest.mark.long
-def test_the_leader_of_a_group_is_upgraded(group: MakeGroup, plain: str) -> None:
+def test_cluster_leader_is_upgraded(group: MakeGroup, plain: str) -> None:
     three = group(plain).start()
     leader = three.leader()
     with loaded(leader.port, fresh=True) as load:
         said = lb(leader, "upgrade")
         assert said.status == 0, said.err
         leader.upgraded()
-        assert three.leader() is not leader  # It passed that on before it went.
+        assert three.leader() is not leader  # It transferred leadership before exiting.
         assert leader.put("127.0.0.1:9", state="disabled").status in (200, 201)
         load.more(20)
     assert load.failures == []
@@ -292,13 +294,13 @@ def test_reloads_and_drains_go_on_through_an_upgrade(daemon: Make, backends: lis
     one.send(signal.SIGUSR2)
     until(lambda: "taking over" in one.log(), "it is under way")
     one.write(config_of(backends))
-    one.send(signal.SIGHUP)  # To whoever works at the file then.
+    one.send(signal.SIGHUP)  # Whichever process owns the config at that moment handles it.
     one.upgraded()
     until(lambda: {one.ask().text for _ in range(10)} == {"a", "b"}, "the file is in force")
     assert "Traceback" not in one.log()
 
 
-# --- Nothing has changed --------------------------------------------------------------------------
+# --- Failed upgrades ---
 
 
 def untouched(one: Daemon, before: list[int]) -> None:
@@ -309,7 +311,7 @@ def untouched(one: Daemon, before: list[int]) -> None:
 
 @pytest.fixture(scope="module")
 def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Daemon]:
-    """One instance whose upgrades all fail, and so leave it as it was."""
+    """A shared instance, which stays unchanged because all of its upgrades fail."""
     folder = tmp_path_factory.mktemp("lasting")
     one = Daemon(folder / "one", config_of(farm), environ=of(copy_of_package(folder)))
     try:
@@ -320,7 +322,7 @@ def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> It
 
 @contextmanager
 def changed(one: Daemon, module: str, *, old: str = "", new: str) -> Iterator[list[int]]:
-    """Have another program on disk for a while; gives the processes that are to stay."""
+    """Temporarily replace the package on disk, and yield the processes that must survive."""
     package = Path(one.environ["PYTHONPATH"])
     whole = (package / "lb" / module).read_text()
     one.err.write_text("")
@@ -355,7 +357,8 @@ def test_a_program_that_cannot_be_imported(lasting: Daemon) -> None:
 )
 def test_a_program_that_cannot_serve(lasting: Daemon, module: str, old: str, new: str) -> None:
     one = lasting
-    served_by, one.workers_count = one.workers_count, 6  # Nobody may wait for who never comes.
+    # Must not wait for workers that never start.
+    served_by, one.workers_count = one.workers_count, 6
     one.write(one.config)
     one.workers_count = served_by
     with changed(one, module, old=old, new=new) as before, loaded(one.port, fresh=True) as load:
@@ -409,7 +412,7 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     os.kill(one.controller(), signal.SIGKILL)
     until(lambda: "the controller is build" in one.log(), "so is the controller")
     with loaded(one.port, fresh=True) as load:
-        said = lb(one, "upgrade")  # Though no controller is there to ask.
+        said = lb(one, "upgrade")  # This works even though no controller is running.
         assert said.status == 0, said.err
         load.more(50)
     assert load.failures == []
@@ -419,7 +422,7 @@ def test_children_of_a_replaced_package_are_refused_until_an_upgrade(
     assert len(one.workers()) == 2
 
 
-def test_where_nobody_would_serve_it_upgrades_by_itself(
+def test_upgrade_is_automatic_when_no_worker_would_be_left(
     daemon: Make, plain: str, package: Path
 ) -> None:
     one = daemon(plain, environ=of(package)).start()
@@ -427,7 +430,7 @@ def test_where_nobody_would_serve_it_upgrades_by_itself(
     change(package, "model.py")
     for pid in one.workers():
         os.kill(pid, signal.SIGKILL)
-    assert one.ask(timeout=2 * PATIENCE).status == 200  # It waited in the queue.
+    assert one.ask(timeout=2 * PATIENCE).status == 200  # The connection waited in the accept queue.
     one.upgraded()
     assert "no worker is serving, and the running build is no longer installed" in one.log()
     assert status(one)["build"] != build
@@ -445,13 +448,13 @@ MOMENTS = (
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_a_stop_in_the_middle_of_it(daemon: Make, plain: str, moment: str) -> None:
+def test_stop_during_an_upgrade(daemon: Make, plain: str, moment: str) -> None:
     one = daemon(plain, node='shutdown_delay = "0s"\ndrain_timeout = "1s"').start()
     one.send(signal.SIGUSR2)
     until(lambda: moment in one.log(), moment)
     one.send(signal.SIGTERM)
     assert one.wait() == 0
-    if moment == MOMENTS[-1]:  # It may have been gone before it could pass that on.
+    if moment == MOMENTS[-1]:  # It may have exited before it could forward the signal.
         for pid in supervisors(one):
             os.kill(pid, signal.SIGTERM)
     until(lambda: not supervisors(one), "both have ended")
@@ -463,7 +466,7 @@ def test_signals_in_any_order(daemon: Make, plain: str) -> None:
     many = (signal.SIGUSR2, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP)
     with loaded(one.port, fresh=True) as load:
         for number in many:
-            one.send_all(number)  # Children and the new program are not to take it for theirs.
+            one.send_all(number)  # The children and the new process must ignore it.
         one.upgraded()
         for number in many[1:3]:
             one.send(number)
@@ -473,7 +476,7 @@ def test_signals_in_any_order(daemon: Make, plain: str) -> None:
     assert "Traceback" not in one.log()
 
 
-def test_a_killed_supervisor_in_the_middle_of_it(daemon: Make, plain: str) -> None:
+def test_supervisor_killed_during_an_upgrade(daemon: Make, plain: str) -> None:
     one = daemon(plain).start()
     one.send(signal.SIGUSR2)
     until(lambda: "serving on" in one.log().partition("taking over")[2], "the new one serves")
@@ -498,7 +501,8 @@ def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_pat
         assert process.poll() is None
 
         def third() -> bool:
-            process.send_signal(signal.SIGUSR2)  # In vain as long as the first one drains.
+            # Has no effect while the first process is draining.
+            process.send_signal(signal.SIGUSR2)
             return look()["pid"] != now
 
         until(third, "a third one serves")
@@ -507,7 +511,7 @@ def test_without_a_file_the_first_process_stays(backends: list[Backend], tmp_pat
         now = look()["pid"]
         folder = re.findall(rb"([^\0]*/lb-run-[^/\0]*)/", Path(f"/proc/{now}/cmdline").read_bytes())
         assert Path(folder[0].decode()).exists()
-        process.send_signal(signal.SIGTERM)  # Whoever started it knows no other.
+        process.send_signal(signal.SIGTERM)  # The parent knows only the original PID.
         assert process.wait(2 * PATIENCE) == 0
         assert not Path(folder[0].decode()).exists()
     finally:

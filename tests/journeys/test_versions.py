@@ -1,4 +1,4 @@
-"""What released versions left behind is read by this version: the disk formats are stable."""
+"""Disk formats are stable: this version reads data written by released versions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from journeys.kit import TOKEN
 from journeys.programs import lb
 from versions.record import data_archives, seen_by, unpacked
 
-# The oldest is furthest from today's; `make soak` tries the others.
+# The oldest version differs most from this one; `make soak` tests the others.
 pytestmark = pytest.mark.parametrize(
     "version",
     [
@@ -27,7 +27,7 @@ def read(path: Path) -> object:
     return __import__("json").loads(path.read_text())
 
 
-def test_its_data_dir_and_its_config_are_taken_up(
+def test_old_data_directory_and_config_are_loaded(
     daemon: Make, tmp_path: Path, version: Path
 ) -> None:
     left = unpacked(version, tmp_path / "left")
@@ -43,7 +43,7 @@ def test_its_data_dir_and_its_config_are_taken_up(
     assert "Traceback" not in one.log()
 
 
-def test_its_backup_is_restored(daemon: Make, tmp_path: Path, version: Path) -> None:
+def test_old_backup_is_restored(daemon: Make, tmp_path: Path, version: Path) -> None:
     left = unpacked(version, tmp_path / "left")
     one = daemon((left / "lb.toml").read_text(), name="a", token=TOKEN).start()
 
@@ -53,5 +53,6 @@ def test_its_backup_is_restored(daemon: Make, tmp_path: Path, version: Path) -> 
     seen, then = seen_by(one), read(left / "seen.json")
     assert isinstance(then, dict)
     for each in (seen, then):
-        each["/v1/locks"] = None  # Their holders are told apart by tokens, which only grow.
+        # Lock holders are identified by fencing tokens, which only increase.
+        each["/v1/locks"] = None
     assert seen == then
