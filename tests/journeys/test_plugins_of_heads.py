@@ -111,7 +111,7 @@ def test_maintenance_blocking_and_fault_injection(daemon: Make, backends: list[B
     assert time.monotonic() - began >= 0.3
     statuses = [made.ask("/asked", fields={"X-Fault": word}).status for word in ("abort", "no")]
     assert statuses == [503, 200]
-    assert "maintenance: closed" in made.log()
+    assert "maintenance: mode is on" in made.log()
     clean(made)
 
 
