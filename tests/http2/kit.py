@@ -1,4 +1,4 @@
-"""An HTTP/2 client that shares no code with us: `h2`, on a socket, one call at a time."""
+"""A blocking HTTP/2 client and backend built on `h2`, which share no code with Accord."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ SETTINGS = frame(4, 0, 0)
 
 @dataclass
 class Answer:
-    """What has come on one stream."""
+    """The response received so far on one stream."""
 
     status: int = 0
-    lines: list[tuple[bytes, bytes]] = field(default_factory=list)  # As they came,
-    fields: dict[bytes, bytes] = field(default_factory=dict)  # and the last of each name.
+    lines: list[tuple[bytes, bytes]] = field(default_factory=list)  # in the order received
+    fields: dict[bytes, bytes] = field(default_factory=dict)  # the last value of each header
     body: bytes = b""
     trailers: dict[bytes, bytes] = field(default_factory=dict)
     interim: list[int] = field(default_factory=list)
@@ -55,12 +55,12 @@ class Answer:
     reset: int | None = None
 
     def take_head(self, status: int, lines: list[tuple[bytes, bytes]]) -> None:
-        """Note how it begins."""
+        """Record the status and headers."""
         self.status, self.lines, self.fields = status, lines, dict(lines)
 
 
 class Client:
-    """One connection; `acknowledges`: the client reads what comes, so its windows open again."""
+    """One client connection. With `acknowledges`, it replenishes its flow-control windows."""
 
     def __init__(self, sock: socket.socket, *, acknowledges: bool = True) -> None:
         self.sock = sock
@@ -72,7 +72,7 @@ class Client:
                 normalize_outbound_headers=False,
             )
         )
-        # To `h2` any goodbye is the end, and what comes behind it an error (RFC 9113 6.8).
+        # `h2` rejects all frames after a GOAWAY, although RFC 9113 6.8 allows them.
         machine = self.h2.state_machine
         stays = {(ConnectionState.CLIENT_OPEN, ConnectionInputs.RECV_GOAWAY): STAYS}
         machine._transitions = {**machine._transitions, **stays}
@@ -80,9 +80,9 @@ class Client:
         self.goaways: list[ConnectionTerminated] = []
         self.closed = False
         self.authority = b"a.example"
-        self.corked = False  # within a frame nothing else may be sent
+        self.corked = False  # suppresses writes, e.g. in the middle of a frame
         self._acknowledges = acknowledges
-        # So it is not to be known for an `h2`: see `test_goodbyes`.
+        # Avoid the settings by which the proxy recognises `h2`; see `test_goodbyes`.
         self.h2.local_settings = Settings(
             client=True, initial_values={SettingCodes.HEADER_TABLE_SIZE: 4095}
         )
@@ -109,7 +109,7 @@ class Client:
         body: bytes | None = None,
         end: bool = True,
     ) -> int:
-        """Send a request; return its stream. `end`: that was all of it."""
+        """Send a request and return its stream ID. `end` sets END_STREAM."""
         stream = self.h2.get_next_available_stream_id()
         fields = [
             (b":method", method),
@@ -125,7 +125,7 @@ class Client:
         return stream
 
     def send_body(self, stream: int, body: bytes, *, end: bool = True) -> None:
-        """Send octets of a body as far as the windows allow, and wait for more where they don't."""
+        """Send body data, waiting for flow-control window as needed."""
         while body:
             room = min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)
             if room:
@@ -139,7 +139,7 @@ class Client:
         self.flush()
 
     def read(self) -> None:
-        """Take in what comes next."""
+        """Read once from the socket and process the frames."""
         data = self.sock.recv(65536)
         self.closed = not data
         for event in self.h2.receive_data(data):
@@ -147,7 +147,7 @@ class Client:
         self.flush()
 
     def wait(self, stream: int) -> Answer:
-        """Read until a stream has ended, or the connection."""
+        """Read until the stream ends or the connection closes."""
         answer = self.answers[stream]
         while not answer.ended and answer.reset is None and not self.closed:
             self.read()
@@ -160,7 +160,7 @@ class Client:
         method: bytes = b"GET",
         body: bytes | None = None,
     ) -> Answer:
-        """Send a request, and return its answer."""
+        """Send a request and return its response."""
         return self.wait(self.send(path, *more, method=method, body=body))
 
     def wait_for_end(self) -> list[int]:
@@ -196,7 +196,7 @@ class Client:
 
 
 def connect(proxy: Proxy, **how: bool) -> Client:
-    """Speak HTTP/2 with a proxy from the first octet on."""
+    """Connect to the proxy using HTTP/2 with prior knowledge."""
     return Client(proxy.connect(), **how)
 
 
@@ -204,7 +204,7 @@ Handler = Callable[[H2Connection, RequestReceived, int], None]
 
 
 def speaking(handle: Handler, settings: dict[SettingCodes, int] | None = None) -> Script:
-    """Return what a backend does: `handle` gets each request, and which connection it is on."""
+    """Make a backend script that calls `handle` with each request and its connection number."""
 
     def script(connection: Connection, number: int) -> None:
         h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
@@ -224,7 +224,7 @@ def speaking(handle: Handler, settings: dict[SettingCodes, int] | None = None) -
 
 
 def say(h2: H2Connection, event: RequestReceived, body: bytes = b"ok") -> None:
-    """Answer a request."""
+    """Send a 200 response."""
     length = (b"content-length", b"%d" % len(body))
     h2.send_headers(event.stream_id, [(b":status", b"200"), length, (b"x-y", b"1")])
     h2.send_data(event.stream_id, body, end_stream=True)

@@ -1,4 +1,4 @@
-"""HTTP/2 with backends: exchanges share connections, and a backend that leaves costs none."""
+"""HTTP/2 backends: connection sharing, GOAWAY, retries and flow control."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from wire.kit import (
 from wire.tls_kit import BACKEND, MATERIAL, secure, tls_origin
 from wire.tls_kit import upstream as tls_upstream
 
-# A connection stands once a thread of the test has said SETTINGS, on a busy machine.
+# Connecting includes waiting for a test thread's SETTINGS, which is slow on a busy machine.
 PATIENT = UpstreamTimeouts(connect=30.0)
 H2 = Upstream("app", protocol="h2", timeouts=PATIENT)
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\nX-A: 1\r\n\r\n"
@@ -61,8 +61,8 @@ def test_clients_of_both_protocols_share_a_connection() -> None:
     assert not {b"host", b"connection", b"transfer-encoding"} & set(first)
 
 
-def test_a_burst_waits_for_connections_with_room() -> None:
-    """The backend takes 5 at a time; a sixth stream would be its connection's end."""
+def test_burst_respects_max_concurrent_streams() -> None:
+    """The backend allows 5 concurrent streams and would close the connection at a sixth."""
     many = {SettingCodes.MAX_CONCURRENT_STREAMS: 5}
     gate = threading.Event()
     running: dict[int, set[int]] = {}
@@ -89,8 +89,8 @@ def test_a_burst_waits_for_connections_with_room() -> None:
 
 
 @pytest.mark.parametrize("octets", [GET, POST])
-def test_what_was_refused_goes_again(octets: bytes) -> None:
-    """REFUSED_STREAM, then a GOAWAY that leaves the stream out: neither was worked on."""
+def test_unprocessed_request_is_retried(octets: bytes) -> None:
+    """REFUSED_STREAM and a GOAWAY that excludes the stream both mean it was not processed."""
     seen = []
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -112,8 +112,8 @@ def test_what_was_refused_goes_again(octets: bytes) -> None:
 @pytest.mark.parametrize(
     ("method", "status"), [(b"GET", b"204"), (b"GET", b"304"), (b"HEAD", b"200")]
 )
-def test_an_end_of_its_own_is_no_body(method: bytes, status: bytes) -> None:
-    """Hypercorn sends it. A client of HTTP/1.1 got an empty chunk, before the next answer."""
+def test_empty_final_data_frame_is_not_a_body(method: bytes, status: bytes) -> None:
+    """Hypercorn sends one. Regression: HTTP/1.1 clients got a stray empty chunk."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         h2.send_headers(event.stream_id, [(b":status", status)])
@@ -131,8 +131,8 @@ def test_an_end_of_its_own_is_no_body(method: bytes, status: bytes) -> None:
     assert not rest
 
 
-def test_a_body_after_head_costs_nobody_anything() -> None:
-    """granian sends one. By RFC 9113 8.1.1 that ends its stream as an error."""
+def test_body_in_a_head_response_fails_no_request() -> None:
+    """granian sends one, which is a stream error by RFC 9113 8.1.1."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         h2.send_headers(event.stream_id, [(b":status", b"200"), (b"content-length", b"2")])
@@ -145,7 +145,7 @@ def test_a_body_after_head_costs_nobody_anything() -> None:
     assert answers.endswith(b"\r\n\r\nok")
 
 
-def test_a_goodbye_lets_what_runs_end() -> None:
+def test_goaway_lets_in_flight_requests_finish() -> None:
     left = threading.Event()
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -173,8 +173,8 @@ def test_a_goodbye_lets_what_runs_end() -> None:
         assert len(origin.connections) == 2
 
 
-def test_a_goodbye_that_ends_what_runs_costs_no_idempotent_request() -> None:
-    """As hypercorn does after 1,000 requests."""
+def test_idempotent_requests_survive_a_close_right_after_goaway() -> None:
+    """Hypercorn does this after 1,000 requests."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         if number == 1 and event.stream_id == 21:
@@ -194,8 +194,8 @@ def test_a_goodbye_that_ends_what_runs_costs_no_idempotent_request() -> None:
 
 
 @pytest.mark.parametrize("ends", ["the stream", "the connection"])
-def test_a_head_that_is_too_long_is_sent_once(ends: str) -> None:
-    """As Tomcat takes it: 8 KiB, of which it says nothing."""
+def test_oversized_headers_are_sent_to_a_backend_only_once(ends: str) -> None:
+    """Tomcat has an 8 KiB limit that it does not advertise."""
     seen = []
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -220,12 +220,12 @@ def test_a_head_that_is_too_long_is_sent_once(ends: str) -> None:
         for _ in range(3):
             assert client.ask(b"/", (b"cookie", b"a" * 9000)).status == 431
         if ends == "the connection":
-            assert client.wait(slow).status == 200  # Sent again, and not ended again.
+            assert client.wait(slow).status == 200  # Retried, and not aborted again.
         assert client.ask().status == 200
     assert seen == [1]
 
 
-def test_what_one_connection_learns_of_heads_holds_for_all() -> None:
+def test_learned_header_limit_applies_to_all_connections() -> None:
     seen: list[int] = []
     held: list[int] = []
 
@@ -260,7 +260,7 @@ def test_what_one_connection_learns_of_heads_holds_for_all() -> None:
     assert (seen, held) == ([1], [1, 2, 1])
 
 
-def test_a_long_head_is_not_to_blame_for_another_stream() -> None:
+def test_reset_of_another_stream_is_not_blamed_on_large_headers() -> None:
     held = []
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -286,7 +286,7 @@ def test_a_long_head_is_not_to_blame_for_another_stream() -> None:
         assert client.wait(long).status == 200
 
 
-def test_a_connection_is_retired_before_its_backend_does_it() -> None:
+def test_connection_is_retired_before_1000_requests() -> None:
     with (
         Origin(speaking(lambda h2, event, _: say(h2, event))) as origin,
         Proxy([origin], upstream=H2) as proxy,
@@ -311,11 +311,11 @@ def test_idle_connections_close() -> None:
         assert len(origin.connections) == 2
 
 
-def test_what_a_backend_closes_is_kept_for_less_the_next_time() -> None:
-    """Or its goodbye meets a request half way."""
+def test_idle_timeout_adapts_to_the_backend() -> None:
+    """Otherwise the backend's close could race with a new request."""
 
     def script(connection: Connection, number: int) -> None:
-        connection.sock.settimeout(0.5)  # As a server does with who is idle.
+        connection.sock.settimeout(0.5)  # The backend's idle timeout.
         speaking(lambda h2, event, _: say(h2, event))(connection, number)
 
     with Origin(script) as origin, Proxy([origin], upstream=H2) as proxy, connect(proxy) as client:
@@ -332,7 +332,7 @@ def test_what_a_backend_closes_is_kept_for_less_the_next_time() -> None:
         assert proxy.call(allowed) < 0.6
 
 
-def test_an_answer_that_cannot_go_on_is_refused() -> None:
+def test_malformed_response_causes_502() -> None:
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         fields = [(b":status", b"200"), (b"content-length", b"1"), (b"content-length", b"2")]
         h2.config.validate_outbound_headers = False
@@ -346,7 +346,7 @@ def test_an_answer_that_cannot_go_on_is_refused() -> None:
         assert client.ask().status == 502
 
 
-def test_events_may_be_long_in_coming() -> None:
+def test_event_streams_are_exempt_from_the_stall_timeout() -> None:
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         if event.stream_id == 1:
             h2.send_headers(1, [(b":status", b"200"), (b"content-type", b"text/event-stream")])
@@ -363,12 +363,12 @@ def test_events_may_be_long_in_coming() -> None:
     ):
         sock.sendall(GET)
         until(lambda: b"data: 1" in sock.recv(65_536), "the first")
-        proxy.await_ticks(3)  # Each is longer than an answer may pause.
+        proxy.await_ticks(3)  # Each tick exceeds the stall timeout.
         proxy.talk(GET.replace(b"X-A: 1", b"Connection: close"))
         assert b"data: 2" in sock.recv(65_536)
 
 
-def test_a_long_poll_may_be_long_in_coming() -> None:
+def test_long_polls_are_exempt_from_the_response_header_timeout() -> None:
     polled = threading.Event()
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -386,12 +386,12 @@ def test_a_long_poll_may_be_long_in_coming() -> None:
     ):
         sock.sendall(GET.replace(b"/", b"/v1/kv/a?index=7", 1))
         assert polled.wait(DEADLINE_S)
-        proxy.await_ticks(3)  # Each is longer than an answer may take.
+        proxy.await_ticks(3)  # Each tick exceeds the response header timeout.
         proxy.talk(GET.replace(b"X-A: 1", b"Connection: close"))
         assert read_response(sock)[1] == b"news"
 
 
-def test_a_stream_without_news_is_not_kept_for_a_client_that_has_left() -> None:
+def test_idle_event_stream_ends_when_its_client_closes() -> None:
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         h2.send_headers(1, [(b":status", b"200"), (b"content-type", b"text/event-stream")])
         h2.send_data(1, b"data: 1\n\n")
@@ -401,17 +401,17 @@ def test_a_stream_without_news_is_not_kept_for_a_client_that_has_left() -> None:
         with proxy.connect() as sock:
             sock.sendall(GET)
             until(lambda: b"data: 1" in sock.recv(65_536), "the first")
-            proxy.await_ticks(3)  # By now the next one may take an hour.
+            proxy.await_ticks(3)  # The long timeout applies by now.
         until(lambda: not proxy.running, "the exchange's end")
 
 
-def test_a_backend_that_speaks_something_else_is_named() -> None:
+def test_backend_without_http2_causes_502() -> None:
     with Origin(answering(response())) as origin, Proxy([origin], upstream=H2) as proxy:
         answer = proxy.talk(GET.replace(b"X-A: 1", b"Connection: close"))
         assert answer.startswith(b"HTTP/1.1 502 ")
 
 
-def test_over_tls_it_is_agreed_on() -> None:
+def test_tls_backend_must_negotiate_h2() -> None:
     secured = replace(tls_upstream(), protocol="h2", timeouts=PATIENT)
     script = speaking(lambda h2, event, _: say(h2, event, dict(event.headers)[b":scheme"]))
     for alpn, expected in ((["h2"], (200, b"https")), (["http/1.1"], (502, None))):
@@ -425,7 +425,7 @@ def test_over_tls_it_is_agreed_on() -> None:
             assert expected[1] is None or answer.body == expected[1]
 
 
-def test_who_waits_for_a_connection_is_served_by_a_backend_that_leaves() -> None:
+def test_request_awaiting_a_connection_survives_backend_removal() -> None:
     speaks = threading.Event()
     script = speaking(lambda h2, event, _: say(h2, event))
 
@@ -442,7 +442,7 @@ def test_who_waits_for_a_connection_is_served_by_a_backend_that_leaves() -> None
         assert len(origin.connections) == 1
 
 
-def test_a_backend_may_take_no_streams_at_first() -> None:
+def test_backend_may_initially_allow_zero_streams() -> None:
     script = speaking(lambda h2, event, _: say(h2, event))
 
     def late(connection: Connection, number: int) -> None:
@@ -455,8 +455,8 @@ def test_a_backend_may_take_no_streams_at_first() -> None:
         assert len(origin.connections) == 1
 
 
-def test_an_upload_that_nobody_reads_is_ended() -> None:
-    """The backend has answered, and would keep the stream for good."""
+def test_unread_upload_is_reset_after_the_response() -> None:
+    """The backend has responded and would otherwise keep the stream open forever."""
     answers = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
@@ -487,12 +487,16 @@ def test_an_upload_that_nobody_reads_is_ended() -> None:
 
 
 class Unwanted:
-    """Answers each request so that it is reset within a frame, or so that all comes after that."""
+    """
+    A backend that delays response data until the proxy resets the stream.
+
+    The first `within` responses stop in the middle of a frame; the next `after` stop before DATA.
+    """
 
     def __init__(self, within: int, after: int) -> None:
         self.within, self.all = within, within + after
         self.resets = 0
-        self.later = b""  # what comes once that has been reset
+        self.later = b""  # sent after the reset
         self.asked: list[RequestReceived] = []
 
     def script(self, connection: Connection, _: int) -> None:
@@ -531,9 +535,11 @@ class Unwanted:
         return head
 
 
-def test_answers_that_nobody_wants_cost_the_others_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They take all of the connection's window."""
-    monkeypatch.setattr("lb.http2.resets.RESETS_MAX", 1000)  # One connection.
+def test_data_on_reset_streams_does_not_starve_other_streams(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The discarded data uses up the whole connection window."""
+    monkeypatch.setattr("lb.http2.resets.RESETS_MAX", 1000)  # Keep using one connection.
     backend = Unwanted(within=210, after=60)
     with (
         Origin(backend.script) as origin,
@@ -566,8 +572,8 @@ def test_a_reload_changes_the_protocol() -> None:
         assert old.requests
 
 
-def test_an_upload_that_nobody_reads_holds_up_no_other() -> None:
-    """It has all of its connection's window: Go's servers open that only as a handler reads."""
+def test_unread_upload_does_not_block_other_uploads() -> None:
+    """It uses the whole connection window, which Go servers reopen only as a handler reads."""
     read = threading.Event()
 
     def script(connection: Connection, number: int) -> None:

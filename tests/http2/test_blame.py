@@ -1,4 +1,4 @@
-"""Whose failure it is, as a worker finds out: whoever speaks which protocol on either side."""
+"""Which failures count against a backend, for each client and backend protocol."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ def upstream(protocol: str, **how: Any) -> Upstream:
 
 
 def ask(proxy: Proxy, client: str, *fields: tuple[bytes, bytes], method: bytes = b"GET") -> int:
-    """Ask for something on a new connection, and return the status."""
+    """Send a request on a new connection and return the status."""
     with CLIENTS[client](proxy.connect()) as one:
         return one.ask(b"/", *fields, method=method).status
 
 
 def standing(proxy: Proxy) -> tuple[int, int]:
-    """How many failures count towards an ejection, and how many there were in a row."""
+    """Return the failures that count towards ejection, and the consecutive failures."""
     backend = proxy.backends[0]
     result: tuple[int, int] = proxy.call(lambda: (len(backend.failures), backend.in_a_row))
     return result
 
 
 def calls(status: bytes, how: str) -> Script:
-    """A server of gRPC's that ends each call so: with its head, or after a message."""
+    """Make a gRPC backend that sends `status` in the headers, or in trailers after a message."""
     end = (b"grpc-status", status)
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -71,7 +71,7 @@ def calls(status: bytes, how: str) -> Script:
     ("status", "counts", "code"),
     [(b"14", (1, 1), "5xx"), (b"13", (0, 1), "5xx"), (b"5", (0, 0), "4xx"), (b"0", (0, 0), "2xx")],
 )
-def test_how_a_call_ended(
+def test_grpc_status_determines_the_outcome(
     client: str, how: str, status: bytes, counts: tuple[int, int], code: str
 ) -> None:
     policy = upstream("" if how == "chunks" else "h2")
@@ -89,8 +89,10 @@ def test_how_a_call_ended(
 
 @clients
 @pytest.mark.parametrize("serves", ["calls", "pages"])
-def test_one_stream_that_is_reset(client: str, serves: str) -> None:
-    """gRPC's own server does it to whatever is no call; others where an application crashed."""
+def test_stream_reset_counts_only_if_the_upstream_serves_plain_http(
+    client: str, serves: str
+) -> None:
+    """gRPC servers reset any non-gRPC request; other servers reset when an application crashes."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         stream, method = event.stream_id or 0, dict(event.headers)[b":method"]
@@ -114,8 +116,8 @@ def test_one_stream_that_is_reset(client: str, serves: str) -> None:
 
 
 @pytest.mark.parametrize("goodbye", [False, True])
-def test_calls_that_are_cut_by_a_planned_end(goodbye: bool) -> None:
-    """gRPC's servers end connections of a certain age, and give what runs there little time."""
+def test_calls_aborted_after_a_goaway_are_not_failures(goodbye: bool) -> None:
+    """gRPC servers close connections at a maximum age, with a short grace period."""
 
     def script(connection: Connection, number: int) -> None:
         h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
@@ -143,8 +145,8 @@ def test_calls_that_are_cut_by_a_planned_end(goodbye: bool) -> None:
 
 
 @pytest.mark.parametrize("served", [True, False])
-def test_a_request_that_crosses_a_goodbye(served: bool) -> None:
-    """Servers end a connection after so many requests. One that answers none there has failed."""
+def test_goaway_race_counts_only_if_the_connection_served_nothing(served: bool) -> None:
+    """Servers close connections after a number of requests. Closing after none is a failure."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         if number == 1 and event.stream_id == (3 if served else 1):
@@ -160,7 +162,7 @@ def test_a_request_that_crosses_a_goodbye(served: bool) -> None:
 
 
 @pytest.mark.parametrize("status", [b"14", b"5"])
-def test_a_call_is_taken_elsewhere_by_its_own_status(status: bytes) -> None:
+def test_grpc_call_is_retried_by_its_grpc_status(status: bytes) -> None:
     policy = upstream("h2", retries=Retries(statuses=(503,), non_idempotent=True))
     with (
         Origin(calls(status, "head")) as one,
@@ -174,7 +176,7 @@ def test_a_call_is_taken_elsewhere_by_its_own_status(status: bytes) -> None:
 
 
 def silent(protocol: str, asked: threading.Event) -> Script:
-    """A backend that never answers."""
+    """Make a backend that never responds."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         asked.set()
@@ -193,12 +195,12 @@ def silent(protocol: str, asked: threading.Event) -> Script:
 @pytest.mark.parametrize(
     ("sent", "fields", "counted"),
     [
-        (3, (), 1),  # It had all of it, and kept its client waiting.
-        (2, (), 0),  # A telephone in a tunnel.
+        (3, (), 1),  # The backend had the whole request.
+        (2, (), 0),  # The client stalled mid-upload.
         (3, ((b"content-type", b"application/grpc"), (b"grpc-timeout", b"5S")), 0),
     ],
 )
-def test_a_client_that_leaves(
+def test_client_disconnect_counts_only_if_the_backend_was_late(
     monkeypatch: pytest.MonkeyPatch,
     client: str,
     protocol: str,
@@ -231,10 +233,10 @@ def test_a_client_that_leaves(
 @clients
 @protocols
 @pytest.mark.parametrize(("gives_up_after", "failed"), [(-1.0, False), (3600.0, True)])
-def test_a_backend_that_gives_up_an_upload(
+def test_backend_abort_of_a_stalled_upload_is_not_a_failure(
     monkeypatch: pytest.MonkeyPatch, client: str, protocol: str, gives_up_after: float, failed: bool
 ) -> None:
-    """As servers do whose client sends no more; while it sends, it is theirs to take it."""
+    """Servers time out stalled clients. Aborting an active upload is the backend's failure."""
     monkeypatch.setattr("lb.proxy.exchange.ABANDONED_S", gives_up_after)
 
     def resets(h2: H2Connection, event: RequestReceived, number: int) -> None:
@@ -254,8 +256,10 @@ def test_a_backend_that_gives_up_an_upload(
 
 @protocols
 @pytest.mark.parametrize(("length", "counted"), [(0, 1), (3, 0)])
-def test_a_route_whose_time_has_passed(protocol: str, length: int, counted: int) -> None:
-    """The backend's fault, unless it still waits for what its client has not sent."""
+def test_route_timeout_counts_unless_the_request_is_incomplete(
+    protocol: str, length: int, counted: int
+) -> None:
+    """The backend is not at fault while it is waiting for the client's body."""
     asked = threading.Event()
     route = Route("all", upstream="app", timeout=0.5)
     with (
@@ -275,11 +279,11 @@ def test_a_route_whose_time_has_passed(protocol: str, length: int, counted: int)
 
 @protocols
 @pytest.mark.parametrize("policy", ["least_requests", "two_choices", "peak_ewma"])
-def test_who_fails_at_once_does_not_get_most(protocol: str, policy: str) -> None:
+def test_fast_failing_backend_does_not_attract_most_traffic(protocol: str, policy: str) -> None:
     go = threading.Event()
 
     def works(h2: H2Connection, event: RequestReceived, number: int) -> None:
-        go.wait(0.02)  # Some work, which one backend does not do.
+        go.wait(0.02)  # Work that the failing backend skips.
         say(h2, event)
 
     def fails(h2: H2Connection, event: RequestReceived, number: int) -> None:

@@ -1,4 +1,4 @@
-"""A browser's page with a hundred pictures, over one connection."""
+"""A browser loads a page with 100 images over HTTP/2."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def serve(connection: Connection, _: int) -> None:
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium")
-def test_a_page_with_a_hundred_pictures() -> None:
+def test_page_with_100_images_loads_over_http2() -> None:
     words: list[str] = []
     with (
         Origin(serve) as origin,
@@ -44,7 +44,7 @@ def test_a_page_with_a_hundred_pictures() -> None:
         assert len(spoken) >= 101
         assert set(spoken) == {"h2"}
         assert tab.evaluate("() => [...document.images].every(each => each.naturalWidth)")
-        assert proxy.clients < 10  # A browser opens some to be sure, and may keep them.
+        assert proxy.clients < 10  # Browsers open spare connections and may keep them.
         assert not words
         browser.close()
         until(lambda: not proxy.clients, "the browser's end")

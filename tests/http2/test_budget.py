@@ -92,7 +92,7 @@ class Frames:
 
 
 class Peer(Account):
-    """A connection that answers each request at once, and is closed if it has to shed."""
+    """A connection that responds immediately, and closes if it has to shed memory."""
 
     def __init__(self, rng: random.Random, now: float) -> None:
         super().__init__(now)
@@ -155,7 +155,7 @@ def test_no_frame_sequence_exceeds_the_budget(seed: int) -> None:
 
 
 class Holder(Account):
-    """Holds and transfers as many bytes as a test says."""
+    """An account whose held and transferred bytes are set by the test."""
 
     def __init__(self, size: int, moved: int = 0) -> None:
         super().__init__(0.0)

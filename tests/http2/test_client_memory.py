@@ -29,7 +29,7 @@ LARGE = 200_000
 
 
 def backend(connection: Connection, _: int) -> None:
-    """Answer `/N` with N bytes, `/` with `LARGE` bytes, and `/hang` never."""
+    """Respond to `/N` with N bytes and to `/` with `LARGE` bytes. Never respond to `/hang`."""
     with suppress(OSError):
         while (request := connection.request()) is not None:
             path = request.split(b" ")[1]

@@ -1,4 +1,4 @@
-"""HTTP/2 with clients: requests and answers are those of HTTP/1.1, in other frames."""
+"""HTTP/2 clients: translation to HTTP/1.1, flow control, errors and shutdown."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ BIG = b"x" * 300_000
 
 
 def answer(connection: Connection, _: int) -> None:
-    """Answer by path; `/echo` with the request as it came."""
+    """Respond according to the path. `/echo` returns the raw request."""
     while (request := connection.request()) is not None:
         path = request.split(b" ")[1]
         if path == b"/big":
@@ -79,7 +79,7 @@ def client(proxy: Proxy) -> Iterator[Client]:
 
 
 def only_connection(proxy: Proxy) -> Http2Connection:
-    """Return our end of a client's connection, once it is in HTTP/2 and no other is left."""
+    """Wait until the proxy's only client connection is HTTP/2, and return it."""
 
     def look() -> Http2Connection | None:
         first, *others = [*proxy.server.clients, None]
@@ -90,7 +90,7 @@ def only_connection(proxy: Proxy) -> Http2Connection:
     return found
 
 
-def test_a_head_becomes_one_of_http_1(client: Client) -> None:
+def test_headers_are_translated_to_http1(client: Client) -> None:
     answer = client.ask(b"/echo?a=b", (b"cookie", b"a=1"), (b"x-a", b"1"), (b"cookie", b"b=2"))
     head = client.ask(b"/echo", (b"cookie", b"a=1"), (b"x-a", b"1"), (b"cookie", b"b=2")).body
 
@@ -103,8 +103,8 @@ def test_a_head_becomes_one_of_http_1(client: Client) -> None:
     assert b"Transfer-Encoding" not in head
 
 
-def test_a_body_of_no_octets_may_end_in_a_frame_of_its_own(client: Client) -> None:
-    """As httpx sends a POST without one."""
+def test_empty_body_may_end_with_a_separate_data_frame(client: Client) -> None:
+    """httpx sends a POST without a body this way."""
     no_length = (b"content-length", b"0")
     for body in (b"", None):
         answer = client.ask(b"/echo", no_length, method=b"POST", body=body)
@@ -116,7 +116,7 @@ LONG = b"content-length", b"99999"
 
 
 def refuse_within_frames(client: Client, uploads: int) -> None:
-    """Have each reset that has sent all of a frame but its last octet."""
+    """Start uploads that the proxy resets one byte before the end of a DATA frame."""
     for _ in range(uploads):
         client.corked = True
         stream = client.send(b"/small", LONG, method=b"POST", end=False)
@@ -135,16 +135,16 @@ def parting_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("parting_at_once")
-@pytest.mark.parametrize("refused", [34, 41, 100])  # More than half a window, and than all of it.
-def test_refused_uploads_cost_the_others_nothing(client: Client, refused: int) -> None:
+@pytest.mark.parametrize("refused", [34, 41, 100])  # Over half the window, and over all of it.
+def test_rejected_uploads_do_not_leak_connection_window(client: Client, refused: int) -> None:
     refuse_within_frames(client, refused)
 
     assert client.ask(method=b"POST", body=BIG * 5).body == b"ok"
 
 
 @pytest.mark.usefixtures("parting_at_once")
-def test_what_still_comes_of_refused_uploads_costs_the_others_nothing(client: Client) -> None:
-    """It takes all that is left of the window, which is less than half, and makes no event."""
+def test_late_data_of_rejected_uploads_does_not_leak_window(client: Client) -> None:
+    """The data uses the remaining window, less than half, and produces no event."""
     refuse_within_frames(client, 36)
     client.flush()
     refused = [client.send(b"/small", LONG, method=b"POST", end=False) for _ in range(8)]
@@ -160,10 +160,10 @@ def test_what_still_comes_of_refused_uploads_costs_the_others_nothing(client: Cl
     assert client.ask(method=b"POST", body=BIG * 5).body == b"ok"
 
 
-def test_a_refused_upload_may_end(
+def test_rejected_upload_is_not_reset_while_data_arrives(
     client: Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Java's HttpClient before 21 reads the answer only then."""
+    """Before Java 21, HttpClient reads the response only after it has finished the upload."""
     monkeypatch.setattr(client_http2, "PARTING_S", 1e6)
     number = client.send(b"/small", LONG, method=b"POST", end=False)
     assert client.wait(number).status == 413
@@ -175,13 +175,13 @@ def test_a_refused_upload_may_end(
 
     proxy.call(part)
     assert number in connection.streams
-    proxy.call(part)  # Nothing has come since.
+    proxy.call(part)  # No data has arrived since the last check.
     while client.answers[number].reset is None:
         client.read()
 
 
-def test_a_refused_upload_may_come_from_afar(client: Client) -> None:
-    """There more of it takes a round trip, in which nothing comes."""
+def test_rejected_upload_is_reset_only_after_a_grace_period(client: Client) -> None:
+    """A distant client sends nothing for a round trip."""
     before = monotonic()
     number = client.send(b"/small", LONG, method=b"POST", end=False)
     while client.answers[number].reset is None:
@@ -190,8 +190,8 @@ def test_a_refused_upload_may_come_from_afar(client: Client) -> None:
     assert monotonic() - before > 0.5
 
 
-def test_a_body_waits_with_its_request() -> None:
-    """Until the client has read of what it asked for before, where others have all the room."""
+def test_body_of_a_deferred_request_is_retained() -> None:
+    """When memory is exhausted, a request waits until earlier responses are read or reset."""
     with (
         Origin(answer) as origin,
         Proxy([origin]) as proxy,
@@ -211,8 +211,8 @@ def test_a_body_waits_with_its_request() -> None:
         assert client.wait(stream).body.endswith(b"\r\nVia: 2.0 lb-00000000\r\n\r\na=b")
 
 
-def test_answers_that_are_not_read_keep_no_other_from_its_client() -> None:
-    """Paused films, or subscriptions that it reads as it works them off."""
+def test_unread_responses_do_not_block_other_streams() -> None:
+    """Examples are paused videos, and subscriptions that the client consumes slowly."""
     with (
         Origin(answer) as origin,
         Proxy([origin]) as proxy,
@@ -232,8 +232,8 @@ def test_answers_that_are_not_read_keep_no_other_from_its_client() -> None:
         until(lambda: proxy.server.worker.room == HELD_BYTES_MAX, "all room back")
 
 
-def test_an_end_waits_for_the_window() -> None:
-    """It has no octets, and is no reason to take the answer back."""
+def test_end_stream_survives_an_exhausted_window() -> None:
+    """An empty final frame that waits for window must not cause a reset."""
     ends = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
@@ -260,15 +260,15 @@ def test_an_end_waits_for_the_window() -> None:
         assert client.wait(stream).ended
 
 
-def test_answers_held_for_a_slow_client_end_one_by_one() -> None:
-    """Each gives way to the next as the window opens, and may be over before it is looked at."""
+def test_buffered_responses_finish_as_the_window_opens() -> None:
+    """Each response lets the next proceed, which may finish before it is visited."""
     held = Upstream("app", buffer=Buffer(response=2**20))
     with (
         Origin(answer) as origin,
         Proxy([origin], upstream=held) as proxy,
         connect(proxy, acknowledges=False) as client,
     ):
-        client.corked = True  # All in one, or the last would wait for the first's answers.
+        client.corked = True  # Send together, or later requests would be deferred.
         streams = [client.send(b"/big") for _ in range(20)]
         client.corked = False
         client.flush()
@@ -281,8 +281,8 @@ def test_answers_held_for_a_slow_client_end_one_by_one() -> None:
         assert [len(client.wait(stream).body) for stream in streams] == [len(BIG)] * 20
 
 
-def test_a_hundred_held_answers_go_on_at_once() -> None:
-    """Each had the next one do so within its own call, until Python had enough of it."""
+def test_many_buffered_responses_resume_without_recursion() -> None:
+    """Regression: each response resumed the next recursively, causing a RecursionError."""
     held, body = Upstream("app", buffer=Buffer(response=2**20)), bytes(131_000)
     with (
         Origin(answering(response(body))) as origin,
@@ -304,8 +304,8 @@ def test_a_hundred_held_answers_go_on_at_once() -> None:
         assert {len(client.wait(stream).body) for stream in streams} == {len(body)}
 
 
-def test_a_stream_may_be_closed_before_we_know() -> None:
-    """The engine knows first, and asking it for that stream's window ended the connection."""
+def test_stream_closed_in_the_engine_first_is_tolerated() -> None:
+    """Regression: querying the closed stream's window ended the connection."""
     with (
         Origin(answer) as origin,
         Proxy([origin]) as proxy,
@@ -325,7 +325,7 @@ def test_a_stream_may_be_closed_before_we_know() -> None:
         assert client.ask().status == 200
 
 
-def test_a_login_of_a_connection_is_sent_to_http_1(client: Client) -> None:
+def test_ntlm_challenge_resets_with_http_1_1_required(client: Client) -> None:
     assert client.ask(b"/ntlm").reset == 13  # HTTP_1_1_REQUIRED
     assert client.ask().body == b"ok"
 
@@ -339,11 +339,13 @@ def test_a_login_of_a_connection_is_sent_to_http_1(client: Client) -> None:
         ([(b"x-long", b"x" * 9000)], 431),
     ],
 )
-def test_what_is_refused(client: Client, more: list[tuple[bytes, bytes]], status: int) -> None:
+def test_invalid_or_oversized_headers_are_rejected(
+    client: Client, more: list[tuple[bytes, bytes]], status: int
+) -> None:
     answer = client.ask(b"/", *more)
 
     assert answer.status == status or answer.reset == 1
-    assert client.ask().body == b"ok"  # Nobody else's request is.
+    assert client.ask().body == b"ok"  # Other requests are unaffected.
 
 
 @pytest.mark.parametrize(
@@ -360,21 +362,21 @@ def test_what_is_refused(client: Client, more: list[tuple[bytes, bytes]], status
         (b"content-length", b" 0"),
     ],
 )
-def test_what_would_smuggle_ends_its_stream(client: Client, more: tuple[bytes, bytes]) -> None:
+def test_smuggling_attempt_fails_only_its_stream(client: Client, more: tuple[bytes, bytes]) -> None:
     answer = client.ask(b"/echo", more)
 
     assert (answer.reset or answer.status) in (1, 400)
     assert client.ask().body == b"ok"
 
 
-def test_letters_beyond_ascii_in_a_path_go_on_encoded() -> None:
+def test_non_ascii_path_is_percent_encoded() -> None:
     with Origin(answer) as origin, Proxy([origin]) as proxy, connect(proxy) as client:
         assert client.ask("/größe?q=ö".encode()).status == 200
 
     assert origin.requests[0].startswith(b"GET /gr%C3%B6%C3%9Fe?q=%C3%B6 HTTP/1.1\r\n")
 
 
-def test_a_client_that_takes_a_request_back(proxy: Proxy, client: Client) -> None:
+def test_rst_stream_aborts_the_request(proxy: Proxy, client: Client) -> None:
     stream = client.send(b"/big", method=b"POST", end=False)
     until(lambda: proxy.running, "a request that runs")
     client.h2.reset_stream(stream, 8)
@@ -384,7 +386,7 @@ def test_a_client_that_takes_a_request_back(proxy: Proxy, client: Client) -> Non
     assert client.ask().body == b"ok"
 
 
-def test_the_preface_in_pieces(proxy: Proxy) -> None:
+def test_preface_may_arrive_byte_by_byte(proxy: Proxy) -> None:
     with proxy.connect() as sock:
         for at in range(len(PREFACE)):
             sock.sendall(PREFACE[at : at + 1])
@@ -392,7 +394,7 @@ def test_the_preface_in_pieces(proxy: Proxy) -> None:
         assert sock.recv(9)[3:4] == b"\4"
 
 
-def test_a_listener_without_it() -> None:
+def test_listener_with_http2_disabled_returns_505() -> None:
     with Origin(answer) as origin, Proxy([origin], listener=replace(LISTENER, http2=False)) as off:
         assert off.talk(PREFACE).startswith(b"HTTP/1.1 505 ")
 
@@ -411,8 +413,8 @@ def test_alpn(http2: bool, spoken: str) -> None:
             assert b"\r\nX-Forwarded-Proto: https\r\n" in origin.requests[0]
 
 
-def test_who_agrees_on_http_2_and_speaks_another() -> None:
-    """As HAProxy's checks of health do."""
+def test_http1_after_negotiating_h2_is_a_protocol_error() -> None:
+    """HAProxy's health checks do this."""
     context = trusting()
     context.set_alpn_protocols(["h2"])
     with serving() as (proxy, _), connected(proxy, context=context) as sock:
@@ -422,12 +424,12 @@ def test_who_agrees_on_http_2_and_speaks_another() -> None:
 
     assert last.endswith(
         bytes(7) + b"invalid HTTP/2 connection preface"
-    )  # No stream was looked at: PROTOCOL_ERROR
+    )  # last stream ID 0, PROTOCOL_ERROR
     assert reasons == {("protocol_error",): 1.0}
 
 
-def test_the_goodbye_of_grpc_go_is_no_error() -> None:
-    """It names its own last stream, where the last of ours is meant (RFC 9113 6.8)."""
+def test_goaway_from_grpc_go_is_not_an_error() -> None:
+    """grpc-go sends its own last stream ID instead of the server's (RFC 9113 6.8)."""
     context = trusting()
     context.set_alpn_protocols(["h2"])
     with serving() as (proxy, _), connected(proxy, context=context) as sock:
@@ -439,8 +441,8 @@ def test_the_goodbye_of_grpc_go_is_no_error() -> None:
     assert reasons == {("no_error",): 1.0}
 
 
-def test_a_name_with_another_certificate_is_asked_for_anew() -> None:
-    """Browsers put sites on one connection where a certificate seems to allow it."""
+def test_host_with_a_different_certificate_gets_421() -> None:
+    """Browsers reuse a connection for other sites if its certificate seems to cover them."""
     context = trusting()
     context.set_alpn_protocols(["h2"])
     with serving() as (proxy, _), connected(proxy, context=context) as sock:
@@ -476,19 +478,19 @@ def test_curl_sees_that_an_upload_is_refused(proxy: Proxy) -> None:
     assert done.stdout == b"413"
 
 
-def test_silence_ends_a_connection() -> None:
+def test_inactive_connection_times_out() -> None:
     listener = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3, idle=0.5))
     with Origin(answer) as origin, Proxy([origin], listener=listener) as proxy:
         with connect(proxy) as client:
             assert client.wait_for_end() == [0]
-        assert proxy.talk(PREFACE)  # Nothing follows it.
+        assert proxy.talk(PREFACE)  # No SETTINGS frame follows.
         with connect(proxy) as client:
-            client.sock.sendall(frame(1, 4, 1, b"x" * 99)[:50])  # A head that never ends.
+            client.sock.sendall(frame(1, 4, 1, b"x" * 99)[:50])  # An incomplete HEADERS frame.
             assert client.wait_for_end() == [0]
 
 
-def test_a_reload_changes_who_is_believed() -> None:
-    """Also of a client whose requests are all alike."""
+def test_reload_of_trusted_proxies_affects_open_connections() -> None:
+    """This holds even if the client repeats identical headers."""
     claim = (b"x-forwarded-for", b"192.0.2.1")
     with Origin(answer) as origin, Proxy([origin]) as proxy, connect(proxy) as client:
         assert claim[1] not in client.ask(b"/echo", claim).body
@@ -498,8 +500,8 @@ def test_a_reload_changes_who_is_believed() -> None:
         assert claim[1] in client.ask(b"/echo", claim).body
 
 
-def test_a_slow_reader_has_all_of_it() -> None:
-    """What moves is its socket: no stream is given up meanwhile, nor the end of the last one."""
+def test_slow_reader_gets_complete_responses() -> None:
+    """No stream times out while the socket makes progress, and closing loses no data."""
     with Origin(answer) as origin, Proxy([origin], narrow=True) as proxy:
         with Client(proxy.connect_slowly()) as client:
             client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 2**20})
@@ -524,7 +526,7 @@ def test_a_slow_reader_has_all_of_it() -> None:
             assert client.wait(stream).ended
 
 
-def test_a_drain_says_goodbye_first() -> None:
+def test_drain_sends_a_graceful_goaway_first() -> None:
     with Origin(answer) as origin, Proxy([origin]) as leaving, connect(leaving) as client:
         stream = client.send(b"/", method=b"POST", end=False)
         until(lambda: leaving.running, "a request that runs")

@@ -41,7 +41,7 @@ LONG = (b"connect-timeout-ms", b"600000")
     ],
     ids=range(13),
 )
-def test_the_timeout_of_a_request(line: bytes, seconds: float) -> None:
+def test_client_timeout_headers_are_parsed(line: bytes, seconds: float) -> None:
     assert client_timeout(b"\r\nAccept: */*\r\n" + line) == pytest.approx(seconds)
 
 

@@ -1,4 +1,4 @@
-"""Who floods us is gone within a bound, told so, counted, and nobody else's trouble."""
+"""Frame floods close the attacker's connection, are counted, and affect no other client."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def rapid_reset(n: int) -> bytes:
 
 
 def made_you_reset(n: int) -> bytes:
-    """Have the server reset what it works on, by a frame that is wrong."""
+    """Make the server reset a stream by sending an invalid frame (MadeYouReset)."""
     stream = 2 * n + 1
     return opened(stream) + frame(WINDOW, 0, stream, b"\0\0\0\0")
 
@@ -76,7 +76,7 @@ def long_settings(n: int) -> bytes:
 
 
 def big_heads(n: int) -> bytes:
-    """A field that takes one octet to repeat and 4,000 to hold."""
+    """Repeat a 4,000-byte header by one-byte HPACK references."""
     first = Encoder().encode([(b":method", b"GET"), (b"x", b"x" * 4000)])
     return frame(HEADERS, END_STREAM | END_HEADERS, 2 * n + 1, first + b"\xbe" * 4000)
 
@@ -90,7 +90,7 @@ def late_resets(n: int) -> bytes:
 
 
 def late_heads(n: int) -> bytes:
-    """Go on asking on a stream that was refused."""
+    """Keep sending HEADERS on a stream that was rejected."""
     return frame(HEADERS, END_STREAM | END_HEADERS, 1, Encoder().encode([(b"x", b"1")]))
 
 
@@ -112,7 +112,7 @@ def test_a_flood_ends_its_connection(
 ) -> None:
     before = proxy.clients
     with connect(proxy) as other, proxy.connect() as sock:
-        # Who floods does not read; else it would have all the acknowledgements that it likes.
+        # The attacker does not read. A client that reads may have any number of ACKs.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.sendall(PREFACE + SETTINGS)
         with suppress(ConnectionError):
@@ -128,7 +128,7 @@ def test_a_flood_ends_its_connection(
     assert len(caplog.records) <= 1
 
 
-def test_a_flood_that_comes_with_the_greeting_is_called_one() -> None:
+def test_flood_sent_with_the_preface_is_counted_as_a_flood() -> None:
     with Proxy([]) as proxy, proxy.connect() as sock:
         sock.sendall(PREFACE + SETTINGS + b"".join(map(pings, range(500))))
         read_all(sock)
@@ -137,8 +137,8 @@ def test_a_flood_that_comes_with_the_greeting_is_called_one() -> None:
     assert reasons == {("enhance_your_calm",): 1.0}
 
 
-def test_a_head_that_goes_on_has_no_longer_than_another() -> None:
-    """Else each connection could hold as much of one as is read at all, for hours."""
+def test_incomplete_header_block_is_subject_to_the_header_timeout() -> None:
+    """Otherwise each connection could hold a maximum-size header block for hours."""
     listener = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3, idle=3600.0))
     with Proxy([], listener=listener) as proxy, proxy.connect() as sock:
         sock.sendall(PREFACE + SETTINGS + opened(1))
@@ -147,9 +147,9 @@ def test_a_head_that_goes_on_has_no_longer_than_another() -> None:
         read_all(sock)
 
 
-def test_what_is_taken_back_at_once_reaches_no_backend(proxy: Proxy) -> None:
+def test_immediately_cancelled_request_reaches_no_backend(proxy: Proxy) -> None:
     def asked() -> float:
-        proxy.call(proxy.server.worker.meters.show)  # Else at the next tick.
+        proxy.call(proxy.server.worker.meters.show)  # Publish now, not at the next tick.
         return proxy.reading.refresh().total("lb_requests_total")
 
     with connect(proxy) as client:
@@ -160,8 +160,8 @@ def test_what_is_taken_back_at_once_reaches_no_backend(proxy: Proxy) -> None:
     assert proxy.reading.refresh().by("lb_http2_resets_total", "reason")["cancel",] >= 2
 
 
-def test_calls_given_up_at_their_deadline_are_no_flood() -> None:
-    """All of a service's calls go over one connection, and a slow backend has them all end so."""
+def test_calls_cancelled_at_their_deadline_are_not_a_flood() -> None:
+    """A service sends all calls on one connection, and a slow backend makes them all time out."""
 
     def script(connection: Connection, _: int) -> None:
         while (request := connection.request()) is not None:
@@ -181,7 +181,7 @@ def test_calls_given_up_at_their_deadline_are_no_flood() -> None:
         assert not client.goaways
 
 
-def test_many_requests_are_no_flood(proxy: Proxy) -> None:
+def test_many_requests_are_not_a_flood(proxy: Proxy) -> None:
     with connect(proxy) as client:
         for _ in range(30):
             for stream in [client.send() for _ in range(100)]:
@@ -189,7 +189,7 @@ def test_many_requests_are_no_flood(proxy: Proxy) -> None:
         assert not client.goaways
 
 
-def test_who_does_not_read_is_given_up_and_holds_up_nobody() -> None:
+def test_client_that_does_not_read_times_out_and_blocks_no_other() -> None:
     listener = replace(LISTENER, timeouts=ListenerTimeouts(stall=0.5))
     with (
         Origin(answer) as origin,
@@ -207,8 +207,8 @@ def test_who_does_not_read_is_given_up_and_holds_up_nobody() -> None:
         assert not client.goaways
 
 
-def test_what_nobody_reads_counts_however_little_each_answer_is() -> None:
-    """Answers of 30 KB, for requests of 30 octets, on as many connections as a stranger likes."""
+def test_small_unread_responses_count_against_the_memory_limit() -> None:
+    """An attacker can request 30 KB responses with 30 bytes each, on many connections."""
     with Origin(lambda c, _: answer_all(c, bytes(30_000))) as origin, Proxy([origin]) as proxy:
         worker = proxy.server.worker
         with proxy.connect() as sock:
@@ -225,8 +225,8 @@ def answer_all(connection: Connection, body: bytes) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_an_honest_connection_is_never_ended_for_its_requests() -> None:
-    """A million of them: other servers end it after a thousand, or take it for a flood."""
+def test_connection_has_no_request_limit() -> None:
+    """Send a million requests. Other servers close after a thousand, or detect a flood."""
     requests, at_once = 1_000_000, 100
     route = Route("all", respond=Respond(200, body="ok"))
     fields = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
@@ -252,8 +252,10 @@ def test_an_honest_connection_is_never_ended_for_its_requests() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("attack", [rapid_reset, made_you_reset, continuations, settings, pings])
-def test_others_hardly_notice(tmp_path: Path, attack: Callable[[int], bytes]) -> None:
-    """Though somebody comes back with it again and again."""
+def test_flood_barely_affects_the_latency_of_other_clients(
+    tmp_path: Path, attack: Callable[[int], bytes]
+) -> None:
+    """The attacker reconnects continuously."""
     with backend() as address, ExitStack() as stack:
         daemon = Daemon(tmp_path, CONFIG % address, workers=1)
         stack.callback(daemon.end)
@@ -269,7 +271,7 @@ def test_others_hardly_notice(tmp_path: Path, attack: Callable[[int], bytes]) ->
             assert process.stdout.readline() == b"ready\n"
             during = min(p99(daemon) for _ in range(3))
             process.kill()
-        # The machine may have been busier than before it: then it still is.
+        # Measure the baseline again, in case the machine has become busier.
         without = max(before, p99(daemon), FASTER_IS_NOISE_S)
         assert during < 2 * without, (before, during, without)
         reasons = daemon.admin("/metrics").text

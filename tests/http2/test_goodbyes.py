@@ -1,4 +1,4 @@
-"""Clients that lose what runs at any goodbye, as all do that use Python's `h2`: httpx above all."""
+"""Draining clients that abort in-flight requests at any GOAWAY: httpx and other `h2` users."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lb.proxy.clients.client_http2 import Http2Connection
 from wire.kit import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
 
 HEADERS, SETTINGS, GOAWAY = 1, 4, 7
-# What httpx says first: table, push, window, frame, streams, heads.
+# The initial SETTINGS of httpx: table size, push, window, frame size, streams, header list size.
 OF_HTTPX = ((1, 4096), (2, 0), (4, 65535), (5, 16384), (3, 100), (6, 65536))
 GREETING = frame(
     SETTINGS, 0, 0, b"".join(k.to_bytes(2, "big") + v.to_bytes(4, "big") for k, v in OF_HTTPX)
@@ -21,7 +21,7 @@ GREETING = frame(
 
 
 class Slow(Origin):
-    """Answers the first request once it may, and all others at once."""
+    """A backend that delays responses on its first connection until `go` is set."""
 
     def __init__(self) -> None:
         self.go = threading.Event()
@@ -35,7 +35,7 @@ class Slow(Origin):
 
 
 def drain(proxy: Proxy) -> Http2Connection:
-    """Have all clients that are there go; return one of them once its next requests wait."""
+    """Drain all clients, and return one connection once it is deferring new requests."""
     client = next(iter(proxy.server.clients))
     assert isinstance(client, Http2Connection)
     proxy.call(lambda: [each.drain() for each in proxy.server.clients])
@@ -44,7 +44,7 @@ def drain(proxy: Proxy) -> Http2Connection:
 
 
 def test_httpx_loses_nothing() -> None:
-    """Neither what runs, nor what it asks for while we are about to say goodbye."""
+    """Both in-flight requests and those sent just before the GOAWAY succeed."""
 
     async def ask(proxy: Proxy, origin: Slow) -> list[httpx.Response]:
         url = f"http://127.0.0.1:{proxy.port}/"
@@ -64,8 +64,8 @@ def test_httpx_loses_nothing() -> None:
         assert len(origin.requests) == 10, "none was sent twice"
 
 
-def test_a_goodbye_names_what_was_worked_on() -> None:
-    """The client may send the others again, whatever they are."""
+def test_goaway_reports_the_last_processed_stream() -> None:
+    """The client may retry later streams, whatever their method."""
     with Slow() as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(PREFACE + GREETING + head(1, GET))
         until(lambda: origin.requests)
@@ -80,7 +80,7 @@ def test_a_goodbye_names_what_was_worked_on() -> None:
         assert len(origin.requests) == 1
 
 
-def test_who_is_cut_off_may_send_again_what_nobody_began() -> None:
+def test_forced_close_marks_deferred_requests_as_unprocessed() -> None:
     with Slow() as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(PREFACE + GREETING + head(1, GET))
         until(lambda: origin.requests)
@@ -92,7 +92,7 @@ def test_who_is_cut_off_may_send_again_what_nobody_began() -> None:
         origin.go.set()
 
 
-def test_what_waits_is_begun_where_others_run_on() -> None:
+def test_deferred_request_starts_if_earlier_ones_keep_running() -> None:
     with Slow() as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(PREFACE + GREETING + head(1, GET))
         until(lambda: origin.requests)

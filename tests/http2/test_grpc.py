@@ -29,7 +29,7 @@ Messages = Iterator[bytes]
 
 
 class Echo(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Four kinds of call, by the name of the method."""
+    """A test service with all four kinds of call, selected by method name."""
 
     def __init__(self) -> None:
         self.begun = threading.Event()
@@ -69,7 +69,7 @@ class Echo(grpc.GenericRpcHandler):  # type: ignore[misc]
         return repr(sorted(tuple(each) for each in context.invocation_metadata())).encode()
 
     def _never(self, _: bytes, context: grpc.ServicerContext) -> bytes:
-        if not context.add_callback(self.cancelled.set):  # It has ended meanwhile.
+        if not context.add_callback(self.cancelled.set):  # The call has already ended.
             self.cancelled.set()
         self.begun.set()
         self.cancelled.wait(30)
@@ -99,7 +99,7 @@ def channel(proxy: Proxy) -> Iterator[grpc.Channel]:
         yield channel
 
 
-def test_one_for_one(channel: grpc.Channel) -> None:
+def test_unary_call_with_metadata(channel: grpc.Channel) -> None:
     call = channel.unary_unary("/echo/One")
     answer, told = call.with_call(b"hello", timeout=30, metadata=(("x-mine", "2"),))
 
@@ -108,7 +108,7 @@ def test_one_for_one(channel: grpc.Channel) -> None:
     assert set(told.trailing_metadata()) == {("x-b-bin", b"\0\1"), ("x_c", "3")}
 
 
-def test_metadata_may_have_underscores_but_for_what_passes_for_another(
+def test_metadata_may_have_underscores_unless_it_aliases_a_header(
     echo: tuple[Echo, str],
 ) -> None:
     sent = (
@@ -116,7 +116,7 @@ def test_metadata_may_have_underscores_but_for_what_passes_for_another(
         ("trace_bin_id", "8"),
         ("x-goog-meta-my_key", "9"),
         ("x-here", "yes"),
-        ("x_here", "forged"),  # To WSGI and CGI these are one.
+        ("x_here", "forged"),  # WSGI and CGI treat this as x-here.
         ("x_forwarded_for", "forged"),
         ("x_checked", "forged"),
         ("x_written", "forged"),
@@ -149,7 +149,7 @@ def test_streams(channel: grpc.Channel) -> None:
 
 
 def converse(channel: grpc.Channel) -> None:
-    """Ask each question once the one before has been answered."""
+    """Send each message only after the reply to the previous one."""
     go_on = threading.Semaphore(1)
 
     def questions() -> Messages:
@@ -164,13 +164,13 @@ def converse(channel: grpc.Channel) -> None:
     assert answers == list(range(100))
 
 
-def test_a_dialogue_of_single_messages(channel: grpc.Channel) -> None:
-    """Nothing may wait for more."""
+def test_bidirectional_stream_of_single_messages(channel: grpc.Channel) -> None:
+    """The proxy must forward each message without waiting for more data."""
     converse(channel)
 
 
-def test_a_dialogue_is_not_held_for_its_end(echo: tuple[Echo, str]) -> None:
-    """Which comes only once its client has been answered."""
+def test_bidirectional_stream_is_not_buffered(echo: tuple[Echo, str]) -> None:
+    """Buffering would deadlock, because the request ends only after the replies arrive."""
     buffered = replace(UPSTREAM, buffer=Buffer(2**20, 2**20))
     with (
         Proxy([Endpoint(echo[1], echo[1])], upstream=buffered) as proxy,
@@ -179,7 +179,7 @@ def test_a_dialogue_is_not_held_for_its_end(echo: tuple[Echo, str]) -> None:
         converse(channel)
 
 
-def test_a_quiet_dialogue_is_no_slow_upload(
+def test_idle_bidirectional_stream_is_exempt_from_body_rate(
     echo: tuple[Echo, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.1)
@@ -212,7 +212,7 @@ def test_a_big_message(channel: grpc.Channel) -> None:
     [("Bad", grpc.StatusCode.FAILED_PRECONDITION, "not now, é"),
      ("None", grpc.StatusCode.UNIMPLEMENTED, "")],
 )  # fmt: skip
-def test_errors_are_the_services_own(
+def test_service_errors_are_forwarded(
     channel: grpc.Channel, method: str, code: grpc.StatusCode, words: str
 ) -> None:
     with pytest.raises(grpc.RpcError) as caught:
@@ -238,7 +238,7 @@ def test_a_cancel_and_a_deadline_reach_the_service(
         assert call.code() in (grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
-def test_a_quiet_call_outlives_the_timeouts_of_requests(
+def test_idle_call_is_exempt_from_request_timeouts(
     channel: grpc.Channel, echo: tuple[Echo, str], proxy: Proxy
 ) -> None:
     echo[0].cancelled.clear()
@@ -250,7 +250,7 @@ def test_a_quiet_call_outlives_the_timeouts_of_requests(
     call.cancel()
 
 
-def test_our_own_errors_are_in_its_terms() -> None:
+def test_proxy_errors_use_grpc_status_codes() -> None:
     with (
         Proxy([], listener=replace(LISTENER), upstream=UPSTREAM) as proxy,
         grpc.insecure_channel(f"127.0.0.1:{proxy.port}") as channel,
@@ -267,7 +267,7 @@ def test_our_own_errors_are_in_its_terms() -> None:
     [("", "serving"), ("echo", "serving"), ("ill", "the gRPC health status is not SERVING"),
      ("gone", "the backend does not know this gRPC service")],
 )  # fmt: skip
-def test_a_health_check_asks_the_service(
+def test_grpc_health_check_queries_the_service(
     echo: tuple[Echo, str], service: str, expected: str
 ) -> None:
     result = probe(echo[1], {"type": "grpc"} | ({"service": service} if service else {}))
@@ -275,7 +275,7 @@ def test_a_health_check_asks_the_service(
     assert (result.ok, result.reason) == (expected == "serving", expected)
 
 
-def test_a_health_check_in_http_2_asks_for_a_path() -> None:
+def test_http2_health_check_requests_a_path() -> None:
     with Origin(speaking(lambda h2, event, _: say(h2, event))) as origin:
         assert probe(origin.address, {"path": "/up", "body": "ok"}).ok
         assert not probe(origin.address, {"path": "/up", "body": "no"}).ok

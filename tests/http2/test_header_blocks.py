@@ -40,7 +40,7 @@ BLOCKS = {
 @pytest.mark.parametrize("before", [b"", frame(HEADERS, END_HEADERS, 1, OK)], ids=["first", "last"])
 @pytest.mark.parametrize("kind", BLOCKS)
 def test_an_oversized_block_is_not_held(kind: str, before: bytes) -> None:
-    """It costs its own stream only, as response headers and as trailers."""
+    """Only its own stream fails, whether the block holds response headers or trailers."""
     engine = with_backend()
     first, second = (engine.send_request(GET, end_stream=True) for _ in range(2))
     engine.receive_data(SETTINGS + before)

@@ -1,4 +1,4 @@
-"""What a head says in HTTP/2 is one message in HTTP/1.1, or none: by either reader of those."""
+"""HTTP/2 headers either map to exactly one HTTP/1.1 message or are rejected."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def ask(method: bytes = b"POST", path: bytes = b"/", *more: tuple[bytes, bytes])
     read_request([*pseudo, *more], None, 8192, 100, whole=False)
 
 
-def test_a_head() -> None:
+def test_valid_headers_are_accepted() -> None:
     ask(b"POST", b"/a?b", (b"content-length", b"5"), (b"x-a", b"1"))
 
 
 @pytest.mark.parametrize("length", LENGTHS)
-def test_a_length_is_one_to_the_letter(length: bytes) -> None:
-    """Else nobody would mind the body's, and the rest of it be another request."""
+def test_content_length_must_be_a_plain_number(length: bytes) -> None:
+    """Otherwise the body length would go unchecked, and its rest could become another request."""
     with pytest.raises(ClientError):
         ask(b"POST", b"/", (b"content-length", length))
     with pytest.raises(BackendError):
@@ -34,7 +34,7 @@ LINES = b" HTTP/1.1\r\nhost: y\r\n\r\n", b" HTTP/1.1\r\nupgrade: x\r\ny: ", b"\n
 
 
 @pytest.mark.parametrize("more", LINES)
-def test_no_line_begins_in_what_is_none(more: bytes) -> None:
+def test_line_breaks_in_pseudo_headers_are_rejected(more: bytes) -> None:
     for method, path in ((b"GET", b"/a" + more), (b"GET" + more, b"/")):
         with pytest.raises(ClientError):
             ask(method, path)
@@ -42,6 +42,6 @@ def test_no_line_begins_in_what_is_none(more: bytes) -> None:
         read_response([(b":status", b"200" + more)], None, b"GET", whole=True)
 
 
-def test_no_blank_is_in_a_path() -> None:
+def test_space_in_the_path_is_rejected() -> None:
     with pytest.raises(ClientError):
         ask(b"GET", b"/a b")

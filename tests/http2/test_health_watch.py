@@ -1,4 +1,4 @@
-"""gRPC's clients watch the health of what they call: behind us, of a backend that serves."""
+"""gRPC health Watch calls are moved to a healthy backend."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CALL = ((b"content-type", b"application/grpc"), (b"te", b"trailers"))
 
 
 class Server(grpc.GenericRpcHandler):  # type: ignore[misc]
-    """Says its name, and to those who watch it how it is."""
+    """A service that returns its name, and streams its health to watchers."""
 
     def __init__(self, name: bytes) -> None:
         self.name = name
@@ -68,12 +68,12 @@ def two_servers() -> Iterator[tuple[dict[str, Server], Proxy]]:
 
 
 def ill(proxy: Proxy, servers: dict[str, Server], *names: str) -> None:
-    """Have our own check find these ill."""
+    """Mark the named backends as unhealthy and the others as healthy."""
     verdicts = dict.fromkeys(servers, Health.HEALTHY) | dict.fromkeys(names, Health.UNHEALTHY)
     proxy.install(verdicts=verdicts)
 
 
-def test_a_client_is_not_left_with_a_backend_that_is_known_to_be_ill() -> None:
+def test_watch_moves_away_from_an_unhealthy_backend() -> None:
     with (
         two_servers() as (servers, proxy),
         grpc.insecure_channel(f"127.0.0.1:{proxy.port}", list(WATCHES.items())) as channel,
@@ -89,7 +89,7 @@ def test_a_client_is_not_left_with_a_backend_that_is_known_to_be_ill() -> None:
 
 
 @pytest.mark.parametrize("others", ["well", "ill too"])
-def test_a_watch_ends_only_where_another_backend_would_do_better(others: str) -> None:
+def test_watch_ends_only_if_another_backend_is_healthy(others: str) -> None:
     with two_servers() as (servers, proxy), connect(proxy) as client:
         stream = client.send(WATCH, *CALL, method=b"POST", body=b"\0\0\0\0\0")
         while not client.answers[stream].body:
@@ -104,7 +104,7 @@ def test_a_watch_ends_only_where_another_backend_would_do_better(others: str) ->
 
 
 def test_a_watch_ends_with_its_upstream() -> None:
-    """Nobody looks after those backends any more, and calls go to others."""
+    """The old backends are no longer health-checked, and calls go to other backends."""
     with two_servers() as (_, proxy), connect(proxy) as client:
         stream = client.send(WATCH, *CALL, method=b"POST", body=b"\0\0\0\0\0")
         while not client.answers[stream].body:

@@ -1,4 +1,4 @@
-"""Our header compression, beside another's."""
+"""Accord's HPACK implementation, checked against the `hpack` package."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SIZES = [0, 100, 1000, 4096]
 
 
 def some_fields(rng: random.Random) -> list[tuple[bytes, bytes]]:
-    """Return fields of which many come again, and some are large."""
+    """Return random headers, many of them repeated and some large."""
     return [
         (rng.choice(NAMES), rng.randbytes(1).hex().encode() * rng.choice([1, 1, 1, 90]))
         for _ in range(rng.randrange(20))
@@ -27,7 +27,7 @@ def some_fields(rng: random.Random) -> list[tuple[bytes, bytes]]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_one_writes_the_other_reads(seed: int) -> None:
+def test_round_trip_with_the_hpack_package(seed: int) -> None:
     rng = random.Random(seed)
     theirs, ours = hpack.Encoder(), Encoder()
     reads, read_by_them = Decoder(2**20, 1000), hpack.Decoder()
@@ -37,47 +37,47 @@ def test_what_one_writes_the_other_reads(seed: int) -> None:
             theirs.header_table_size = rng.choice(SIZES)
             ours.resize(rng.choice(SIZES))
         assert reads.decode(theirs.encode(fields, huffman=rng.random() < 0.5)) == tuple(fields)
-        for _ in range(2):  # The same object is not looked at again.
+        for _ in range(2):  # The second call reuses the cached encoding.
             read = read_by_them.decode(ours.encode(fields), raw=True)
             assert [tuple(map(bytes, field)) for field in read] == fields
 
 
-def test_a_text_in_huffmans_code() -> None:
+def test_huffman_decoding() -> None:
     rng = random.Random(7)
     for size in range(200):
         text = rng.randbytes(size)
         assert huffman.decode(CODE.encode(text)) == text
-    assert huffman.decode(CODE.encode(b"a") + b"\xff") is None  # a whole octet of filling
-    assert huffman.decode(b"\xff\xff\xff\xff") is None  # the end of a text, within it
-    assert huffman.decode(b"\x00") is None  # filled up with other than ones
+    assert huffman.decode(CODE.encode(b"a") + b"\xff") is None  # a whole byte of padding
+    assert huffman.decode(b"\xff\xff\xff\xff") is None  # EOS within the string
+    assert huffman.decode(b"\x00") is None  # padding that is not all ones
 
 
 @pytest.mark.parametrize(
     "block",
     [
-        b"\x80",  # field 0
-        b"\xbe",  # the newest of an empty table
-        b"\xff\xff\xff\xff\xff\xff",  # a number without an end
-        b"\x00\x05ab",  # a name that is cut
-        b"\x00\x01a\x05ab",  # a value that is cut
+        b"\x80",  # index 0
+        b"\xbe",  # an index into the empty dynamic table
+        b"\xff\xff\xff\xff\xff\xff",  # an unterminated integer
+        b"\x00\x05ab",  # a truncated name
+        b"\x00\x01a\x05ab",  # a truncated value
         b"\x00\x01a",  # no value
-        b"\x3f\xe2\x1f",  # a table of 4,097 octets
-        b"\x82\x20",  # another size, behind a field
+        b"\x3f\xe2\x1f",  # a table size of 4,097 bytes
+        b"\x82\x20",  # a size update after a header
     ],
 )
-def test_a_block_that_cannot_be_read(block: bytes) -> None:
+def test_malformed_block_is_rejected(block: bytes) -> None:
     with pytest.raises(HpackError):
         Decoder(1000, 100).decode(block)
 
 
-def test_a_name_that_is_none_is_none_whenever_it_comes() -> None:
+def test_invalid_name_stays_invalid_when_indexed() -> None:
     decoder = Decoder(1000, 100)
 
     assert decoder.decode(b"\x40\x01A\x011") == (BAD,)
-    assert decoder.decode(b"\xbe\x7e\x012") == (BAD, BAD)  # by its number, and by its name's
+    assert decoder.decode(b"\xbe\x7e\x012") == (BAD, BAD)  # by full index and by name index
 
 
-def test_what_is_too_much_is_left_out_and_remembered() -> None:
+def test_oversized_block_is_dropped_but_updates_the_table() -> None:
     decoder = Decoder(200, 100)
 
     assert decoder.decode(b"\x40\x01a\x7f\x49" + b"b" * 200) is None
@@ -85,8 +85,8 @@ def test_what_is_too_much_is_left_out_and_remembered() -> None:
     assert decoder.decode(b"\xbe") == ((b"a", b"b"),)
 
 
-def test_a_large_block_is_not_kept() -> None:
-    """Each of ten thousand connections could have had its worker hold one."""
+def test_large_block_is_not_cached() -> None:
+    """Otherwise each of ten thousand connections could make the worker hold one."""
     decoder = Decoder(size_max=1 << 16, count_max=100)
     large, small = (Encoder().encode([(b"authorization", b"a" * size)]) for size in (9000, 9))
 
@@ -95,8 +95,8 @@ def test_a_large_block_is_not_kept() -> None:
     assert decoder.repeated is None
 
 
-def test_a_table_that_was_small_for_a_moment_is_empty() -> None:
-    """Who reads goes by the least size (RFC 7541 4.2): nghttp2 ends a connection without it."""
+def test_encoder_signals_the_smallest_interim_table_size() -> None:
+    """RFC 7541 4.2 requires this, and nghttp2 closes the connection without it."""
     ours = Encoder()
     ours.encode([(b"a", b"b")])
     ours.resize(0)

@@ -1,4 +1,4 @@
-"""An instance that reloads and is replaced, under clients that keep their HTTP/2 connections."""
+"""Reloads, upgrades and worker crashes while clients keep HTTP/2 connections open."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from journeys.kit import BREATH, PATIENCE, Backend, Daemon, until
 
 class Asking:
     """
-    A client that always has several requests under way on one connection.
+    A client that keeps several requests in flight on one connection.
 
-    It does as RFC 9113 6.8 has it: after a goodbye what was accepted is waited for, what was not
-    goes again, and the rest goes by a new connection.
+    It follows RFC 9113 6.8: after a GOAWAY it waits for accepted streams, does not count the others
+    as failures, and continues on a new connection.
     """
 
     AT_ONCE = 5
@@ -46,7 +46,7 @@ class Asking:
         while not self._stopping.is_set():
             self.connections += 1
             sock = socket.create_connection(("127.0.0.1", self._port), PATIENCE)
-            # Who slept through all of a goodbye finds a closed door, and comes again.
+            # A client that missed the whole GOAWAY sequence gets an error and reconnects.
             with Client(sock) as client, suppress(ConnectionError):
                 while not (self._stopping.wait(BREATH) or client.goaways or client.closed):
                     self._ask(client)
@@ -72,7 +72,7 @@ def asking(port: int) -> Iterator[Asking]:
         client.stop()
 
 
-def test_reloads_and_upgrades_cost_no_request(tmp_path: Path) -> None:
+def test_reloads_and_upgrades_fail_no_request(tmp_path: Path) -> None:
     with ExitStack() as stack:
         backends = [Backend(name) for name in "ab"]
         for each in backends:
@@ -96,7 +96,7 @@ def test_reloads_and_upgrades_cost_no_request(tmp_path: Path) -> None:
         assert not client.failures
 
 
-def test_a_killed_worker_takes_only_what_it_had(tmp_path: Path) -> None:
+def test_killed_worker_fails_only_its_in_flight_requests(tmp_path: Path) -> None:
     with ExitStack() as stack:
         backend = Backend("a")
         stack.callback(backend.close)
@@ -106,7 +106,7 @@ def test_a_killed_worker_takes_only_what_it_had(tmp_path: Path) -> None:
         client = stack.enter_context(asking(daemon.port))
 
         for _ in range(2):
-            for worker in daemon.workers():  # One of them has its connection.
+            for worker in daemon.workers():  # One of them has the client's connection.
                 os.kill(worker, signal.SIGKILL)
             goal = client.good + 50
             until(lambda: client.good >= goal, "answers by the next one")  # noqa: B023

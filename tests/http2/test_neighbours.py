@@ -1,4 +1,4 @@
-"""What one peer does wrong costs its own request: the others on the same connection go on."""
+"""A protocol error on one stream does not affect other streams on the same connection."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from wire.ends import CLIENTS
 from wire.kit import DEADLINE_S, Connection, Origin, Proxy, response, until
 
 DATA, HEADERS, PRIORITY, RESET, GOAWAY, WINDOW, CONTINUATION = 0, 1, 2, 3, 7, 8, 9
-END, WHOLE = 1, 4  # flags: of a stream, of a head
+END, WHOLE = 1, 4  # END_STREAM and END_HEADERS
 GET = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
 POST = [(b":method", b"POST"), *GET[1:]]
 Field = tuple[bytes, bytes]
 
 
 def head(stream: int, fields: list[Field], flags: int = END) -> bytes:
-    """Return a head that leaves the tables as they are, in as many frames as it takes."""
+    """Return HEADERS and any CONTINUATION frames, without changing the HPACK table."""
     block = b"".join(b"\0" + text(name) + text(value) for name, value in fields)
     parts = [block[at : at + 16384] for at in range(0, len(block), 16384)] or [b""]
     frames = [frame(HEADERS if not at else CONTINUATION, 0, stream, each)
@@ -53,7 +53,7 @@ def grown(more: int) -> bytes:
     return struct.pack("!I", more)
 
 
-# By a client, on stream 3.
+# Faults of a client, on stream 3.
 OF_CLIENTS = {
     "no path": head(3, [GET[0], GET[1], GET[3]]),
     "no fields": head(3, []),
@@ -85,7 +85,7 @@ OF_CLIENTS = {
 
 
 def over_http1(connection: Connection, _: int) -> None:
-    """Answer `/slow` once somebody asks for `/next`."""
+    """Respond to `/slow` only once `/next` has been requested."""
     while (request := connection.request()) is not None:
         path = request.split()[1]
         if path == b"/slow":
@@ -96,7 +96,7 @@ def over_http1(connection: Connection, _: int) -> None:
 
 
 def over_http2(h2: H2Connection, event: RequestReceived, _: int) -> None:
-    """Do the same."""
+    """The HTTP/2 equivalent of `over_http1`."""
     path = dict(event.headers)[b":path"]
     if path == b"/slow":
         WAITING.append(event)
@@ -115,7 +115,7 @@ WAITING: list[RequestReceived] = []
     [(over_http1, Upstream("app")), (speaking(over_http2), H2)],
     ids=["http/1.1", "h2"],
 )
-def test_what_a_client_does_wrong(script: Script, upstream: Upstream) -> None:
+def test_client_fault_does_not_affect_other_streams(script: Script, upstream: Upstream) -> None:
     with Origin(script) as origin, Proxy([origin], upstream=upstream) as proxy:
         for what, octets in OF_CLIENTS.items():
             NEXT.clear()
@@ -131,7 +131,7 @@ def get(path: bytes) -> list[Field]:
 
 
 def ends(sock: socket.socket, streams: set[int]) -> dict[int, int]:
-    """Read until all of them have ended, or the connection has; return their codes."""
+    """Read until the streams end or the connection closes, and return their error codes."""
     codes: dict[int, int] = {}
     with sock.makefile("rb") as file:
         while codes.keys() != streams and len(start := file.read(9)) == 9:
@@ -146,7 +146,7 @@ def ends(sock: socket.socket, streams: set[int]) -> dict[int, int]:
 
 OK = (b":status", b"200")
 GOODBYE = "a goodbye that names all"
-# By a backend, on whatever stream it was asked.
+# Faults of a backend, on the given stream.
 OF_BACKENDS: dict[str, Callable[[int], bytes]] = {
     "a head of 80 KB": lambda n: head(n, [OK, (b"x", b"x" * 80_000)]),
     "a head of 2 MB": lambda n: head(n, [OK, (b"x", b"x" * 2_000_000)]),
@@ -178,8 +178,8 @@ OF_BACKENDS: dict[str, Callable[[int], bytes]] = {
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_what_a_backend_does_wrong(client: str) -> None:
-    """Each fault comes while a neighbour's request waits for its answer, from the same backend."""
+def test_backend_fault_does_not_affect_other_streams(client: str) -> None:
+    """Each fault occurs while another request is waiting on the same backend."""
     faults = iter(OF_BACKENDS.items())
     asked = threading.Event()
 
@@ -203,9 +203,9 @@ def test_what_a_backend_does_wrong(client: str) -> None:
                 elif path == b"/odd":
                     what, octets = next(faults)
                     sock.sendall(octets(number))
-                    if what == GOODBYE:  # Nobody else comes by this connection.
+                    if what == GOODBYE:  # No more requests will use this connection.
                         sock.sendall(answered(slow, b"slow"))
-                else:  # All that came before has been looked at.
+                else:  # The proxy has processed the fault by now.
                     sock.sendall(answered(slow, b"slow") + answered(number, b"ok"))
 
     answers: queue.Queue[bytes] = queue.Queue()
@@ -227,6 +227,6 @@ def answered(stream: int, body: bytes) -> bytes:
 
 
 def ask(proxy: Proxy, protocol: str, path: bytes, method: bytes = b"GET") -> bytes:
-    """Ask by a connection of its own; return the body."""
+    """Send a request on a new connection and return the response body."""
     with CLIENTS[protocol](proxy.connect()) as client:
         return client.ask(path, method=method).body

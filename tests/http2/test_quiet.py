@@ -1,4 +1,4 @@
-"""Answers that are quiet for long, whoever speaks which protocol on either side."""
+"""Which slow responses are exempt from timeouts, for each client and backend protocol."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from wire.kit import DEADLINE_S
     ],
     ids=["a model", "events", "a page", "messages", "a download"],
 )
-def test_who_is_quiet_and_who_is_dead(
+def test_only_streaming_and_model_responses_may_be_idle(
     ends: Ends, path: bytes, accept: bytes, kind: bytes, begins: bool, whole: bool
 ) -> None:
-    """The backend says something at once if it `begins`, and the rest when it may."""
+    """With `begins`, the backend pauses within the body; otherwise, before the headers."""
     thinks, go = threading.Event(), threading.Event()
 
     def think() -> None:
@@ -48,7 +48,7 @@ def test_who_is_quiet_and_who_is_dead(
         length = (b"content-length", b"2")
         stream = client.send(path, (b"accept", accept), length, method=b"POST", body=b"{}")
         assert thinks.wait(DEADLINE_S)
-        between.proxy.await_ticks(3)  # Each is longer than an answer may take, or pause.
+        between.proxy.await_ticks(3)  # Each tick exceeds both timeouts.
         go.set()
         answer = client.wait(stream)
         assert answer.body.endswith(b"two") is whole

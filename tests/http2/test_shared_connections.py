@@ -1,4 +1,4 @@
-"""What a backend or one client does on a shared HTTP/2 connection costs other clients nothing."""
+"""On a shared HTTP/2 backend connection, one client or fault does not affect other clients."""
 
 from __future__ import annotations
 
@@ -79,14 +79,14 @@ class Guarded:
 
 
 def expire_requests(proxy: Proxy) -> None:
-    """Have the timeout pass for all requests whose route has one."""
+    """Expire the route timeout of all requests that have one."""
     for each in proxy.server.worker.deadlines.watched:
         if isinstance(each, Exchange):
             each.deadline = 0.0
 
 
 def cancel_some(proxy: Proxy, backend: Guarded, how: str) -> None:
-    """Have BATCH requests reach the backend, and end early."""
+    """Send BATCH requests to the backend, then abort them as `how` says."""
     expected, before = len(backend.paths) + BATCH, proxy.running
     with connect(proxy) as client:
         path = b"/" + how.encode()
@@ -106,7 +106,7 @@ def cancel_some(proxy: Proxy, backend: Guarded, how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["reset", "close", "timeout", "limit", "rejected"])
-def test_cancellations_cost_no_other_request(how: str) -> None:
+def test_cancellations_fail_no_other_request(how: str) -> None:
     backend = Guarded()
     routes = [Route("all", upstream="app", body_max=1, timeout=600.0)]
     listener = replace(LISTENER, upstream="")
@@ -139,7 +139,7 @@ def test_resets_are_forgotten_after_a_quiet_period() -> None:
     assert resets.left(100, 100, 121.0 + FORGOTTEN_S) == 100
 
 
-def test_a_lower_limit_of_a_backend_is_learnt() -> None:
+def test_lower_reset_limit_of_a_backend_is_learned() -> None:
     backend = Guarded(limit=20)
     with Origin(backend.script) as origin, Proxy([origin], upstream=H2) as proxy:
         cancel_some(proxy, backend, "reset")
@@ -153,10 +153,10 @@ def test_a_lower_limit_of_a_backend_is_learnt() -> None:
 
 
 @pytest.mark.parametrize("protocol", CLIENTS)
-def test_dead_connections_are_left_however_short_the_deadlines(
+def test_dead_connections_are_abandoned_despite_short_client_deadlines(
     protocol: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No request waits as long as DOUBT_S. One dead connection is enough to leave all three."""
+    """No request waits as long as DOUBT_S. One dead connection retires all three."""
     monkeypatch.setattr("lb.proxy.backends.backend_http2.DOUBT_S", 0.5)
     waiting = threading.Barrier(3, timeout=DEADLINE_S)
     dead: list[int] = []
@@ -191,7 +191,7 @@ def test_dead_connections_are_left_however_short_the_deadlines(
         assert served == [4]
 
 
-def test_a_connection_that_takes_no_more_streams_is_not_kept() -> None:
+def test_connection_that_allows_no_more_streams_is_closed() -> None:
     """Otherwise a backend could make each request leave an idle connection behind."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:

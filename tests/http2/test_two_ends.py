@@ -1,4 +1,4 @@
-"""Our end beside another's, in both roles, while everything happens that may."""
+"""Randomised test of Accord's HTTP/2 engine against `h2`, as both client and server."""
 
 from __future__ import annotations
 
@@ -25,30 +25,31 @@ TRAILERS = [(b"x-trailer", b"1")]
 
 
 class Talk:
-    """Two ends, what is on its way between them, and what each message should be."""
+    """The two peers, the bytes in transit between them, and the expected messages."""
 
     def __init__(self, seed: int, *, server: bool) -> None:
         self.rng = random.Random(seed)
-        self.server = server  # which we are
+        self.server = server  # whether Accord is the server
         self.ours: Connection = with_client(1000) if server else with_backend()
         how = H2Configuration(client_side=server, header_encoding=None)
         self.theirs = H2Connection(how)
         self.theirs.initiate_connection()
         self.to_us = self.to_them = b""
-        self.sent: dict[tuple[bool, int], bytes] = defaultdict(bytes)  # by us?, on which stream
+        # key: (sent by Accord, stream)
+        self.sent: dict[tuple[bool, int], bytes] = defaultdict(bytes)
         self.came: dict[tuple[bool, int], bytes] = defaultdict(bytes)
-        self.ended: set[tuple[bool, int]] = set()  # messages that came whole
-        self.done: set[tuple[bool, int]] = set()  # that nothing follows
+        self.ended: set[tuple[bool, int]] = set()  # messages received completely
+        self.done: set[tuple[bool, int]] = set()  # messages sent completely
         self.open: set[int] = set()
-        self.asked: set[int] = set()  # that the server has heard of
+        self.asked: set[int] = set()  # streams that the server has seen
         self.cut: set[int] = set()
         self.unread: list[tuple[bool, int, int]] = []
-        self.agreed = False  # on what the other end last said of itself
+        self.agreed = False  # whether h2's last SETTINGS frame was acknowledged
         while not self.agreed:
             self.move(1000)
 
     def move(self, most: int) -> None:
-        """Let octets arrive, however they are cut."""
+        """Deliver a random number of bytes in each direction, at most `most`."""
         self.to_them += self.ours.data_to_send(self.rng.choice([1, 20_000, 1 << 20]))
         self.to_us += self.theirs.data_to_send()
         some = self.rng.randint(0, most)
@@ -102,7 +103,7 @@ class Talk:
             self.ended.add((by_us, number))
 
     def begin(self) -> None:
-        """Have the client ask."""
+        """Start a request."""
         if len(self.open) - len(self.cut) > 60:
             return
         fields = [*REQUEST, (b"x-%d" % self.rng.randrange(99), b"a" * self.rng.randrange(300))]
@@ -115,10 +116,10 @@ class Talk:
         self.sent[not self.server, number] = b""
 
     def say(self, by_us: bool, number: int, *, last: bool) -> None:
-        """Have one end send more of a message, or all that is left of it."""
+        """Send more of a message from one peer, and end it if `last` is set."""
         if (by_us, number) in self.done or number in self.cut:
             return
-        if (by_us, number) not in self.sent:  # an answer begins
+        if (by_us, number) not in self.sent:  # start of a response
             if number not in self.asked:
                 return
             self.sent[by_us, number] = b""
@@ -148,7 +149,7 @@ class Talk:
             self.done.add((by_us, number))
 
     def read(self, most: int) -> None:
-        """Have either end say what it has read."""
+        """Acknowledge up to `most` received DATA frames."""
         self.rng.shuffle(self.unread)
         for _ in range(min(most, len(self.unread))):
             by_us, number, size = self.unread.pop()
@@ -159,7 +160,7 @@ class Talk:
                 self.theirs.acknowledge_received_data(size, number)
 
     def act(self) -> None:
-        """Do something."""
+        """Perform one random action."""
         numbers = sorted(self.open - self.cut)
         number = self.rng.choice(numbers) if numbers else 0
         what = self.rng.random()
@@ -173,7 +174,7 @@ class Talk:
         elif what < 0.54 and number in self.asked:
             self.theirs.reset_stream(number, 8)
             self.cut.add(number)
-        elif what < 0.57 and self.agreed:  # `h2` takes one answer for all that it has said.
+        elif what < 0.57 and self.agreed:  # `h2` applies all pending settings at one ACK.
             self.agreed = False
             key, values = self.rng.choice(
                 [
@@ -189,7 +190,7 @@ class Talk:
             self.move(self.rng.choice([1, 10, 1000, 100_000]))
 
     def finish(self) -> None:
-        """Have all that is open come to its end."""
+        """Run all open streams to completion."""
         while not self.agreed:
             self.move(1 << 20)
         self.theirs.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1 << 24})
@@ -210,22 +211,22 @@ class Talk:
         try:
             self.say(by_us, number, last=True)
         except (EngineError, NoSuchStreamError):
-            self.cut.add(number)  # The other end will hear of it, or has said so.
+            self.cut.add(number)  # One of the peers has reset the stream.
 
 
 @pytest.mark.parametrize("server", [True, False])
 @pytest.mark.parametrize("seed", range(10))
-def test_what_one_says_the_other_hears(
+def test_messages_arrive_intact_and_no_window_leaks(
     seed: int, server: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    consume = WindowManager.window_consumed  # To it, an empty frame needs room as well.
+    consume = WindowManager.window_consumed  # `h2` wants window for empty frames too.
     monkeypatch.setattr(
         WindowManager, "window_consumed", lambda self, size: size and consume(self, size)
     )
     before = OF_THIS_WORKER.left
     talk = Talk(seed, server=server)
     for _ in range(1500):
-        with suppress(EngineError, NoSuchStreamError):  # Of a stream that the other end has reset.
+        with suppress(EngineError, NoSuchStreamError):  # The peer may have reset the stream.
             talk.act()
     talk.finish()
 

@@ -1,4 +1,4 @@
-"""A thousand uploads at once, none of which may go on: they wait at their clients, not with us."""
+"""Flow control limits the memory used by many concurrent uploads that wait for a backend."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from wire.kit import DEADLINE_S, Connection, Origin, Proxy, answering, response
 
 MIB = 1024 * 1024
 CLIENTS, EACH = 10, 100
-HELD_MAX = CLIENTS * EACH * 160 * 1024  # What waits for another try, and a window each.
+HELD_MAX = CLIENTS * EACH * 160 * 1024  # A retry buffer and a window for each upload.
 PUT = [(b":method", b"PUT"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
 CONFIG = """
 [access_log]
@@ -35,7 +35,7 @@ timeouts = {{ response_header = "10m" }}
 
 
 def most(pid: int) -> int:
-    """Return how much memory a process has had at most."""
+    """Return a process's peak resident memory, in bytes."""
     (line,) = (
         each
         for each in Path(f"/proc/{pid}/status").read_text().splitlines()
@@ -45,8 +45,8 @@ def most(pid: int) -> int:
 
 
 @pytest.mark.parametrize(("held", "full"), [(0, False), (100_000, False), (0, True)])
-def test_those_that_wait_let_the_others_on(held: int, full: bool) -> None:
-    """Most of the connection's window is held by them, and maybe others have all of the room."""
+def test_queued_uploads_do_not_starve_the_active_one(held: int, full: bool) -> None:
+    """Queued uploads hold most of the connection window, and worker memory may be exhausted."""
     limits = UpstreamLimits(1, 1000, 600.0)
     one_at_a_time = Upstream("app", limits=limits, buffer=Buffer(held) if held else None)
     with (
@@ -69,8 +69,8 @@ def test_those_that_wait_let_the_others_on(held: int, full: bool) -> None:
     assert ends == [0] * EACH
 
 
-def test_what_waits_has_one_bound_for_the_worker() -> None:
-    """However many connections it comes by: then each holds its client at the next octets."""
+def test_queued_uploads_share_one_limit_per_worker() -> None:
+    """The limit covers all connections. Beyond it, each client is paused at its next data."""
     clients, streams, octets = 12, 60, bytes(50_000)
     limits = UpstreamLimits(1, 10_000, 600.0)
     silent = threading.Event()
@@ -96,7 +96,7 @@ def test_what_waits_has_one_bound_for_the_worker() -> None:
                     sock.sendall(engine.data_to_send())
                     engine.receive_data(sock.recv(65536))
         until(lambda: worker.room < 0, "no more room")
-        # What is on its way when the room ends may still come: a window for each connection.
+        # Data in transit may still arrive: up to one window per connection.
         assert worker.room > -clients * 2 * MIB
 
         for sock in socks:

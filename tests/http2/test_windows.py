@@ -1,4 +1,4 @@
-"""Windows that grow by use, between two ends of our own: what one may send, and what it costs."""
+"""Flow-control window growth and accounting, between two instances of Accord's engine."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SIZE = 8_000_001
 
 
 def talk(source: Connection, sink: Connection, *, flows: bool = True) -> int:
-    """Pass a body on until its end; return how often the two took turns: the round trips."""
+    """Transfer a body and return the number of round trips that it took."""
     came = turns = 0
     while came < SIZE:
         turns += 1
@@ -45,7 +45,7 @@ def talk(source: Connection, sink: Connection, *, flows: bool = True) -> int:
 
 @pytest.mark.parametrize("sized", [True, False])
 @pytest.mark.parametrize("up", [True, False])
-def test_a_large_body_from_afar_takes_few_round_trips(up: bool, sized: bool) -> None:
+def test_large_body_at_high_latency_takes_few_round_trips(up: bool, sized: bool) -> None:
     before = OF_THIS_WORKER.left
     length = [(b"content-length", b"%d" % SIZE)] if sized else []
     client, server = with_backend(), with_client(1000)
@@ -65,14 +65,14 @@ def test_a_large_body_from_afar_takes_few_round_trips(up: bool, sized: bool) -> 
 
     assert turns <= 4
     assert PROMISED_BYTES_MAX >= OF_THIS_WORKER.left > before - 2 * STREAM_WINDOW_MAX
-    if sized or not up:  # Else nobody knew that no more would come.
+    if sized or not up:  # Otherwise the end of the body was not known in advance.
         assert server.room <= 2 * FIRST_WINDOW or not up
     for end in (client, server):
         end.release()
     assert OF_THIS_WORKER.left == before
 
 
-def test_nothing_grows_for_who_waits() -> None:
+def test_window_does_not_grow_while_the_receiver_is_blocked() -> None:
     client, server = with_backend(), with_client(1000)
     server.reach = STREAM_WINDOW_MAX
     client.send_data(client.send_request(GET), bytes(SIZE), end_stream=True)
@@ -81,7 +81,7 @@ def test_nothing_grows_for_who_waits() -> None:
     assert server.size == FIRST_WINDOW
 
 
-def test_one_has_no_more_than_a_share() -> None:
+def test_each_window_gets_a_limited_share_of_the_worker_budget() -> None:
     before = OF_THIS_WORKER.left
     taken = [OF_THIS_WORKER.take(STREAM_WINDOW_MAX) for _ in range(1000)]
     left = OF_THIS_WORKER.left
@@ -91,13 +91,13 @@ def test_one_has_no_more_than_a_share() -> None:
     assert taken[0] > taken[8] > taken[20] > taken[-1] == 0
 
 
-def test_a_window_is_as_large_as_the_way_is_long() -> None:
+def test_window_size_depends_on_the_round_trip_time() -> None:
     assert window_for(0.0001) == NEAR_WINDOW
     assert window_for(0.02) == window_for(0.1) == STREAM_WINDOW_MAX
 
 
-def test_a_reset_gives_back_what_its_stream_held() -> None:
-    """Also of a frame that comes after it."""
+def test_reset_returns_the_window_of_its_stream() -> None:
+    """This includes frames that arrive after the reset."""
     client, server = with_backend(), with_client(1000)
     for _ in range(100):
         stream = client.send_request(GET)
@@ -111,8 +111,8 @@ def test_a_reset_gives_back_what_its_stream_held() -> None:
     assert server.room >= FIRST_WINDOW // 2
 
 
-def test_who_reads_in_small_pieces_may_say_so() -> None:
-    """Go's servers do, for the stream and the connection: no flood, but an upload."""
+def test_many_small_window_updates_are_not_a_flood() -> None:
+    """Go servers send them during an upload, for both the stream and the connection."""
     client, server = with_backend(), with_client(1000)
     client.receive_data(server.data_to_send())
     stream = client.send_request(GET)
@@ -125,7 +125,7 @@ def test_who_reads_in_small_pieces_may_say_so() -> None:
     assert not [event for event in client.events() if isinstance(event, ConnectionClosed)]
 
 
-def test_what_only_fills_up_takes_no_room() -> None:
+def test_padding_does_not_use_up_the_window() -> None:
     client, server = with_backend(), with_client(1000)
     stream = client.send_request(GET)
     server.receive_data(client.data_to_send() + frame(0, 8, stream, b"\xff" + bytes(255)) * 600)
@@ -133,7 +133,7 @@ def test_what_only_fills_up_takes_no_room() -> None:
     assert server.streams[stream].room > 0 < server.room
 
 
-def test_an_answer_to_a_request_that_a_goodbye_refused_costs_no_other() -> None:
+def test_response_on_a_stream_refused_by_goaway_affects_no_other() -> None:
     client, server = with_backend(), with_client(1000)
     client.receive_data(server.data_to_send())
     first, second = client.send_request(GET), client.send_request(GET)

@@ -1,4 +1,4 @@
-"""A worker that keeps answers, and backends that count how often they were asked."""
+"""Helpers for cache tests: a caching worker, and backends that count their requests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def caching(
     memory: int = 10**6,
     **more: Any,
 ) -> Iterator[tuple[Proxy, Origin]]:
-    """A worker whose only route has a cache, before a backend that gives the same answer to all."""
+    """Run a worker with one cached route. If `script` is bytes, it is every response."""
     script = answering(script) if isinstance(script, bytes) else script
     with Origin(script) as origin:
         proxy = Proxy([origin], routes=[route], **more)
@@ -36,13 +36,13 @@ def caching(
 
 
 def ask(proxy: Proxy, path: str = "/", *fields: str, method: str = "GET", host: str = "a") -> bytes:
-    """Return a whole answer."""
+    """Send a request and return the raw response."""
     lines = "".join(f"{field}\r\n" for field in (f"Host: {host}", *fields))
     return proxy.talk(f"{method} {path} HTTP/1.1\r\n{lines}Connection: close\r\n\r\n".encode())
 
 
 def counting(*fields: bytes, status: bytes = b"200 OK") -> Callable[[Connection, int], None]:
-    """Answer with the number of the request, so that each answer is another."""
+    """Make a backend script whose response body is the request's sequence number."""
     number = iter(range(1, 10_000))
 
     def script(connection: Connection, _: int) -> None:
@@ -57,16 +57,16 @@ def body(answer: bytes) -> bytes:
 
 
 def grow_old(proxy: Proxy, seconds: float = 3600.0) -> None:
-    """Have all that is kept be older."""
+    """Age all cached responses by `seconds`."""
     for place in proxy.server.config.cache.store.places.values():
         for kept in place.answers:
-            # Not by `asked`: that would be before this machine began, if that was of late.
+            # Backdating `asked` instead could give a time before boot on a freshly started machine.
             kept.terms = kept.terms._replace(age=kept.terms.age + seconds)
 
 
 @contextmanager
 def crowd(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
-    """Have so many ask for the same at once; all but the first wait for its answer."""
+    """Send `size` identical requests; all but the first wait for the first one's fetch."""
 
     def here() -> int:
         places = proxy.server.config.cache.store.places.values()
@@ -84,7 +84,7 @@ def crowd(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
 
 
 def install_included(proxy: Proxy, name: str, settings: dict[str, Any]) -> None:
-    """Have all requests pass one of the plugins that come with Accord."""
+    """Apply a bundled plugin to all requests."""
     source = (PLUGINS / f"{name}.py").read_bytes()
     digest = digest_of(source)
     plans = replace(

@@ -1,4 +1,4 @@
-"""A backend with a bit of everything for real clients, and the proxy in front of it."""
+"""A general-purpose backend for tests with real clients, and a proxy in front of it."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ STAMP: Final = "Mon, 01 Jan 2024 00:00:00 GMT"
 
 
 class Everything(BaseHTTPRequestHandler):
-    """Answers in all the ways that HTTP/1.1 has."""
+    """Serves ranges, chunks, redirects, cookies and other HTTP/1.1 features."""
 
     protocol_version = "HTTP/1.1"
-    disable_nagle_algorithm = True  # Head and body leave apart.
+    disable_nagle_algorithm = True  # Headers and body are written separately.
 
-    def do_GET(self) -> None:  # The standard library names it.
+    def do_GET(self) -> None:
         match urlsplit(self.path).path:
             case "/bytes":
                 self._range()
@@ -44,7 +44,7 @@ class Everything(BaseHTTPRequestHandler):
                 self._answer(*self._choose(path))
 
     def _choose(self, path: str) -> tuple[Any, ...]:
-        """Return status, body and fields of what depends on a field of the request."""
+        """Return the status, body and headers for paths that depend on a request header."""
         asked = self.headers
         if path == "/gzip" and "gzip" in asked.get("Accept-Encoding", ""):
             return 200, gzip.compress(DATA), ("Content-Encoding", "gzip")
@@ -73,7 +73,7 @@ class Everything(BaseHTTPRequestHandler):
     do_PUT = do_PATCH = do_POST  # noqa: N815  # As inherited.
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # As inherited.
-        """Say nothing."""
+        """Disable logging."""
 
     def _answer(self, status: int, body: bytes, *fields: tuple[str, str]) -> None:
         self.send_response(status)
@@ -122,18 +122,18 @@ class Everything(BaseHTTPRequestHandler):
 
 
 class Server(ThreadingHTTPServer):
-    """Takes many at once, and says nothing of those that are cut."""
+    """A threaded server with a large backlog that ignores aborted connections."""
 
     daemon_threads = True
     request_queue_size = 512
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """A proxy may go at any time."""
+        """Ignore errors, because the proxy may disconnect at any time."""
 
 
 @contextmanager
 def backend() -> Iterator[str]:
-    """Run it; give its address."""
+    """Run the backend and yield its address."""
     server = Server(("127.0.0.1", 0), Everything)
     thread = threading.Thread(target=server.serve_forever, args=(0.01,))
     thread.start()
@@ -147,7 +147,7 @@ def backend() -> Iterator[str]:
 
 @contextmanager
 def everything(listener: Listener = LISTENER) -> Iterator[Proxy]:
-    """Run it behind a proxy; at the end nothing of ours may be left."""
+    """Run the backend behind a proxy, and check on exit that nothing leaked."""
     with (
         backend() as address,
         Proxy([Endpoint(address, address)], listener=listener, material=MATERIAL) as proxy,

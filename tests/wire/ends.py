@@ -1,8 +1,8 @@
 """
-Clients and backends that speak either protocol, so that one test holds for both.
+HTTP/1.1 and HTTP/2 clients and backends with one interface, so that a test covers both.
 
-They share no code with us: `h11` and `h2` read and write for them. A client asks as `http2.kit`'s
-does, and gets the same `Answer`; a backend has a function that is given each request as `Asked`.
+They use `h11` and `h2`, and share no code with Accord. Clients have the interface of
+`http2.kit.Client`. A backend calls a handler with each request, as an `Asked`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from wire.kit import Connection, Origin, Proxy
 
 Field = tuple[bytes, bytes]
 PIECE = 65536
-# A connection stands once a thread of the test has said SETTINGS, on a busy machine.
+# Connecting includes waiting for a test thread's SETTINGS, which is slow on a busy machine.
 PATIENT = UpstreamTimeouts(connect=30.0)
 
 
@@ -35,7 +35,7 @@ PATIENT = UpstreamTimeouts(connect=30.0)
 
 
 class OldClient:
-    """One HTTP/1.1 connection, asked as `http2.kit.Client` is: one request at a time."""
+    """An HTTP/1.1 client with the interface of `http2.kit.Client`, one request at a time."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -58,7 +58,7 @@ class OldClient:
         body: bytes | None = None,
         end: bool = True,
     ) -> int:
-        """Send a request; what has a body and does not say its length goes in chunks."""
+        """Send a request. A body without Content-Length is chunked."""
         fields = [(b"host", b"a.example"), *more]
         if (body is not None or not end) and not any(n == b"content-length" for n, _ in more):
             fields.append((b"transfer-encoding", b"chunked"))
@@ -71,7 +71,7 @@ class OldClient:
         return 0
 
     def send_body(self, _: int, body: bytes, *, end: bool = True) -> None:
-        """Send octets of a body; who has answered already may no longer read them."""
+        """Send body data, ignoring errors: the proxy may have responded and stopped reading."""
         with suppress(ConnectionError):
             for at in range(0, len(body), PIECE):
                 self._say(h11.Data(data=body[at : at + PIECE]))
@@ -79,12 +79,12 @@ class OldClient:
                 self._say(h11.EndOfMessage())
 
     def wait(self, _: int = 0) -> Answer:
-        """Read until the answer has ended, or the connection."""
+        """Read until the response ends or the connection closes."""
         answer = self._answer
         while not answer.ended:
             try:
                 event = self.h11.next_event()
-            except h11.RemoteProtocolError:  # It was cut.
+            except h11.RemoteProtocolError:  # The response was truncated.
                 break
             match event:
                 case h11.NEED_DATA:
@@ -107,7 +107,7 @@ class OldClient:
     def ask(
         self, path: bytes = b"/", *more: Field, method: bytes = b"GET", body: bytes | None = None
     ) -> Answer:
-        """Send a request, and return its answer."""
+        """Send a request and return its response."""
         return self.wait(self.send(path, *more, method=method, body=body))
 
     def _say(self, event: Any) -> None:
@@ -127,7 +127,7 @@ CLIENTS: dict[str, type[OldClient | Client]] = {"h1": OldClient, "h2": Client}
 
 
 def leave(client: AnyClient) -> None:
-    """Close with a reset: over HTTP/1.1 who only ends may wait for its answer."""
+    """Close with a TCP reset, because an HTTP/1.1 FIN may be only a half-close."""
     client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     client.sock.close()
 
@@ -137,7 +137,7 @@ def leave(client: AnyClient) -> None:
 
 @dataclass
 class Asked:
-    """A request, whole unless it is looked at early, and how to answer it."""
+    """A request that a backend received, with methods to respond to it."""
 
     method: bytes
     path: bytes
@@ -145,10 +145,10 @@ class Asked:
     to: OldBackend | NewBackend
     stream: int = 0
     body: bytes = b""
-    cut: bool = False  # Its client has taken it back.
+    cut: bool = False  # The proxy reset the stream.
 
     def all(self, name: bytes) -> list[bytes]:
-        """Return what is said by this field."""
+        """Return all values of a header."""
         return [value for each, value in self.fields if each.lower() == name]
 
     def interim(self, status: int, *fields: Field) -> None:
@@ -164,11 +164,11 @@ class Asked:
         self.to.finish(self, list(trailers))
 
     def abandon(self) -> None:
-        """End it where it stands, and not as an end."""
+        """Abort the response."""
         self.to.abandon(self)
 
     def say(self, body: bytes = b"ok", *fields: Field, status: int = 200) -> None:
-        """Give a whole answer that says its length."""
+        """Send a complete response with Content-Length."""
         self.begin(status, (b"content-length", b"%d" % len(body)), *fields)
         self.write(body)
         self.finish()
@@ -178,7 +178,7 @@ Handler = Callable[[Asked], None]
 
 
 class AbandonedError(ConnectionError):
-    """A backend's connection that it has cut."""
+    """Raised to make a backend abort its connection."""
 
 
 class OldBackend:
@@ -193,7 +193,7 @@ class OldBackend:
         while True:
             try:
                 event = self._h11.next_event()
-            except h11.RemoteProtocolError:  # It was taken back.
+            except h11.RemoteProtocolError:  # The request was aborted.
                 return
             match event:
                 case h11.NEED_DATA:
@@ -237,7 +237,7 @@ class NewBackend:
         self._connection = connection
         self._h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
         self._streams: dict[int, Asked] = {}
-        self._come: list[tuple[bool, int]] = []  # Heads and ends, and their streams.
+        self._come: list[tuple[bool, int]] = []  # (is_head, stream ID) events
 
     def serve(self, handle: Handler, *, early: bool) -> None:
         self._h2.initiate_connection()
@@ -312,7 +312,7 @@ BACKENDS: dict[str, type[OldBackend | NewBackend]] = {"h1": OldBackend, "h2": Ne
 
 @dataclass
 class Between:
-    """A proxy between them, and what its backend was asked."""
+    """A running proxy and backend, with the requests that the backend received."""
 
     proxy: Proxy
     origin: Origin
@@ -325,7 +325,7 @@ class Between:
 
 @dataclass(frozen=True)
 class Ends:
-    """Which protocol either end speaks."""
+    """The protocols of the client and the backend."""
 
     client: str
     backend: str
@@ -345,7 +345,7 @@ class Ends:
     def origin(
         self, handle: Handler = Asked.say, asked: list[Asked] | None = None, *, early: bool = False
     ) -> Iterator[Origin]:
-        """Serve as a backend; `early`: each request is handled before its body has come."""
+        """Run a backend. With `early`, requests are handled before their bodies arrive."""
 
         def note(one: Asked) -> None:
             if asked is not None:
@@ -367,7 +367,7 @@ class Ends:
         upstream: Upstream | None = None,
         **more: Any,
     ) -> Iterator[Between]:
-        """Let a backend serve that handles each request so, behind a proxy."""
+        """Run a backend that calls `handle` for each request, behind a proxy."""
         asked: list[Asked] = []
         with (
             self.origin(handle, asked, early=early) as origin,

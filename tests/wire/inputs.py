@@ -1,4 +1,4 @@
-"""Octets that readers of HTTP/1.1 understand in more than one way, or should all refuse."""
+"""HTTP/1.1 requests that parsers interpret differently, or that all of them should reject."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the wire tests share: the data path on a loop of its own, raw origins, raw clients."""
+"""Helpers for wire tests: an in-process proxy, and raw-socket backends and clients."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def until(condition: Callable[[], Any], what: str = "the condition") -> Any:
 
 
 class Pauses(random.Random):
-    """Makes every pause before the same backend is tried again equally long."""
+    """A random source that makes the retry backoff constant."""
 
     pause = 0.0
 
@@ -52,10 +52,11 @@ class Pauses(random.Random):
 
 class Proxy:
     """
-    A worker's data path in a thread. `errors` holds what its loop could not handle: any entry
-    is a bug of ours, and leaving the context fails on it. `pause` is how long it waits before
-    it tries the same backend again. `narrow`: the kernel takes little for its clients, so what
-    they do not read stays with us.
+    A worker's data path, running in a thread.
+
+    `errors` collects unhandled event loop exceptions; any entry fails the test on exit. `pause` is
+    the backoff in seconds before retrying the same backend. `narrow` shrinks the kernel's send
+    buffer, so that unread data stays in the proxy.
     """
 
     def __init__(
@@ -111,11 +112,11 @@ class Proxy:
         asyncio.run_coroutine_threadsafe(self.listeners.drain(0.0), self._loop).result(DEADLINE_S)
         self.call(self.server.close)
         for _ in range(3):
-            self.call(lambda: None)  # Turns of the loop, in which closed transports end.
+            self.call(lambda: None)  # Let the loop finish closing transports.
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(DEADLINE_S)
         self._loop.close()
-        # Each mapping has a descriptor of its own, until it is closed or the collector comes.
+        # Each mapping holds a file descriptor until it is closed or garbage-collected.
         self.server.worker.meters.close()
         self._tables.close()
         self.reading.close()
@@ -150,7 +151,7 @@ class Proxy:
         endpoints: Iterable[Endpoint] | None = None,
         verdicts: dict[str, Health] | None = None,
     ) -> None:
-        """Swap an edition in."""
+        """Apply a new config snapshot."""
         self.call(
             lambda: self.server.config.install(
                 plans,
@@ -164,13 +165,13 @@ class Proxy:
         return socket.create_connection(("127.0.0.1", self.port), DEADLINE_S)
 
     def talk(self, octets: bytes) -> bytes:
-        """Send octets on a new connection; return all that comes until it ends."""
+        """Send bytes on a new connection and return everything received until it closes."""
         with self.connect() as sock:
             sock.sendall(octets)
             return read_all(sock)
 
     def connect_slowly(self) -> socket.socket:
-        """Open a connection that takes little at a time, so that what is unread stays with us."""
+        """Connect with a small receive buffer, so that unread data stays in the proxy."""
         sock = socket.socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.settimeout(DEADLINE_S)
@@ -178,7 +179,7 @@ class Proxy:
         return sock
 
     def await_ticks(self, count: int) -> None:
-        """Wait until the clock that all deadlines hang on has ticked so often."""
+        """Wait for `count` ticks of the proxy's timeout clock."""
         last = self._ticks + count
         until(lambda: self._ticks >= last, "the proxy's clock")
 
@@ -187,27 +188,27 @@ class Proxy:
 
     @property
     def clients(self) -> int:
-        """Open client connections."""
+        """The number of open client connections."""
         return self.listeners.live
 
     @property
     def clogged(self) -> bool:
-        """Whether some client does not take what we have for it."""
+        """Whether writing to any client is blocked by backpressure."""
         return bool(self.call(lambda: any(each.clogged for each in self.server.clients)))
 
     @property
     def backends(self) -> list[LiveEndpoint]:
-        """The endpoints of the upstream; look at them on the loop, by `call`."""
+        """The upstream's endpoints. Inspect them on the proxy's loop, with `call`."""
         return list(self.server.config.upstreams["app"]._endpoints.values())
 
     @property
     def pools(self) -> list[Http1Pool]:
-        """Those of them that are spoken to in HTTP/1.1."""
+        """The HTTP/1.1 connection pools of the endpoints."""
         return [each.pool for each in self.backends if isinstance(each.pool, Http1Pool)]
 
     @property
     def running(self) -> int:
-        """Exchanges that are under way, by every account that is kept of them."""
+        """The number of in-flight requests; zero only if all counters are zero."""
 
         def count() -> int:
             upstream = self.server.config.upstreams["app"]
@@ -218,25 +219,25 @@ class Proxy:
 
     @property
     def idle(self) -> int:
-        """Connections to backends that are kept for later."""
+        """The number of idle backend connections."""
         return int(self.call(lambda: sum(each.pool.idle_count for each in self.backends)))
 
     @property
     def busy(self) -> int:
-        """Connections to backends that carry something."""
+        """The number of backend connections in use."""
         return int(self.call(lambda: sum(each.pool.busy_count for each in self.backends)))
 
     def lose_client_while_connecting(
         self, octets: bytes, meanwhile: Callable[[], Any] = bool
     ) -> None:
         """
-        Send octets of a request; lose the client while its backend is being connected to.
+        Send a request, and drop the client while the proxy is connecting to the backend.
 
-        `meanwhile` runs on the loop, before it learns that the connection stands.
+        `meanwhile` runs on the loop before the proxy sees that the connection is established.
         """
         with self.connect() as sock:
             lost = asyncio.run_coroutine_threadsafe(self._lose_who_connects(meanwhile), self._loop)
-            self.call(lambda: None)  # It looks from here on.
+            self.call(lambda: None)  # Wait until the watcher has started.
             sock.sendall(octets)
             lost.result(DEADLINE_S)
 
@@ -246,7 +247,7 @@ class Proxy:
             for client in self.server.clients:
                 if any(getattr(each, "_connecting", None) for each in client.exchanges):
                     client.kill("client_closed")
-                    await asyncio.sleep(0)  # In this turn it begins to connect.
+                    await asyncio.sleep(0)  # The connect starts in this loop iteration.
                     meanwhile()
                     return
             await asyncio.sleep(0)
@@ -255,14 +256,16 @@ class Proxy:
 
 class Origin:
     """
-    A raw backend: `script(connection, number)` runs in a thread for each connection and may do
-    to its socket whatever it likes; the connection is closed when it returns.
+    A raw-socket backend.
+
+    `script(connection, number)` runs in a thread for each connection, which is closed when the
+    script returns.
     """
 
     def __init__(self, script: Callable[[Connection, int], None]) -> None:
         self._script = script
         self._sock = socket.create_server(("127.0.0.1", 0), backlog=512)
-        # Inherited by each connection; else many an answer would take 40 ms.
+        # Connections inherit this. Without it, many responses would be delayed by 40 ms.
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.address = f"127.0.0.1:{self._sock.getsockname()[1]}"
         self.connections: list[Connection] = []
@@ -279,7 +282,7 @@ class Origin:
     def close(self) -> None:
         """Stop listening and close every connection."""
         with suppress(OSError):  # Closed already.
-            self._sock.shutdown(socket.SHUT_RDWR)  # Or its thread would wait there for ever.
+            self._sock.shutdown(socket.SHUT_RDWR)  # Wakes the thread blocked in accept().
         self._thread.join(DEADLINE_S)
         self._sock.close()
         for connection in self.connections:
@@ -301,7 +304,7 @@ class Origin:
         try:
             self._script(connection, number)
         except OSError:
-            pass  # The proxy closed, which many a script provokes.
+            pass  # Many scripts make the proxy close the connection.
         finally:
             connection.close()
 
@@ -334,7 +337,7 @@ class Connection:
         return head + body
 
     def send(self, octets: bytes) -> None:
-        """Send octets as they are."""
+        """Send raw bytes."""
         self.sock.sendall(octets)
 
     def reset(self) -> None:
@@ -343,8 +346,8 @@ class Connection:
         self.sock.close()
 
     def close(self) -> None:
-        """Close so that the other side notices although a thread may be reading."""
-        with suppress(OSError):  # Closed already, by us or by the proxy.
+        """Close so that the peer notices even if a thread is blocked in a read."""
+        with suppress(OSError):  # Already closed by either side.
             self.sock.shutdown(socket.SHUT_RDWR)
         self.sock.close()
 
@@ -360,11 +363,7 @@ class Connection:
 def answering(
     octets: bytes, go: threading.Event | None = None
 ) -> Callable[[Connection, int], None]:
-    """
-    Make a script that answers every request with the same octets, keeping the connection.
-
-    It answers none before `go` is set, if there is one.
-    """
+    """Make a keep-alive script that sends a fixed response, once `go` (if given) is set."""
 
     def script(connection: Connection, number: int) -> None:
         while connection.request() is not None:
@@ -376,7 +375,7 @@ def answering(
 
 
 def response(body: bytes = b"ok", *fields: bytes, status: bytes = b"200 OK") -> bytes:
-    """Return a plain response with a length."""
+    """Build a response with Content-Length."""
     lines = [b"HTTP/1.1 " + status, b"Content-Length: %d" % len(body), *fields]
     return b"\r\n".join(lines) + b"\r\n\r\n" + body
 
@@ -396,7 +395,7 @@ def read_all(sock: socket.socket) -> bytes:
 
 
 def read_response(sock: socket.socket, buffer: bytearray | None = None) -> tuple[bytes, bytes]:
-    """Read one response that has a length; return head and body. Octets after it stay."""
+    """Read one response and return (headers, body). Extra bytes stay in `buffer`."""
     buffer = bytearray() if buffer is None else buffer
     while b"\r\n\r\n" not in buffer:
         more = sock.recv(65536)

@@ -1,4 +1,4 @@
-"""A proxy whose requests pass plugins that a test writes down."""
+"""Helpers that run a proxy with plugins defined inline by a test."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class One(Plugin[None]):
 
 
 def source_of(name: str, hooks: str) -> bytes:
-    """Return a plugin with these hooks, the text of the methods."""
+    """Return the source of a plugin, given the source of its hook methods."""
     return (HEAD.format(name=name) + textwrap.indent(textwrap.dedent(hooks), "    ")).encode()
 
 
@@ -38,11 +38,7 @@ def install(
     *,
     listener: bool = False,
 ) -> None:
-    """
-    Have all requests pass these plugins from now on, in this order; or those of a route.
-
-    `listener`: they are the listener's own.
-    """
+    """Install plugins in order: globally, on `route`, or on the listener if `listener` is set."""
     sources = {name: source_of(name, hooks) for name, hooks in plugins.items()}
     uses = tuple(PluginUse(name, "plugins", on_error, "{}") for name in plugins)
     plans = replace(
@@ -67,7 +63,7 @@ def install(
 
 
 def plugin(proxy: Proxy, name: str = "one") -> Any:
-    """Return the plugin that serves now."""
+    """Return the active instance of a plugin."""
     lives = proxy.server.config.plugins._lives.values()
     return next(live.plugin for live in lives if live.name == name)
 
@@ -81,7 +77,7 @@ def hooked(
     routes: Iterable[Route] = (),
     listener: Listener = LISTENER,
 ) -> Iterator[Proxy]:
-    """Open a proxy with plugins; at the end nothing of theirs or ours may be left."""
+    """Run a proxy with plugins, and check on exit that no request or plugin chain leaked."""
     with Proxy(list(origins), listener=listener, upstream=upstream, routes=routes) as proxy:
         install(proxy, plugins, on_error)
         yield proxy

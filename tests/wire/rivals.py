@@ -1,4 +1,4 @@
-"""The same octets through Accord, a real nginx and a real HAProxy, in front of raw backends."""
+"""Helpers that send the same bytes through Accord, nginx and HAProxy to raw backends."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from journeys.kit import free_ports
 from lb.model import ListenerTimeouts
 from wire.kit import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 
-# As Debian 12 has them: what docs/reference/http-conformance.md says of them was seen with these.
+# The Debian 12 versions, with which docs/reference/http-conformance.md was checked.
 VERSIONS: Final = {"nginx": "1.22", "HAProxy": "2.6"}
-WAIT_S: Final = 0.5  # what all three wait for more octets
-BACKEND_WAIT_S: Final = 2  # so that it is not the backend that is given up first
+WAIT_S: Final = 0.5  # read timeout of all three proxies
+BACKEND_WAIT_S: Final = 2  # longer, so that the client times out before the backend
 
 
 def program(name: str) -> str | None:
-    """Return where a program is; Debian keeps servers in /usr/sbin."""
+    """Return a program's path. Debian installs servers in /usr/sbin."""
     return shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin")
 
 
 def version(name: str) -> str | None:
-    """Return the first two numbers of a program's version, None where it is not installed."""
+    """Return a program's major.minor version, or None if it is not installed."""
     path = program(name.lower())
     if path is None:
         return None
@@ -39,7 +39,7 @@ def version(name: str) -> str | None:
 
 @contextmanager
 def running(command: list[str], port: int, folder: Path) -> Iterator[None]:
-    """Run a server for the length of the block, from when it accepts."""
+    """Run a server, entering the block once it accepts connections."""
     with open(folder / "server.log", "ab") as log:
         process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
 
@@ -63,7 +63,7 @@ def running(command: list[str], port: int, folder: Path) -> Iterator[None]:
 
 @contextmanager
 def nginx(folder: Path, backend: str, locations: str | None = None) -> Iterator[int]:
-    """Run an nginx with its defaults but for HTTP/1.1 to the backend; give its port."""
+    """Run nginx with HTTP/1.1 to the backend and short timeouts, and yield its port."""
     path = program("nginx")
     assert path is not None, "nginx is not installed"
     [port] = free_ports(1)
@@ -99,7 +99,7 @@ http {{
 
 @contextmanager
 def haproxy(folder: Path, backend: str) -> Iterator[int]:
-    """Run an HAProxy with its defaults; give its port."""
+    """Run HAProxy with short timeouts, and yield its port."""
     path = program("haproxy")
     assert path is not None, "haproxy is not installed"
     [port] = free_ports(1)
@@ -125,7 +125,7 @@ backend app
 
 
 def read_request(connection: Connection) -> bytes | None:
-    """Read a whole request, however odd its head; its body decoded. None if it ends before."""
+    """Leniently read a request and decode its body. Return None if it is incomplete."""
     head = connection._until(b"\r\n\r\n")
     if head is None:
         return None
@@ -150,7 +150,7 @@ def read_request(connection: Connection) -> bytes | None:
 
 
 def read_exactly(connection: Connection, size: int) -> bytes | None:
-    """Read so many octets; None at the end of the connection."""
+    """Read `size` bytes, or return None if the connection closes first."""
     while len(connection._buffer) < size:
         more = connection.sock.recv(65536)
         if not more:
@@ -161,7 +161,7 @@ def read_exactly(connection: Connection, size: int) -> bytes | None:
 
 
 class Recorder(Origin):
-    """A backend that answers every request, and keeps what came whole: see `take`."""
+    """A backend that responds to and records every complete request; see `take`."""
 
     def __init__(self) -> None:
         super().__init__(self._answer)
@@ -173,7 +173,7 @@ class Recorder(Origin):
 
 
 def take(origin: Origin) -> list[bytes]:
-    """Return what came whole since the last time."""
+    """Return the complete requests received since the last call."""
     came, origin.requests[:] = list(origin.requests), []
     return came
 
@@ -183,7 +183,7 @@ Talk = Callable[[bytes], tuple[bytes, list[bytes]]]
 
 @contextmanager
 def all_three(folder: Path) -> Iterator[dict[str, Talk]]:
-    """Run each that is here; give how to talk to it: answers, and what its backend was asked."""
+    """Run each available proxy; yield functions that return (response, backend requests)."""
     with ExitStack() as stack:
         talks = {}
         origin = stack.enter_context(Recorder())
@@ -200,7 +200,7 @@ def all_three(folder: Path) -> Iterator[dict[str, Talk]]:
 
 
 def talking(port: int, origin: Origin) -> Talk:
-    """Return a function that sends octets on a new connection and waits for its end."""
+    """Return a function that sends bytes on a new connection and reads until it closes."""
 
     def talk(octets: bytes) -> tuple[bytes, list[bytes]]:
         take(origin)

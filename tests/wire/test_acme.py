@@ -1,4 +1,4 @@
-"""What an authority asks over HTTP, and what is none of its questions."""
+"""Which requests the proxy handles as ACME HTTP-01 challenges."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TOKEN = 43 * b"a"
         (b"GET", b"../" + TOKEN, b"a.example", False),
     ],
 )
-def test_only_questions_about_ordered_names_are_answered(
+def test_only_challenges_for_acme_hosts_are_handled(
     method: bytes, path: bytes, host: bytes, ours: bool
 ) -> None:
     with Origin(answering(response(b"its own"))) as origin, Proxy([origin]) as proxy:

@@ -1,4 +1,4 @@
-"""Who is let in, and as whom: PROXY headers, and connections counted by client."""
+"""Accepting connections: the PROXY protocol and per-client connection limits."""
 
 from __future__ import annotations
 
@@ -64,11 +64,11 @@ def limit_met(proxy: Proxy, limit: str) -> float:
     return proxy.reading.refresh().by("lb_limit_rejections_total", "limit").get((limit,), 0)
 
 
-# --- What a trusted proxy says -------------------------------------------------------------------
+# --- PROXY protocol -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("header", [V1, V2])
-def test_the_client_is_whom_the_header_names(header: bytes, tmp_path: Path) -> None:
+def test_client_address_comes_from_the_proxy_header(header: bytes, tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     with serving(PROXIED, str(log)) as (proxy, origin):
         assert proxy.talk(header + CLOSE).startswith(b"HTTP/1.1 200 ")
@@ -98,8 +98,10 @@ OTHER_PORT = Ends(ENDS.source, ("198.51.100.1", 8443))
         ),
     ],
 )
-def test_where_a_proxy_ended_tls_it_is_https(header: bytes, scheme: str, tmp_path: Path) -> None:
-    """Applications saw http there, and sent browsers to https for ever."""
+def test_scheme_is_https_if_the_front_proxy_terminated_tls(
+    header: bytes, scheme: str, tmp_path: Path
+) -> None:
+    """Regression: applications saw http and redirected browsers to https in a loop."""
     log = tmp_path / "access.log"
     with serving(PROXIED, str(log)) as (proxy, origin):
         proxy.talk(header + CLOSE)
@@ -109,34 +111,34 @@ def test_where_a_proxy_ended_tls_it_is_https(header: bytes, scheme: str, tmp_pat
 
 
 @pytest.mark.parametrize("header", [b"PROXY UNKNOWN\r\n", LOCAL])
-def test_a_proxy_that_speaks_for_itself(header: bytes) -> None:
+def test_proxy_header_without_an_address_uses_the_peer_address(header: bytes) -> None:
     with serving(PROXIED) as (proxy, origin):
         assert proxy.talk(header + CLOSE).startswith(b"HTTP/1.1 200 ")
         assert b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in origin.requests[0]
 
 
 @pytest.mark.parametrize("header", [V1, V2])
-def test_a_header_octet_by_octet_and_a_request_kept_waiting(header: bytes) -> None:
+def test_proxy_header_may_arrive_byte_by_byte(header: bytes) -> None:
     with serving(PROXIED) as (proxy, origin), proxy.connect() as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for octet in header:
             sock.sendall(bytes([octet]))
             proxy.call(lambda: None)
-        for _ in range(3):  # One header for all that the connection carries.
+        for _ in range(3):  # One header applies to all requests on the connection.
             sock.sendall(GET)
             assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
         assert len(origin.requests) == 3
 
 
-def test_who_is_named_is_believed_no_further() -> None:
-    """Else any client of a trusted proxy could name another one in X-Forwarded-For."""
+def test_client_in_the_proxy_header_is_not_trusted() -> None:
+    """Otherwise any client of a trusted proxy could spoof X-Forwarded-For."""
     said = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\nConnection: close\r\n\r\n"
     with serving(PROXIED) as (proxy, origin):
         proxy.talk(V1 + said)
         assert b"\r\nX-Forwarded-For: 192.0.2.7\r\n" in origin.requests[0]
 
 
-def test_a_chain_of_proxies_is_walked_from_the_header_on() -> None:
+def test_trusted_proxy_chain_starts_at_the_proxy_header() -> None:
     said = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\nConnection: close\r\n\r\n"
     trusts = replace(PROXIED, trusted_proxies=(*LOOPBACK, "192.0.2.7/32"))
     with serving(trusts) as (proxy, origin):
@@ -146,8 +148,8 @@ def test_a_chain_of_proxies_is_walked_from_the_header_on() -> None:
 
 @pytest.mark.parametrize("header", [V1, V2])
 @pytest.mark.parametrize("together", [True, False])
-def test_tls_begins_behind_the_header(header: bytes, together: bool) -> None:
-    """With the hello in the same segment a handshake could hang, were it begun too late."""
+def test_tls_starts_after_the_proxy_header(header: bytes, together: bool) -> None:
+    """The handshake must not hang if the ClientHello is in the same segment as the header."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = trusting().wrap_bio(incoming, outgoing, server_hostname="a.example")
     with serving(replace(PROXIED, tls=TLS)) as (proxy, origin), proxy.connect() as sock:
@@ -176,7 +178,7 @@ def test_tls_begins_behind_the_header(header: bytes, together: bool) -> None:
         )
 
 
-def test_a_stranger_is_refused_whatever_it_says(caplog: pytest.LogCaptureFixture) -> None:
+def test_untrusted_peer_is_always_refused(caplog: pytest.LogCaptureFixture) -> None:
     strict = replace(PROXIED, trusted_proxies=("203.0.113.0/24",))
     with caplog.at_level(logging.WARNING), serving(strict) as (proxy, origin):
         for octets in (V1 + GET, V2 + GET, GET, b""):
@@ -198,7 +200,7 @@ def test_a_stranger_is_refused_whatever_it_says(caplog: pytest.LogCaptureFixture
         (V2[:20], "proxy_truncated", "closed before the PROXY header was complete"),
     ],
 )
-def test_what_is_no_header_is_refused_counted_and_logged(
+def test_invalid_proxy_header_is_refused_counted_and_logged(
     octets: bytes, reason: str, words: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING), serving(PROXIED) as (proxy, origin):
@@ -213,10 +215,10 @@ def test_what_is_no_header_is_refused_counted_and_logged(
 
 
 @pytest.mark.parametrize("reset", [True, False])
-def test_who_looks_whether_the_port_is_open_is_not_refused(
+def test_port_probe_is_not_counted_as_a_refusal(
     reset: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Checks of other balancers do so each second; after a reset nobody knows their address."""
+    """Other load balancers probe every second; after a reset the peer address is unknown."""
 
     def look() -> None:
         with proxy.connect() as sock:
@@ -224,14 +226,14 @@ def test_who_looks_whether_the_port_is_open_is_not_refused(
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     with caplog.at_level(logging.WARNING), serving(PROXIED) as (proxy, _):
-        proxy.call(look)  # On the proxy's own loop, so it is gone before it is accepted.
+        proxy.call(look)  # Blocks the loop, so the client is gone before accept.
         assert proxy.talk(V1 + CLOSE).startswith(b"HTTP/1.1 200 ")
         for reason in ("proxy_untrusted", "proxy_truncated"):
             assert refused(proxy, reason) == 0
     assert "refused" not in caplog.text
 
 
-def test_a_header_that_does_not_come_in_time() -> None:
+def test_incomplete_proxy_header_times_out() -> None:
     patient = replace(PROXIED, timeouts=ListenerTimeouts(header=0.2))
     with serving(patient) as (proxy, _), proxy.connect() as sock:
         sock.sendall(V1[:-2])
@@ -239,19 +241,19 @@ def test_a_header_that_does_not_come_in_time() -> None:
         assert refused(proxy, "proxy_timeout") == 1
 
 
-def test_a_stop_ends_who_has_not_said_its_header() -> None:
+def test_shutdown_closes_connections_awaiting_a_proxy_header() -> None:
     with serving(PROXIED) as (proxy, _), proxy.connect() as sock:
         until(lambda: proxy.clients, "the client accepted")
         proxy.call(lambda: proxy.listeners.drain(0.0))
         assert read_all(sock) == b""
 
 
-# --- Connections counted by client ---------------------------------------------------------------
+# --- Per-client connection limits -----------------------------------------------------------------
 
 LIMITED = replace(LISTENER, limits=ListenerLimits(connections_per_client=3))
 
 
-def test_connections_of_one_client_are_bounded() -> None:
+def test_connections_per_client_are_limited() -> None:
     with serving(LIMITED) as (proxy, _), ExitStack() as stack:
         socks = [stack.enter_context(proxy.connect()) for _ in range(3)]
         for sock in socks:
@@ -272,12 +274,12 @@ def test_connections_of_one_client_are_bounded() -> None:
             assert read_response(other)[0].startswith(b"HTTP/1.1 200 ")
         socks[0].close()
         until(lambda: proxy.talk(CLOSE).startswith(b"HTTP/1.1 200 "), "room again")
-    # `serving` has waited for all to go: nobody is remembered.
+    # `serving` waited for all clients to close, so no state may remain.
     [limits] = proxy.server._limits.values()
     assert (limits.networks, limits.open, limits.turned_away) == (0, 0, 0)
 
 
-def test_the_refusal_has_its_own_word_in_the_log(tmp_path: Path) -> None:
+def test_limited_client_is_logged_as_client_limited(tmp_path: Path) -> None:
     log = tmp_path / "access.log"
     listener = replace(LISTENER, limits=ListenerLimits(connections_per_client=1))
     with serving(listener, str(log)) as (proxy, _), proxy.connect():
@@ -287,8 +289,8 @@ def test_the_refusal_has_its_own_word_in_the_log(tmp_path: Path) -> None:
     assert (line["status"], line["outcome"]) == (429, "client_limited")
 
 
-def test_what_is_refused_is_in_the_log_as_it_was_asked(tmp_path: Path) -> None:
-    """By method and path, as whoever counts or bans those who look for holes wants them."""
+def test_rejected_request_is_logged_with_its_method_and_path(tmp_path: Path) -> None:
+    """Tools that count or ban vulnerability scanners need both."""
     log = tmp_path / "access.log"
     asked = {
         b"GET /a/../../b?c=d HTTP/1.1\r\nHost: a\r\n\r\n": ("GET", "/a/../../b", "c=d"),
@@ -303,7 +305,7 @@ def test_what_is_refused_is_in_the_log_as_it_was_asked(tmp_path: Path) -> None:
     assert [(each["method"], each["path"], each["query"]) for each in lines] == [*asked.values()]
 
 
-def test_clients_behind_a_proxy_are_counted_by_its_headers() -> None:
+def test_limit_uses_the_address_in_the_proxy_header() -> None:
     listener = replace(PROXIED, limits=ListenerLimits(connections_per_client=1))
     with serving(listener) as (proxy, _), ExitStack() as stack:
         for last in range(3):
@@ -328,7 +330,7 @@ def test_hosts_of_one_ipv6_network_are_one_client() -> None:
         assert proxy.talk(header("2001:db8:1:3::3") + CLOSE).startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_trusted_proxys_connections_are_not_one_clients() -> None:
+def test_trusted_proxy_is_exempt_from_the_per_client_limit() -> None:
     listener = replace(LIMITED, trusted_proxies=LOOPBACK)
     with serving(listener) as (proxy, _), ExitStack() as stack:
         for _ in range(6):
@@ -337,11 +339,11 @@ def test_a_trusted_proxys_connections_are_not_one_clients() -> None:
             assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
 
 
-def test_the_limit_holds_during_handshakes_too() -> None:
+def test_limit_counts_connections_in_the_tls_handshake() -> None:
     listener = replace(LISTENER, tls=TLS, limits=ListenerLimits(connections_per_client=2))
     with serving(listener) as (proxy, _), ExitStack() as stack:
         for _ in range(2):
-            stack.enter_context(proxy.connect())  # It never says hello.
+            stack.enter_context(proxy.connect())  # Sends no ClientHello.
         until(lambda: proxy.clients == 2, "two of them in")
         with (
             proxy.connect() as raw,
@@ -350,8 +352,8 @@ def test_the_limit_holds_during_handshakes_too() -> None:
             assert read_all(sock).startswith(b"HTTP/1.1 429 ")
 
 
-def test_who_left_before_we_looked_is_nobodys_neighbour() -> None:
-    """Checks of open ports end so, and several at once are no client with many connections."""
+def test_connections_reset_before_accept_are_not_counted() -> None:
+    """Concurrent port probes must not look like one client with many connections."""
 
     def look() -> None:
         for _ in range(10):
@@ -365,10 +367,10 @@ def test_who_left_before_we_looked_is_nobodys_neighbour() -> None:
         assert refused(proxy, "connections_per_client") == 0
 
 
-def test_limits_in_all_and_per_client_are_counted_apart() -> None:
+def test_total_and_per_client_limits_have_separate_metrics() -> None:
     limits = ListenerLimits(connections=1, connections_per_client=5)
     with serving(replace(LISTENER, limits=limits)) as (proxy, _), proxy.connect() as sock:
-        sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n")  # It stays.
+        sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n")  # Never completes.
         until(lambda: proxy.backends[0].running == 1, "the first at work")
         assert proxy.talk(b"").startswith(b"HTTP/1.1 503 ")
         assert (limit_met(proxy, "connections"), limit_met(proxy, "connections_per_client")) == (
@@ -377,7 +379,7 @@ def test_limits_in_all_and_per_client_are_counted_apart() -> None:
         )
 
 
-def test_a_resetting_client_leaves_nothing_behind() -> None:
+def test_client_reset_leaks_no_limit_state() -> None:
     listener = replace(PROXIED, limits=ListenerLimits(connections_per_client=2))
     with serving(listener) as (proxy, _):
         for octets in (b"", V1[:9], V1, V1 + GET[:9], V1 + GET):

@@ -1,4 +1,4 @@
-"""Clients that are blocked: by whom a request is for, and only for as long as was said."""
+"""Client blocks: which address they match, and when they expire."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from wire.kit import GET_CLOSE, LISTENER, Origin, Proxy, answering, read_all, re
 HERE = "127.0.0.0/24"
 
 
-def test_who_is_blocked_is_told_and_let_in_when_it_is_over() -> None:
+def test_blocked_client_gets_403_until_the_block_expires() -> None:
     ready = replace(LISTENER, ready_path="/-/ready")
     with Origin(answering(response())) as origin, Proxy([origin], listener=ready) as proxy:
         config = proxy.server.config
@@ -30,7 +30,7 @@ def test_who_is_blocked_is_told_and_let_in_when_it_is_over() -> None:
         assert config.blocks.clients is None, "nobody is looked at any more"
 
 
-def test_behind_a_proxy_it_is_whom_that_speaks_for() -> None:
+def test_block_matches_the_client_behind_a_trusted_proxy() -> None:
     behind = replace(LISTENER, trusted_proxies=("127.0.0.1",))
     with Origin(answering(response())) as origin, Proxy([origin], listener=behind) as proxy:
         proxy.call(lambda: proxy.server.config.block({"192.0.2.7": time.time() + 3600}))
@@ -46,14 +46,14 @@ def test_behind_a_proxy_it_is_whom_that_speaks_for() -> None:
 UPLOAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n\r\nx"
 
 
-def test_a_block_cuts_what_runs_and_makes_room() -> None:
+def test_block_closes_open_connections_and_frees_their_slots() -> None:
     few = replace(LISTENER, limits=ListenerLimits(connections=4))
     with Origin(answering(response())) as origin, Proxy([origin], listener=few) as proxy:
         config, clients = proxy.server.config, proxy.server.clients
         with contextlib.ExitStack() as held:
             flood = [held.enter_context(proxy.connect()) for _ in range(4)]
             for sock in flood[:2]:
-                sock.sendall(UPLOAD)  # The others never say a word.
+                sock.sendall(UPLOAD)  # The other two stay idle.
             until(lambda: len(clients) == 4, "the flood")
 
             proxy.call(lambda: config.block({HERE: time.time() + 3600}))
@@ -65,7 +65,7 @@ def test_a_block_cuts_what_runs_and_makes_room() -> None:
                 sock.close()
 
 
-def test_behind_a_proxy_only_what_is_the_client_s_is_cut() -> None:
+def test_block_behind_a_proxy_aborts_only_that_clients_requests() -> None:
     behind = replace(LISTENER, trusted_proxies=("127.0.0.1",))
     with (
         Origin(answering(response())) as origin,

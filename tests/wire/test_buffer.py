@@ -1,4 +1,4 @@
-"""`upstream.buffer`: a backend works on a request while its client is slow with it, or is done."""
+"""`upstream.buffer`: request and response buffering shields backends from slow clients."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def buffered(buffer: Buffer, attempts: int = 2) -> Upstream:
 
 
 def held(proxy: Proxy) -> int:
-    """Octets that the worker holds for slow clients, and files."""
+    """Return the number of buffered bytes plus the number of buffer files."""
     space = proxy.server.worker.buffers
     return space.held.memory + space.held.disk + space.files
 
@@ -47,8 +47,8 @@ def held(proxy: Proxy) -> int:
 
 @pytest.mark.parametrize("buffer", [MEMORY, DISK], ids=["memory", "disk"])
 @pytest.mark.parametrize("chunked", [False, True])
-def test_upload_takes_a_backend_once_it_is_whole(buffer: Buffer, chunked: bool) -> None:
-    """One client on a bad line kept the only process of an application busy for its upload."""
+def test_upload_is_forwarded_only_once_complete(buffer: Buffer, chunked: bool) -> None:
+    """Regression: one slow upload occupied an application's only process."""
     framing = b"Transfer-Encoding: chunked" if chunked else b"Content-Length: %d" % len(BIG)
     data = b"%x\r\n%b\r\n0\r\n\r\n" % (len(BIG), BIG) if chunked else BIG
     with (
@@ -69,7 +69,7 @@ def test_upload_takes_a_backend_once_it_is_whole(buffer: Buffer, chunked: bool) 
 
 
 @pytest.mark.parametrize("buffer", [SMALL, SMALL_ON_DISK], ids=["memory", "disk"])
-def test_upload_that_finds_no_room_passes_through(buffer: Buffer) -> None:
+def test_upload_larger_than_the_buffer_is_streamed(buffer: Buffer) -> None:
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(BIG)
     with (
         Origin(answering(response())) as origin,
@@ -84,8 +84,8 @@ def test_upload_that_finds_no_room_passes_through(buffer: Buffer) -> None:
         until(lambda: held(proxy) == 0, "nothing held")
 
 
-def test_upload_is_held_although_its_client_asks_first() -> None:
-    """The client is invited by us: the backend is to have the body as soon as it is asked."""
+def test_upload_with_expect_100_continue_is_buffered() -> None:
+    """The proxy sends 100 Continue itself, so that the backend gets the body without delay."""
     with (
         Origin(answering(response())) as origin,
         Proxy([origin], upstream=buffered(MEMORY)) as proxy,
@@ -100,8 +100,8 @@ def test_upload_is_held_although_its_client_asks_first() -> None:
 
 
 @pytest.mark.parametrize("buffer", [MEMORY, DISK], ids=["memory", "disk"])
-def test_upload_that_is_held_can_be_sent_again(buffer: Buffer) -> None:
-    """Without a buffer only small ones can."""
+def test_buffered_upload_can_be_retried(buffer: Buffer) -> None:
+    """Without a buffer, only small uploads can be retried."""
 
     def fail(connection: Connection, number: int) -> None:
         connection.request()
@@ -112,7 +112,7 @@ def test_upload_that_is_held_can_be_sent_again(buffer: Buffer) -> None:
         Origin(answering(response())) as second,
         Proxy([first, second], upstream=buffered(buffer)) as proxy,
     ):
-        for _ in range(2):  # Whoever is asked first: one of the two meets the bad one.
+        for _ in range(2):  # One of the two requests reaches the failing backend.
             head = b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n" % len(BIG)
             answer = proxy.talk(head + b"Connection: close\r\n\r\n" + BIG)
             assert answer.startswith(b"HTTP/1.1 200"), answer[:200]
@@ -131,10 +131,10 @@ def in_chunks(connection: Connection, number: int) -> None:
 
 @pytest.mark.parametrize("buffer", [MEMORY, DISK], ids=["memory", "disk"])
 @pytest.mark.parametrize("script", [answering(response(BIG)), in_chunks], ids=["length", "chunks"])
-def test_download_gives_its_backend_back_before_it_is_read(
+def test_buffered_download_releases_the_backend_before_it_is_read(
     buffer: Buffer, script: Callable[[Connection, int], None]
 ) -> None:
-    """A client that reads for minutes kept the only process of an application busy for as long."""
+    """Regression: one slow reader occupied an application's only process."""
     with (
         Origin(script) as origin,
         Proxy([origin], upstream=buffered(buffer), narrow=True) as proxy,
@@ -163,7 +163,7 @@ def unchunked(data: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("buffer", [SMALL, SMALL_ON_DISK], ids=["memory", "disk"])
-def test_download_that_finds_no_room_is_read_at_its_clients_pace(buffer: Buffer) -> None:
+def test_download_larger_than_the_buffer_uses_backpressure(buffer: Buffer) -> None:
     with (
         Origin(answering(response(BIG))) as origin,
         Proxy([origin], upstream=buffered(buffer), narrow=True) as proxy,
@@ -179,7 +179,7 @@ def test_download_that_finds_no_room_is_read_at_its_clients_pace(buffer: Buffer)
 @pytest.mark.parametrize(
     "field", [b"Content-Type: text/event-stream; charset=utf-8", b"X-Accel-Buffering: no"]
 )
-def test_what_is_not_to_be_held_is_not(field: bytes) -> None:
+def test_streaming_responses_are_not_buffered(field: bytes) -> None:
     with (
         Origin(answering(response(BIG, field))) as origin,
         Proxy([origin], upstream=buffered(MEMORY), narrow=True) as proxy,
@@ -191,7 +191,7 @@ def test_what_is_not_to_be_held_is_not(field: bytes) -> None:
         assert read_response(sock)[1] == BIG
 
 
-def test_client_that_leaves_has_nothing_held_any_more() -> None:
+def test_client_disconnect_frees_the_buffer() -> None:
     with (
         Origin(answering(response(BIG))) as origin,
         Proxy([origin], upstream=buffered(DISK), narrow=True) as proxy,
@@ -202,8 +202,8 @@ def test_client_that_leaves_has_nothing_held_any_more() -> None:
         until(lambda: held(proxy) == 0 and proxy.running == 0, "nothing held")
 
 
-def test_without_a_disk_all_passes_through(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A full disk, or none, is no reason for an error."""
+def test_bodies_are_streamed_if_the_disk_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full or missing temporary directory must not fail the request."""
     monkeypatch.setenv("TMPDIR", "/nowhere")
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(BIG)
     with (
@@ -217,7 +217,7 @@ def test_without_a_disk_all_passes_through(monkeypatch: pytest.MonkeyPatch) -> N
         until(lambda: held(proxy) == 0, "nothing held")
 
 
-def test_what_comes_while_a_plugin_waits_gives_its_room_back() -> None:
+def test_body_received_during_an_async_hook_releases_its_memory() -> None:
     hooks = """
         ready = False
 
@@ -241,12 +241,12 @@ def test_what_comes_while_a_plugin_waits_gives_its_room_back() -> None:
         until(lambda: proxy.server.worker.room == room, "all room")
 
 
-# --- No room at all, for what others hold ---------------------------------------------------------
+# --- Buffer space exhausted -----------------------------------------------------------------------
 
 
 @pytest.fixture
 def full() -> Iterator[Proxy]:
-    """A proxy with a buffer that has no room, before a backend that answers much."""
+    """A proxy with no buffer space left, in front of a backend with a large response."""
     with (
         Origin(answering(response(BIG))) as origin,
         Proxy([origin], upstream=buffered(MEMORY), narrow=True) as proxy,
@@ -255,14 +255,14 @@ def full() -> Iterator[Proxy]:
         yield proxy
 
 
-def test_download_goes_on_when_its_client_has_caught_up(full: Proxy) -> None:
+def test_download_resumes_when_the_client_catches_up(full: Proxy) -> None:
     with full.connect_slowly() as sock:
         sock.sendall(GET)
         until(lambda: full.clogged, "more than it takes")
         assert read_response(sock)[1] == BIG
 
 
-def test_client_is_asked_for_a_body_that_cannot_be_held(full: Proxy) -> None:
+def test_100_continue_is_sent_if_the_body_cannot_be_buffered(full: Proxy) -> None:
     with full.connect() as sock:
         sock.sendall(EXPECTS)
         assert sock.recv(25) == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -270,8 +270,8 @@ def test_client_is_asked_for_a_body_that_cannot_be_held(full: Proxy) -> None:
         assert read_response(sock)[1] == BIG
 
 
-def test_old_client_is_not_asked() -> None:
-    """An HTTP/1.0 client takes a 100 for the answer (RFC 9110 10.1.1)."""
+def test_http10_client_gets_no_100_continue() -> None:
+    """An HTTP/1.0 client would treat a 100 as the final response (RFC 9110 10.1.1)."""
     with (
         Origin(answering(response())) as origin,
         Proxy([origin], upstream=buffered(MEMORY)) as proxy,
@@ -280,8 +280,8 @@ def test_old_client_is_not_asked() -> None:
         assert answer.startswith(b"HTTP/1.1 200 ")
 
 
-def test_connection_that_has_not_had_a_whole_request_is_not_lent_again() -> None:
-    """A backend that answers early would take the next client's request for the rest."""
+def test_connection_with_a_partly_sent_request_is_not_reused() -> None:
+    """The backend would read the next client's request as the rest of the body."""
 
     def early(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")

@@ -1,4 +1,4 @@
-"""Answers that a worker keeps: who gets them, who waits for one, and who never may."""
+"""The response cache: storage, request coalescing, privacy and invalidation."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ from wire.kit import (
 )
 from wire.plugin_kit import install
 
-# What is kept, and how it is given.
+# Storing and serving responses.
 
 
-def test_what_may_be_kept_is_asked_for_once() -> None:
+def test_cacheable_response_is_fetched_once() -> None:
     with caching(counting(MINUTE, b"Cache-Tag: a", b"X-More: 1")) as (proxy, origin):
         first, second = ask(proxy), ask(proxy)
 
@@ -48,7 +48,7 @@ def test_what_may_be_kept_is_asked_for_once() -> None:
         assert b"Cache-Status: lb-00000000; hit; ttl=60\r\n" in second
         assert b"\r\nAge: 0\r\n" in second
         assert b"\r\nX-More: 1\r\n" in second
-        assert b"Cache-Tag" not in first + second  # That is between the backend and us.
+        assert b"Cache-Tag" not in first + second  # The proxy strips this header.
 
 
 @pytest.mark.parametrize(
@@ -59,13 +59,13 @@ def test_what_may_be_kept_is_asked_for_once() -> None:
         ([MINUTE, b"Set-Cookie: a=b"], b"Set-Cookie"),
     ],
 )
-def test_what_may_not_be_kept_is_asked_for_each_time(fields: list[bytes], reason: bytes) -> None:
+def test_uncacheable_response_is_fetched_every_time(fields: list[bytes], reason: bytes) -> None:
     with caching(counting(*fields)) as (proxy, _):
         assert [body(ask(proxy)) for _ in range(3)] == [b"1", b"2", b"3"]
         assert b'; fwd=miss; detail="%b"\r\n' % reason in ask(proxy)
 
 
-def test_a_hit_answers_conditions_ranges_and_head() -> None:
+def test_hit_supports_conditional_range_and_head_requests() -> None:
     with caching(response(b"0123456789", MINUTE, b'ETag: "v1"', b"Content-Type: a/b")) as (
         proxy,
         origin,
@@ -86,7 +86,7 @@ def test_a_hit_answers_conditions_ranges_and_head() -> None:
         assert body(head) == b""
 
 
-def test_a_long_answer_is_given_at_the_pace_of_its_client() -> None:
+def test_large_hit_respects_client_backpressure() -> None:
     text = bytes(range(256)) * 4096
     with caching(response(text, MINUTE), memory=10**7, narrow=True) as (proxy, origin):
         assert body(ask(proxy)) == text
@@ -97,14 +97,14 @@ def test_a_long_answer_is_given_at_the_pace_of_its_client() -> None:
         assert len(origin.requests) == 1
 
 
-def test_variants_are_kept_beside_each_other() -> None:
+def test_variants_are_cached_separately() -> None:
     with caching(counting(MINUTE, b"Vary: Accept-Encoding, X-Kind")) as (proxy, _):
         kinds = ["X-Kind: a", "X-Kind: b", "X-Kind: a", "X-Other: a"]
         assert [body(ask(proxy, "/", kind)) for kind in kinds] == [b"1", b"2", b"1", b"3"]
 
 
-def test_other_sites_have_answers_of_their_own() -> None:
-    """Many servers give leave only to who names an Origin, and do not say so in Vary."""
+def test_each_origin_has_its_own_entry() -> None:
+    """Many servers send CORS headers only if there is an Origin, but omit it from Vary."""
     ours, one, other = "X-Our: page", "Origin: https://one.example", "Origin: https://two.example"
     asked = [ours, one, other, ours, one, other]
     with caching(counting(MINUTE)) as (proxy, _):
@@ -113,15 +113,15 @@ def test_other_sites_have_answers_of_their_own() -> None:
         assert [body(ask(proxy, "/", who)) for who in asked] == [b"1", b"2", b"2"] * 2
 
 
-def test_what_is_compressed_is_for_who_takes_it() -> None:
-    """aiohttp, for one, says no Vary with it."""
+def test_compressed_response_is_served_only_to_clients_that_accept_it() -> None:
+    """Some servers, such as aiohttp, compress without sending Vary."""
     asked = ["Accept-Encoding: gzip", "Accept: */*", "Accept-Encoding: gzip"]
     with caching(counting(MINUTE, b"Content-Encoding: gzip")) as (proxy, _):
         assert [body(ask(proxy, "/", who)) for who in asked] == [b"1", b"2", b"1"]
 
 
-def test_a_piece_of_a_page_is_not_the_page() -> None:
-    """Applications answer these by less than a page, and mostly forget to say so in Vary."""
+def test_page_fragments_are_cached_separately_from_the_page() -> None:
+    """Applications return partial pages for these headers and usually omit them from Vary."""
     asked = [
         "Accept: */*",
         "HX-Request: true",
@@ -135,7 +135,7 @@ def test_a_piece_of_a_page_is_not_the_page() -> None:
         ] * 2
 
 
-def test_an_answer_that_is_over_is_asked_about_and_renewed() -> None:
+def test_expired_response_is_revalidated() -> None:
     def script(connection: Connection, _: int) -> None:
         connection.request()
         connection.send(response(b"old", b"Cache-Control: max-age=60", b"Age: 59", b'ETag: "v1"'))
@@ -156,10 +156,10 @@ def test_an_answer_that_is_over_is_asked_about_and_renewed() -> None:
         assert len(origin.requests) == 2
 
 
-# Who waits.
+# Request coalescing.
 
 
-def test_one_asks_and_the_others_wait() -> None:
+def test_concurrent_misses_share_one_fetch() -> None:
     go = threading.Event()
     with caching(answering(response(b"x", MINUTE), go)) as (proxy, origin), crowd(proxy) as socks:
         go.set()
@@ -167,7 +167,7 @@ def test_one_asks_and_the_others_wait() -> None:
         assert len(origin.requests) == 1
 
 
-def test_all_go_at_once_when_an_answer_is_for_one() -> None:
+def test_private_response_releases_all_waiters_concurrently() -> None:
     go, all_here = threading.Event(), threading.Barrier(9)
 
     def script(connection: Connection, number: int) -> None:
@@ -177,7 +177,7 @@ def test_all_go_at_once_when_an_answer_is_for_one() -> None:
                 connection.send(response(b"1", b"Cache-Control: private"))
                 connection.close()
                 return
-            all_here.wait(DEADLINE_S)  # None is answered before all have asked.
+            all_here.wait(DEADLINE_S)  # Respond only once all requests have arrived.
             connection.send(response(b"%d" % number, b"Cache-Control: private"))
 
     with caching(script) as (proxy, _), crowd(proxy) as socks:
@@ -185,12 +185,12 @@ def test_all_go_at_once_when_an_answer_is_for_one() -> None:
         assert len({read_response(sock)[1] for sock in socks}) == 10
 
 
-def test_nobody_waits_behind_who_waits_for_news() -> None:
+def test_long_polls_are_not_coalesced() -> None:
     here = threading.Barrier(3)
 
     def script(connection: Connection, _: int) -> None:
         while connection.request() is not None:
-            here.wait(DEADLINE_S)  # None is answered before all have asked.
+            here.wait(DEADLINE_S)  # Respond only once all requests have arrived.
             connection.send(response(b"news", b"Cache-Control: no-store"))
 
     with caching(script) as (proxy, _), ExitStack() as stack:
@@ -200,7 +200,7 @@ def test_nobody_waits_behind_who_waits_for_news() -> None:
         assert [read_response(sock)[1] for sock in socks] == [b"news"] * 3
 
 
-def test_the_next_takes_over_from_who_leaves() -> None:
+def test_waiter_takes_over_the_fetch_if_the_leader_disconnects() -> None:
     go = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -219,7 +219,7 @@ def test_the_next_takes_over_from_who_leaves() -> None:
         assert len(origin.requests) == 2
 
 
-def test_a_slow_client_keeps_neither_the_backend_nor_the_others_waiting() -> None:
+def test_slow_client_blocks_neither_the_backend_nor_other_clients() -> None:
     text = bytes(range(256)) * 3600
     go = threading.Event()
     with caching(answering(response(text, MINUTE), go), memory=10**7, narrow=True) as (
@@ -235,13 +235,13 @@ def test_a_slow_client_keeps_neither_the_backend_nor_the_others_waiting() -> Non
             assert proxy.busy == 0
             store = proxy.server.config.cache.store
             proxy.call(lambda: store.limit(0))
-            assert proxy.call(lambda: store.bytes) > len(text)  # It is still read, and counted.
+            assert proxy.call(lambda: store.bytes) > len(text)  # Still counted while being read.
             assert body(read_all(slow)) == text
         until(lambda: proxy.call(lambda: store.bytes) == 0, "nothing held")
         assert len(origin.requests) == 1
 
 
-def test_a_slow_client_of_what_is_too_long_to_keep_is_waited_for() -> None:
+def test_response_too_large_to_cache_uses_backpressure() -> None:
     text = bytes(range(256)) * 9000
     route = replace(ROUTE, cache=RouteCache(body_max=500_000))
     chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n" + MINUTE + b"\r\n\r\n"
@@ -254,10 +254,10 @@ def test_a_slow_client_of_what_is_too_long_to_keep_is_waited_for() -> None:
         until(lambda: proxy.call(lambda: proxy.server.config.cache.store.bytes) == 0, "no octet")
 
 
-# Who may have what.
+# Privacy and invalidation.
 
 
-def test_what_somebody_known_asks_for_is_kept_only_if_it_is_for_all() -> None:
+def test_response_to_a_request_with_credentials_is_cached_only_if_public() -> None:
     with caching(counting(MINUTE)) as (proxy, _):
         mine = ask(proxy, "/account/x.css", "Cookie: session=1")
         assert body(ask(proxy, "/account/x.css")) != body(mine)
@@ -272,13 +272,13 @@ def test_what_somebody_known_asks_for_is_kept_only_if_it_is_for_all() -> None:
     ("one", "other"),
     [
         (("/", "Host: a"), ("/", "Host: b")),
-        (("/a", "Host: a"), ("/%61", "Host: a")),  # Two spellings are two answers.
+        (("/a", "Host: a"), ("/%61", "Host: a")),  # The key is not normalised.
         (("/?a=1", "Host: a"), ("/?a=2", "Host: a")),
         (("/", "Host: a"), ("/", "Host: a", "X-HTTP-Method-Override: PUT")),
         (("/", "Host: a"), ("/", "Host: a", "Content-Length: 1")),
     ],
 )
-def test_what_may_make_another_answer_is_another_question(
+def test_requests_that_may_get_different_responses_share_no_entry(
     one: tuple[str, ...], other: tuple[str, ...]
 ) -> None:
     def asked(path: str, *fields: str) -> bytes:
@@ -291,12 +291,12 @@ def test_what_may_make_another_answer_is_another_question(
         assert asked(*one) == asked(*one) == b"2"
 
 
-def test_errors_are_nobody_elses() -> None:
+def test_error_responses_are_not_cached() -> None:
     with caching(counting(MINUTE, status=b"502 Bad Gateway")) as (proxy, _):
         assert body(ask(proxy)) != body(ask(proxy))
 
 
-def test_an_answer_that_was_cut_short_is_not_kept() -> None:
+def test_truncated_response_is_not_cached() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n" + MINUTE + b"\r\n\r\nab")
@@ -307,7 +307,7 @@ def test_an_answer_that_was_cut_short_is_not_kept() -> None:
         assert proxy.call(lambda: proxy.server.config.cache.store.bytes) == 0
 
 
-def test_who_asks_for_ever_new_things_pushes_out_his_own() -> None:
+def test_one_off_requests_do_not_evict_popular_entries() -> None:
     size = 30_000
     with caching(response(b"x" * size, MINUTE), memory=size * 10) as (proxy, origin):
         ask(proxy, "/liked")
@@ -320,7 +320,7 @@ def test_who_asks_for_ever_new_things_pushes_out_his_own() -> None:
         assert len(origin.requests) == 41
 
 
-def test_a_write_voids_what_it_changes() -> None:
+def test_successful_write_invalidates_the_affected_urls() -> None:
     number = iter(range(1, 100))
 
     def script(connection: Connection, _: int) -> None:
@@ -335,14 +335,14 @@ def test_a_write_voids_what_it_changes() -> None:
         paths = ["/one", "/list", "/else"]
         before = [body(ask(proxy, path)) for path in paths]
         ask(proxy, "/one", "X-Fail: 1", method="DELETE")
-        ask(proxy, "/one", "X-Fail: 1", method="PURGE")  # Nobody's but the backend's.
+        ask(proxy, "/one", "X-Fail: 1", method="PURGE")  # PURGE is only forwarded.
         assert [body(ask(proxy, path)) for path in paths] == before
         ask(proxy, "/one", method="DELETE")
         after = [body(ask(proxy, path)) for path in paths]
         assert [old == new for old, new in zip(before, after, strict=True)] == [False, False, True]
 
 
-def test_a_purge_voids_what_is_on_its_way_too() -> None:
+def test_purge_also_invalidates_in_flight_fetches() -> None:
     go = threading.Event()
     number = iter(range(1, 100))
 
@@ -363,17 +363,17 @@ def test_a_purge_voids_what_is_on_its_way_too() -> None:
         assert len(origin.requests) == 3
 
 
-def test_an_old_answer_stands_in_only_where_somebody_asks_or_has_failed() -> None:
+def test_stale_response_is_served_only_during_a_fetch_or_failure() -> None:
     route = replace(ROUTE, cache=RouteCache(stale=600.0))
     with caching(counting(MINUTE), route) as (proxy, _):
         assert body(ask(proxy)) == b"1"
-        assert body(ask(proxy, "/", "Cookie: a=b")) == b"2"  # Which is for one client alone.
+        assert body(ask(proxy, "/", "Cookie: a=b")) == b"2"  # This response is not shared.
         proxy.call(lambda: grow_old(proxy, 100))
         assert body(ask(proxy)) == b"3"
 
 
 @pytest.mark.parametrize("how", ["answers 503", "closes"])
-def test_a_failing_backend_is_stood_in_for_as_long_as_the_route_says(how: str) -> None:
+def test_stale_response_covers_backend_failure_for_the_configured_time(how: str) -> None:
     fails = threading.Event()
 
     def script(connection: Connection, _: int) -> None:
@@ -389,7 +389,7 @@ def test_a_failing_backend_is_stood_in_for_as_long_as_the_route_says(how: str) -
     with caching(script, route) as (proxy, _):
         ask(proxy)
         fails.set()
-        for _ in range(3):  # At first somebody asks, and the next do not.
+        for _ in range(3):  # The first request tries the backend; later ones do not.
             proxy.call(lambda: grow_old(proxy, 100))
             assert body(ask(proxy)) == body(ask(proxy)) == b"good"
         proxy.call(lambda: grow_old(proxy, 600))
@@ -399,7 +399,7 @@ def test_a_failing_backend_is_stood_in_for_as_long_as_the_route_says(how: str) -
 # Plugins.
 
 
-def test_plugins_judge_before_a_hit_is_given_and_see_it() -> None:
+def test_request_and_response_hooks_run_on_hits() -> None:
     with caching(counting(MINUTE)) as (proxy, origin):
         hooks = """
             def on_request(self, req):
@@ -420,7 +420,7 @@ def test_plugins_judge_before_a_hit_is_given_and_see_it() -> None:
         assert len(origin.requests) == 1
 
 
-def test_what_a_plugin_tells_a_backend_of_who_asks_makes_another_answer() -> None:
+def test_identity_header_set_by_a_plugin_separates_entries() -> None:
     with caching(counting(MINUTE)) as (proxy, _):
         hooks = """
             def on_request(self, req):
@@ -431,7 +431,7 @@ def test_what_a_plugin_tells_a_backend_of_who_asks_makes_another_answer() -> Non
         assert [body(ask(proxy, "/", name)) for name in names] == [b"1", b"2", b"2", b"1"]
 
 
-def test_a_kept_answer_says_no_more_than_a_new_one_who_may_read_it() -> None:
+def test_cors_plugin_applies_to_hits_as_it_does_to_misses() -> None:
     fields = b"Cache-Control: public, max-age=60", b"Access-Control-Allow-Origin: *"
     with caching(counting(*fields)) as (proxy, _):
         install_included(proxy, "cors", {"origins": ["https://a.example"]})
@@ -440,20 +440,20 @@ def test_a_kept_answer_says_no_more_than_a_new_one_who_may_read_it() -> None:
         assert not [each for each in answers if b"Allow-Origin" in each]
 
 
-def test_a_cookie_of_ours_is_for_one_client_alone() -> None:
+def test_sticky_cookie_is_not_cached() -> None:
     secret = {"secret": ["0123456789abcdef"]}
     with caching(counting(b"Cache-Control: public, max-age=60")) as (proxy, origin):
         install_included(proxy, "sticky", secret)
         first, second = ask(proxy), ask(proxy)
         assert b"Set-Cookie: lb_sticky=" in first
-        assert b"fwd=miss; stored" in first  # It was kept without.
+        assert b"fwd=miss; stored" in first  # Stored without the cookie.
         assert b"Set-Cookie" not in second or b"; hit;" in second
         kept = proxy.server.config.cache.store.places.values()
         assert not any(b"lb_sticky" in each.lines for place in kept for each in place.answers)
         assert len(origin.requests) == 1
 
 
-def test_an_answer_that_names_a_session_is_for_one_client_alone() -> None:
+def test_response_with_a_session_header_is_not_cached() -> None:
     fields = b"Cache-Control: public, max-age=60", b"X-Visit: 7"
     with caching(counting(*fields)) as (proxy, _):
         install_included(proxy, "sticky", {"secret": ["0123456789abcdef"], "header": "x-visit"})
@@ -469,7 +469,7 @@ def test_an_answer_that_names_a_session_is_for_one_client_alone() -> None:
         ("rate_limit", {"rate": 0.001, "burst": 1}, b"429"),
     ],
 )
-def test_who_is_turned_away_gets_nothing_that_is_kept(
+def test_client_rejected_by_a_plugin_gets_no_cached_response(
     name: str, settings: dict[str, Any], status: bytes
 ) -> None:
     with caching(counting(b"Cache-Control: public, max-age=60")) as (proxy, _):
@@ -482,7 +482,7 @@ def test_who_is_turned_away_gets_nothing_that_is_kept(
 # Other protocols.
 
 
-def test_http2_has_hits_too() -> None:
+def test_http2_clients_get_cache_hits() -> None:
     text = b"x" * 100_000
     with (
         caching(response(text, MINUTE, b'ETag: "v1"')) as (proxy, origin),

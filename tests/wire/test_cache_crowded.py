@@ -1,4 +1,4 @@
-"""A cache under all that clients and backends may do at once: nothing is mixed up or left over."""
+"""Cache stress test with concurrent, misbehaving clients and backends."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FIELDS = "", "", "Cookie: a=b\r\n", "Range: bytes=5-\r\n", "X-Leaves: 1\r\n"
 
 
 def moody(seed: int) -> Callable[[Connection, int], None]:
-    """Answer each path by its own digit, in many ways; or fail."""
+    """Make a script that returns the path's digit with random headers, or fails at random."""
 
     def script(connection: Connection, number: int) -> None:
         rng = Random(seed * 1000 + number)
@@ -42,7 +42,7 @@ def moody(seed: int) -> Callable[[Connection, int], None]:
 
 
 def visit(proxy: Proxy, rng: Random, strange: list[bytes]) -> None:
-    """Ask for pages, read slowly, or leave; note what is of another page."""
+    """Request pages, sometimes slowly or partly, and collect bytes of other pages in `strange`."""
     for _ in range(15):
         page, fields = rng.randrange(1, 4), rng.choice(FIELDS)
         method = rng.choice(["GET", "GET", "GET", "GET", "HEAD", "DELETE"])
@@ -56,7 +56,7 @@ def visit(proxy: Proxy, rng: Random, strange: list[bytes]) -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_nothing_is_mixed_up_or_left_over(seed: int) -> None:
+def test_responses_are_never_mixed_up_and_nothing_leaks(seed: int) -> None:
     route = replace(ROUTE, cache=RouteCache(stale=5.0))
     strange: list[bytes] = []
     with caching(moody(seed), route, memory=1_000_000, narrow=True) as (proxy, _):
@@ -73,7 +73,8 @@ def test_nothing_is_mixed_up_or_left_over(seed: int) -> None:
         store = proxy.server.config.cache.store
         places = tuple(store.places.values())
         kept = [each for place in places for each in place.answers]
-        assert not [each for each in strange if each and each[:2] != b"50"]  # Our own errors.
+        # Allow the proxy's 5xx pages.
+        assert not [each for each in strange if each and each[:2] != b"50"]
         assert store.bytes == sum(each.size for each in kept) <= store.bytes_max
         assert not any(each.readers for each in kept)
         assert not any(place.flights for place in places)

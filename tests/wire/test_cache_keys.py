@@ -143,7 +143,7 @@ def test_a_hit_is_what_the_backend_would_have_returned(
         (["Api.Key: alice"], []),
     ],
 )
-def test_requests_that_differ_for_the_backend_do_not_share_an_entry_without_vary(
+def test_requests_that_differ_for_the_backend_share_no_entry_without_vary(
     first: list[str], second: list[str]
 ) -> None:
     with caching(counting(MINUTE), upstream=Upstream("app", underscores_in_headers=True)) as (

@@ -1,4 +1,4 @@
-"""Purged answers are given to nobody any more, whenever they come."""
+"""Purged responses are never served again, even if they were still being fetched."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def purge(proxy: Proxy, **said: str) -> None:
     proxy.call(lambda: proxy.server.config.purges.add([Scope(**said)]))
 
 
-def test_what_fits_is_asked_for_anew_and_all_else_stays() -> None:
+def test_purge_invalidates_only_matching_entries() -> None:
     with caching(counting(MINUTE, b'Cache-Tag: a, b\r\nCache-Groups: "c d"')) as (proxy, _):
 
         def shown() -> list[bytes]:
@@ -35,14 +35,14 @@ def test_what_fits_is_asked_for_anew_and_all_else_stays() -> None:
 
 
 @pytest.mark.parametrize("host", ["a.example", "A.example:8080", "a.example."])
-def test_a_host_is_purged_however_it_is_written(host: str) -> None:
+def test_host_purge_ignores_case_port_and_trailing_dot(host: str) -> None:
     with caching(counting(MINUTE)) as (proxy, _):
         assert body(ask(proxy, host=host)) == body(ask(proxy, host=host)) == b"1"
         purge(proxy, host="*.example")
         assert body(ask(proxy, host=host)) == b"2"
 
 
-def test_an_answer_on_its_way_is_void_and_who_waits_for_it_asks_anew() -> None:
+def test_purge_during_a_fetch_makes_waiters_fetch_again() -> None:
     asked, go = threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:

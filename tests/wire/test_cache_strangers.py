@@ -1,4 +1,4 @@
-"""Answers that a cache must not give to others, and those that never became whole."""
+"""Responses that the cache must not share between clients, and incomplete responses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STANDS_IN = b"Cache-Control: max-age=60, stale-if-error=9999"
 
 
 def telling(*names: bytes) -> Callable[[Connection, int], None]:
-    """Answer with these of the request's lines, as an application does that goes by them."""
+    """Make a script that echoes the named request headers."""
 
     def script(connection: Connection, _: int) -> None:
         while (request := connection.request()) is not None:
@@ -28,7 +28,7 @@ def telling(*names: bytes) -> Callable[[Connection, int], None]:
     return script
 
 
-def test_two_fields_that_plugins_set_to_the_same_are_two() -> None:
+def test_different_plugin_headers_with_equal_values_separate_entries() -> None:
     hooks = """
     def on_request(self, req):
         req.headers.set("X-Admin" if req.headers.get("x-badge") else "X-Guest", "1")
@@ -39,7 +39,7 @@ def test_two_fields_that_plugins_set_to_the_same_are_two() -> None:
         assert body(ask(proxy)) == b"X-Guest: 1"
 
 
-def test_who_has_logged_in_with_a_connection_has_answers_alone() -> None:
+def test_ntlm_authenticated_connection_bypasses_the_cache() -> None:
     def script(connection: Connection, _: int) -> None:
         who = b"nobody"
         while (request := connection.request()) is not None:
@@ -62,14 +62,14 @@ def test_who_has_logged_in_with_a_connection_has_answers_alone() -> None:
     ["Remote-User", "Tailscale-User-Login", "X-Forwarded-Email", "X-Forwarded-Client-Cert",
      "X-Forwarded-Port", "X-Forwarded-Prefix", "X-Forwarded-Host"],
 )  # fmt: skip
-def test_what_a_trusted_proxy_says_makes_another_answer(name: str) -> None:
+def test_headers_from_a_trusted_proxy_separate_entries(name: str) -> None:
     listener = replace(LISTENER, trusted_proxies=("127.0.0.0/8",))
     with caching(telling(name.encode()), listener=listener) as (proxy, _):
         assert body(ask(proxy, "/", f"{name}: x")).endswith(b"x")
         assert not body(ask(proxy)).endswith(b"x")
 
 
-def test_a_host_is_not_another_because_a_client_says_so() -> None:
+def test_x_forwarded_host_does_not_replace_host_in_the_key() -> None:
     listener = replace(LISTENER, trusted_proxies=("127.0.0.0/8",))
     with caching(telling(b"Host"), listener=listener) as (proxy, _):
         assert body(ask(proxy, "/", "X-Forwarded-Host: a", host="other")) == b"Host: other"
@@ -78,7 +78,7 @@ def test_a_host_is_not_another_because_a_client_says_so() -> None:
 
 
 def numbered(second: Callable[[Connection], None]) -> Callable[[Connection, int], None]:
-    """Answer with the request's number, but for the second request."""
+    """Make a script that returns the request number, but calls `second` for request 2."""
     numbers: Iterator[int] = iter(range(1, 100))
 
     def script(connection: Connection, _: int) -> None:
@@ -92,7 +92,7 @@ def numbered(second: Callable[[Connection], None]) -> Callable[[Connection, int]
     return script
 
 
-def test_an_answer_that_a_plugin_replaces_is_one() -> None:
+def test_response_replaced_by_a_plugin_is_the_only_one_sent() -> None:
     hooks = """
     def on_response(self, req, res):
         if res.headers.get("x-number") == "2":
@@ -109,7 +109,7 @@ def test_an_answer_that_a_plugin_replaces_is_one() -> None:
         assert (answer.count(b"HTTP/1.1"), answer[9:12]) == (1, b"502")
 
 
-def test_what_ends_while_a_plugin_looks_at_it_is_not_kept() -> None:
+def test_response_that_times_out_during_a_hook_is_not_cached() -> None:
     hooks = """
     async def on_response(self, req, res):
         if res.headers.get("x-number") == "2":
@@ -126,7 +126,7 @@ def test_what_ends_while_a_plugin_looks_at_it_is_not_kept() -> None:
         assert body(ask(proxy)) == b"3"
 
 
-def test_an_old_answer_is_whole_where_its_backend_dies_in_its_error() -> None:
+def test_stale_response_is_complete_if_the_backend_error_is_truncated() -> None:
     def die(connection: Connection) -> None:
         connection.send(response(b"x" * 100, status=b"500 Oops")[:-50])
         connection.close()
@@ -134,12 +134,12 @@ def test_an_old_answer_is_whole_where_its_backend_dies_in_its_error() -> None:
     with caching(numbered(die)) as (proxy, _), proxy.connect() as sock:
         ask(proxy)
         grow_old(proxy, 100)
-        for _ in range(2):  # The connection stays.
+        for _ in range(2):  # The connection stays open.
             sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
             assert read_response(sock)[1] == b"1"
 
 
-def test_a_plugin_may_fail_at_a_kept_answer() -> None:
+def test_plugin_failure_on_a_hit_leaves_the_entry_intact() -> None:
     hooks = """
     def on_response(self, req, res):
         if req.headers.get("x-fail"):
@@ -151,21 +151,21 @@ def test_a_plugin_may_fail_at_a_kept_answer() -> None:
     def end(self):
         return b""
     """
-    with caching(response(b"page", MINUTE)) as (proxy, _):  # Which fails for an error in the loop.
+    with caching(response(b"page", MINUTE)) as (proxy, _):  # Fails on any event loop error.
         install(proxy, {"one": hooks})
         assert body(ask(proxy)) == b"page"
         assert ask(proxy, "/", "X-Fail: 1")[9:12] == b"500"
         assert body(ask(proxy)) == b"page"
 
 
-def test_nobody_waits_for_another_ones_news() -> None:
+def test_event_streams_are_not_coalesced() -> None:
     def script(connection: Connection, _: int) -> None:
         connection.request()
         connection.send(
             b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n"
             b"Transfer-Encoding: chunked\r\n\r\n6\r\ndata:\n\r\n"
         )
-        connection.request()  # Until its client leaves.
+        connection.request()  # Blocks until the client disconnects.
 
     route = replace(ROUTE, cache=RouteCache(default_ttl=1.0))
     with caching(script, route) as (proxy, _), proxy.connect() as one, proxy.connect() as other:
@@ -174,7 +174,7 @@ def test_nobody_waits_for_another_ones_news() -> None:
             assert sock.recv(100).startswith(b"HTTP/1.1 200 OK")
 
 
-def test_long_urls_take_no_more_room_than_short_ones() -> None:
+def test_memory_for_long_cache_keys_is_limited() -> None:
     def key(number: int) -> Key:
         target = b"/%d?" % number + b"x" * 50_000
         return "shop", "app", b"http", b"a", target, None, b"", False

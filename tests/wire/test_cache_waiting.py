@@ -1,4 +1,4 @@
-"""Who waits for another's answer: not in a line, not for long, and with time of his own after."""
+"""Coalesced requests: waiters are released promptly and get their own timeouts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EACH_ANOTHER = """
 
 
 def one_then_all(fields: bytes, others: int) -> tuple[threading.Event, Callable[..., None]]:
-    """Answer the first once told to, and the others once all of them have asked."""
+    """Respond to the first request once the event is set, and to the rest once all arrive."""
     go, all_here = threading.Event(), threading.Barrier(others)
 
     def script(connection: Connection, number: int) -> None:
@@ -41,7 +41,7 @@ def one_then_all(fields: bytes, others: int) -> tuple[threading.Event, Callable[
     return go, script
 
 
-def test_nobody_stands_in_a_line_for_what_will_be_anothers() -> None:
+def test_waiters_that_need_their_own_responses_are_not_serialised() -> None:
     go, script = one_then_all(MINUTE, 9)
     with caching(script) as (proxy, _):
         install(proxy, {"visits": EACH_ANOTHER})
@@ -50,13 +50,13 @@ def test_nobody_stands_in_a_line_for_what_will_be_anothers() -> None:
             assert len({read_response(sock)[1] for sock in socks}) == 10
 
 
-def test_what_is_written_for_a_trace_makes_no_other_answer() -> None:
+def test_tracing_headers_do_not_separate_entries() -> None:
     with caching(counting(MINUTE)) as (proxy, _):
         install(proxy, {"visits": EACH_ANOTHER.replace("X-Visit", "traceparent")})
         assert [body(ask(proxy)) for _ in range(3)] == [b"1"] * 3
 
 
-def test_a_visitor_with_a_cookie_leaves_the_others_together() -> None:
+def test_request_with_a_cookie_does_not_disable_coalescing() -> None:
     go = threading.Event()
     with caching(answering(response(b"x", MINUTE), go)) as (proxy, origin):
         go.set()
@@ -68,7 +68,7 @@ def test_a_visitor_with_a_cookie_leaves_the_others_together() -> None:
         assert len(origin.requests) == 2
 
 
-def test_who_has_waited_has_time_of_his_own_in_a_queue() -> None:
+def test_queue_timeout_starts_after_the_coalescing_wait() -> None:
     go, free = threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -96,7 +96,7 @@ def test_who_has_waited_has_time_of_his_own_in_a_queue() -> None:
         assert {read_response(sock)[0][:12] for sock in socks} == {b"HTTP/1.1 200"}
 
 
-def test_a_part_of_another_file_ends_what_was_kept() -> None:
+def test_partial_response_with_a_new_etag_invalidates_the_entry() -> None:
     def script(connection: Connection, number: int) -> None:
         while (request := connection.request()) is not None:
             if b"Range:" in request:
@@ -113,7 +113,7 @@ def test_a_part_of_another_file_ends_what_was_kept() -> None:
         assert place.answers == []
 
 
-def test_a_kept_answer_that_a_plugin_replaces_is_let_go() -> None:
+def test_hit_replaced_by_a_plugin_releases_the_entry() -> None:
     with caching(answering(response(b"x" * 500_000, MINUTE))) as (proxy, _):
         ask(proxy)
         install(proxy, {"no": "def on_response(self, req, res):\n    return reply(410)"})
@@ -122,7 +122,7 @@ def test_a_kept_answer_that_a_plugin_replaces_is_let_go() -> None:
         assert [len(each.readers) for each in place.answers] == [0]
 
 
-def test_a_slow_client_with_a_buffer_keeps_nobody_waiting() -> None:
+def test_slow_client_with_response_buffering_blocks_no_waiters() -> None:
     text = bytes(range(256)) * 3600
     upstream = Upstream("app", buffer=Buffer(response=64 * 1024))
     with caching(
@@ -136,7 +136,7 @@ def test_a_slow_client_with_a_buffer_keeps_nobody_waiting() -> None:
         assert len(origin.requests) == 1
 
 
-def test_a_split_reaches_its_backends_past_a_folder(tmp_path: Path) -> None:
+def test_split_route_with_static_files_falls_through_to_backends(tmp_path: Path) -> None:
     shares = (("app", 1.0),)
     route = replace(ROUTE, cache=None, upstream=None, split=shares, files=Files(str(tmp_path)))
     with caching(answering(response(b"x")), route) as (proxy, _):

@@ -1,4 +1,4 @@
-"""Real clients: curl in its many ways, requests, httpx, OpenSSL's, WebSockets, a browser."""
+"""Real clients: curl, requests, httpx, openssl s_client, websockets and a browser."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def program(name: str) -> str:
 
 
 def curl(proxy: Proxy, *words: str, data: bytes = b"", scheme: str = "http") -> bytes:
-    """Run curl; `{url}` in its words is where the proxy is."""
+    """Run curl, replacing `{url}` in the arguments with the proxy's URL."""
     url = f"{scheme}://127.0.0.1:{proxy.port}"
     command = [
         program("curl"),
@@ -66,7 +66,7 @@ def status(code: int) -> Verdict:
 
 
 def report(**wanted: object) -> Verdict:
-    """Judge what the backend says that it was asked."""
+    """Return a check of the request that the backend reports it received."""
 
     def judge(out: bytes) -> bool:
         said = json.loads(out)
@@ -193,7 +193,7 @@ def test_curl_with_a_certificate(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("version", ["-tls1_2", "-tls1_3"])
 def test_openssl_s_client_resumes(version: str, tmp_path: Path) -> None:
-    """It shakes hands, asks, and comes back with the session that it was given."""
+    """The second connection resumes the TLS session of the first."""
     (tmp_path / "ca.pem").write_bytes(MATERIAL["ca"])
     session = str(tmp_path / "session")
     asked = b"GET /etag HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
@@ -347,14 +347,14 @@ new EventSource("/events").onmessage = event => {
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here")
-def test_events_go_on_after_a_backend_was_down() -> None:
-    """A browser's EventSource gives up for good at any answer that is no 200."""
+def test_event_source_reconnects_after_a_backend_failure() -> None:
+    """A browser's EventSource stops reconnecting after any status other than 200."""
     asked = count(1)
 
     def tell(connection: Connection, _: int) -> None:
         if not (connection.request() or b"").startswith(b"GET /events "):
             connection.send(response(EVENTS, b"Content-Type: text/html", b"Connection: close"))
-        elif (number := next(asked)) % 2:  # And nothing to every second one.
+        elif (number := next(asked)) % 2:  # Every second request gets no response.
             event = b"retry: 10\n\ndata: %d\n\n" % number
             connection.send(response(event, b"Content-Type: text/event-stream"))
 

@@ -1,4 +1,4 @@
-"""Clients that end their side: gone, mostly, and some wait for their answer."""
+"""Clients that half-close: most have disconnected, but some still wait for a response."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from wire.kit import GET, Connection, Origin, Proxy, read_all, response, until
 
 
 @pytest.mark.parametrize("begun", [b"", response(b"half and half")[:-5]])
-def test_a_backend_learns_it_and_may_still_answer(begun: bytes) -> None:
+def test_half_close_is_forwarded_and_the_backend_can_still_respond(begun: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(begun)
@@ -26,7 +26,7 @@ def test_a_backend_learns_it_and_may_still_answer(begun: bytes) -> None:
         assert len(origin.requests) == 1
 
 
-def test_what_was_sent_ahead_is_answered_too() -> None:
+def test_requests_pipelined_before_a_half_close_get_responses() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         assert connection.sock.recv(1) == b""
@@ -40,7 +40,7 @@ def test_what_was_sent_ahead_is_answered_too() -> None:
         assert read_all(sock).count(b"HTTP/1.1 200") == 2
 
 
-def test_a_backend_that_gives_up_then_has_done_no_wrong() -> None:
+def test_backend_closing_after_a_half_close_is_not_a_failure() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.sock.recv(1)
@@ -52,14 +52,14 @@ def test_a_backend_that_gives_up_then_has_done_no_wrong() -> None:
                 until(lambda: proxy.running == 1, "the request")
             until(lambda: proxy.running == 0, "its end")
         assert not proxy.backends[0].failures
-        assert len(origin.requests) == 2  # So none was repeated.
+        assert len(origin.requests) == 2  # Nothing was retried.
 
 
 @pytest.mark.parametrize(
     ("request_", "waited", "counted"),
     [(GET, 0.0, 1), (GET, 3600.0, 0), (GET.replace(b" / ", b" /v1/health/a?index=7 "), 0.0, 0)],
 )
-def test_a_backend_that_clients_wait_for_in_vain_is_known(
+def test_request_abandoned_after_a_long_wait_is_a_backend_error(
     monkeypatch: pytest.MonkeyPatch, request_: bytes, waited: float, counted: int
 ) -> None:
     monkeypatch.setattr("lb.proxy.exchange.ABANDONED_S", waited)
@@ -77,10 +77,10 @@ def test_a_backend_that_clients_wait_for_in_vain_is_known(
         assert errors.get(("abandoned",), 0) == counted
 
 
-def test_who_ended_its_side_gets_what_would_be_tried_again() -> None:
+def test_half_closed_client_gets_a_retryable_response_as_is() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
-        connection.sock.recv(1)  # Until it has learnt that the client has left, or half of it.
+        connection.sock.recv(1)  # Wait for the forwarded half-close.
         connection.send(response(b"busy", status=b"503 Busy"))
 
     upstream = Upstream("app", retries=Retries(statuses=(503,)))
@@ -96,7 +96,7 @@ def test_who_ended_its_side_gets_what_would_be_tried_again() -> None:
 
 
 @pytest.mark.parametrize("ahead", [b"", GET])
-def test_a_request_in_the_queue_goes_with_its_client(ahead: bytes) -> None:
+def test_queued_request_is_dropped_when_its_client_closes(ahead: bytes) -> None:
     go_on = threading.Event()
 
     def script(connection: Connection, number: int) -> None:

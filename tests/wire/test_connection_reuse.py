@@ -1,4 +1,4 @@
-"""Whose a connection to a backend is, and that nobody gets another's answer over it."""
+"""Backend connection reuse never gives a client another client's response or login."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ HEAD = GET.replace(b"GET", b"HEAD")
 DELETE = GET.replace(b"GET", b"DELETE")
 UPLOAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n\r\n" + bytes(100_000)
 GET_WITH_CONTENT = b"GET / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nab"
-FOLDED = GET_WITH_CONTENT.replace(b"GET", b"get")  # Some servers take it for GET.
+FOLDED = GET_WITH_CONTENT.replace(b"GET", b"get")  # Some servers treat this as GET.
 
 
 def number_of(sock: socket.socket, request: bytes = GET) -> bytes:
-    """Ask; return the number of the backend connection that answered, b"" without a body."""
+    """Send a request and return the backend connection's number, or b"" for HEAD."""
     sock.sendall(request)
     if request == HEAD:
         answer = b""
@@ -51,12 +51,12 @@ def saying_its_number(connection: Connection, number: int) -> None:
         connection.send(whole)
 
 
-# --- Octets that follow an answer ---------------------------------------------------------------
+# --- Stray bytes after a response -----------------------------------------------------------------
 
 
 @pytest.mark.parametrize("first", [HEAD, GET_WITH_CONTENT, FOLDED])
-def test_what_a_backend_may_still_say_is_never_the_next_answer(first: bytes) -> None:
-    """waitress sends a body after HEAD too, and others take what a GET brings for a request."""
+def test_connection_that_may_get_stray_bytes_is_not_reused(first: bytes) -> None:
+    """waitress sends a body after HEAD, and other servers parse a GET body as a request."""
     with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         assert number_of(sock) == number_of(sock) == b"1"
         number_of(sock, first)
@@ -64,10 +64,10 @@ def test_what_a_backend_may_still_say_is_never_the_next_answer(first: bytes) -> 
 
 
 @pytest.mark.parametrize("first", [DELETE, UPLOAD])
-def test_a_connection_rests_after_what_some_backends_add_to(
+def test_reuse_is_delayed_after_a_204_or_a_large_upload(
     first: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """uWSGI sends a 204's body, if it has one; gunicorn closes after an upload it did not read."""
+    """uWSGI may send a body with a 204; gunicorn closes after an upload it did not read."""
     with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         monkeypatch.setattr(backend_http1, "REST_S", 60.0)
         monkeypatch.setattr(exchange, "REST_S", 60.0)
@@ -77,10 +77,10 @@ def test_a_connection_rests_after_what_some_backends_add_to(
         assert proxy.idle == 2
 
 
-def test_a_big_upload_is_the_last_where_the_backend_was_seen_closing(
+def test_no_reuse_after_a_large_upload_if_the_backend_was_seen_closing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A busy gunicorn closes later after an upload it did not read than a connection can rest."""
+    """After an unread upload, a busy gunicorn may close later than the reuse delay."""
     with Origin(saying_its_number) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         monkeypatch.setattr(exchange, "REST_S", 0.0)
         assert number_of(sock, UPLOAD) == number_of(sock) == b"1"
@@ -90,13 +90,13 @@ def test_a_big_upload_is_the_last_where_the_backend_was_seen_closing(
 
 
 def answering_once(connection: Connection, number: int) -> None:
-    """As uWSGI does, without a word; a busy one closes only once the next request is there."""
+    """Close unannounced after one response, like a busy uWSGI: when the next request arrives."""
     if connection.request() is not None:
         connection.send(response())
         connection.sock.recv(1, socket.MSG_PEEK)
 
 
-def test_who_closes_after_each_answer_costs_one_post_and_no_more(
+def test_backend_that_closes_after_each_response_fails_only_one_post(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idle_limit, "REST_S", 60.0)
@@ -108,24 +108,25 @@ def test_who_closes_after_each_answer_costs_one_post_and_no_more(
     assert statuses == [b"200", b"502", *[b"200"] * 8]
 
 
-def test_a_big_upload_that_came_with_its_head_is_sent_once(
+def test_large_upload_read_with_its_headers_avoids_a_closing_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nobody keeps it for another try, so it goes where no backend is about to close."""
+    """The body is not retained for a retry, so it needs a connection that will stay open."""
     monkeypatch.setattr(idle_limit, "REST_S", 60.0)
     with Origin(answering_once) as origin, Proxy([origin]) as proxy:
         proxy._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024 * 1024)
         with proxy.connect() as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1024 * 1024)
-            for _ in range(3):  # The second learns it; each leaves a connection.
+            # The second request detects the closing. Each leaves an idle connection.
+            for _ in range(3):
                 assert number_of(sock) == b"ok"
-            # Sent while the loop is here, it is read at once.
+            # Sending from the loop makes the proxy read everything in one call.
             proxy.call(lambda: sock.sendall(UPLOAD.replace(b"POST", b"PUT")))
             assert read_response(sock)[1] == b"ok"
 
 
-def test_a_backend_that_was_tired_of_waiting_did_not_mean_the_next_request() -> None:
-    """Some say 408 when they end an idle connection; it met a request that was on its way."""
+def test_408_on_a_reused_connection_is_retried_if_idempotent() -> None:
+    """Some backends send 408 when closing an idle connection, which can cross a new request."""
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
@@ -137,14 +138,14 @@ def test_a_backend_that_was_tired_of_waiting_did_not_mean_the_next_request() -> 
         assert number_of(sock) == b"1"
         assert number_of(sock) == b"2"
         sock.sendall(GET.replace(b"GET", b"POST"))
-        assert read_response(sock)[0].startswith(b"HTTP/1.1 408 ")  # Its client may repeat it.
+        assert read_response(sock)[0].startswith(b"HTTP/1.1 408 ")  # The client may retry it.
 
 
-# --- Logins that belong to a connection -----------------------------------------------------------
+# --- Connection-based authentication --------------------------------------------------------------
 
 
 def logging_in(connection: Connection, number: int) -> None:
-    """As IIS: a challenge and its answer, and from then on the connection is that user's."""
+    """Act like IIS: after a challenge and response, the connection belongs to that user."""
     challenged, user = False, b""
     while (request := connection.request()) is not None:
         token = request.partition(b"Authorization: ")[2].partition(b"\r\n")[0].partition(b" ")[2]
@@ -161,7 +162,7 @@ def asking(scheme: bytes, token: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("scheme", [b"NTLM", b"Negotiate", b"negotiate", b"Kerberos"])
-def test_a_login_of_a_connection_stays_with_its_client(scheme: bytes) -> None:
+def test_authenticated_connection_is_pinned_to_its_client(scheme: bytes) -> None:
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1))
     with (
         Origin(logging_in) as one,
@@ -182,8 +183,8 @@ def test_a_login_of_a_connection_stays_with_its_client(scheme: bytes) -> None:
 
 
 @pytest.mark.parametrize("method", [b"HEAD", b"GET"])
-def test_each_step_of_a_login_takes_the_same_connection(method: bytes) -> None:
-    """Office asks by HEAD first, and logs in there."""
+def test_all_steps_of_an_ntlm_login_use_one_connection(method: bytes) -> None:
+    """Microsoft Office authenticates with HEAD requests first."""
     with Origin(logging_in) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for step in (b"hello", b"alice"):
             sock.sendall(asking(b"NTLM", step).replace(b"GET", method))
@@ -192,8 +193,8 @@ def test_each_step_of_a_login_takes_the_same_connection(method: bytes) -> None:
 
 
 @pytest.mark.parametrize("ticks", [0, 2])
-def test_a_login_ends_with_its_backends_time(ticks: int) -> None:
-    """Who has logged in at a backend that is draining, or was, begins anew elsewhere."""
+def test_pinned_connection_is_dropped_when_its_backend_drains(ticks: int) -> None:
+    """The client starts again on another backend."""
     with (
         Origin(logging_in) as one,
         Origin(answering(response(b"other"))) as other,
@@ -209,7 +210,7 @@ def test_a_login_ends_with_its_backends_time(ticks: int) -> None:
         until(lambda: proxy.idle == 1, "the old connection closed")
 
 
-def test_a_login_that_passes_the_limit_makes_no_room_for_others() -> None:
+def test_pinned_request_over_the_limit_frees_no_slot_for_others() -> None:
     go = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -236,7 +237,7 @@ def test_a_login_that_passes_the_limit_makes_no_room_for_others() -> None:
         assert read_response(bob)[1] == read_response(stranger)[1] == b"ok"
 
 
-def test_an_upstream_among_very_many_leaves_no_connections_in_the_metrics(
+def test_removed_upstream_among_many_clears_its_connection_metric(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_config, "SEEN_AT_ONCE", 0)

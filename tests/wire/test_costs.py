@@ -1,8 +1,8 @@
 """
-No part of a request costs more than its size: eight times as much of it is eight times the work.
+Parsing time is linear in the size of every part of a request.
 
-The processor's time of this thread is looked at, which others on the machine can only lengthen. So
-it is measured again until it looks linear once; what grows by the square never does.
+The tests measure this thread's CPU time, which other load can only increase. They repeat the
+measurement until it looks linear once, which quadratic code never does.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from lb.http2 import heads as http2
 
 FEW: Final = 500
 TIMES: Final = 8
-LINEAR: Final = TIMES * 2.5  # The square would be 64.
+LINEAR: Final = TIMES * 2.5  # Quadratic growth would give 64.
 TRIES: Final = 40
 ANY: Final = 10**9
 NOBODY: Final = direct("192.0.2.1")
@@ -69,7 +69,7 @@ def body(octets: bytes, piece: int = 0) -> Work:
 
 
 def begun(octets: bytes) -> Work:
-    """Have a head come in small pieces."""
+    """Return work that parses request headers as they arrive in small pieces."""
 
     def work() -> None:
         for size in range(8, len(octets), 8):
@@ -121,13 +121,13 @@ PARTS: Final[dict[str, Callable[[int], Work]]] = {
 
 def cost(work: Work) -> int:
     before = thread_time_ns()
-    with suppress(AccordError, FramingError):  # To refuse it may not cost more either.
+    with suppress(AccordError, FramingError):  # Rejection must be linear too.
         work()
     return thread_time_ns() - before
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_it_costs_its_size(part: str) -> None:
+def test_parsing_time_is_linear(part: str) -> None:
     few, many = PARTS[part](FEW), PARTS[part](FEW * TIMES)
     least = cost(few), cost(many)
     for _ in range(TRIES):

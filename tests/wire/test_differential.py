@@ -24,7 +24,7 @@ NO_REASON: Final = "\N{EN DASH}"
 
 
 def outcome(answer: bytes, passed: Sequence[bytes]) -> str:
-    """Say in a few words what came back, and what the backend was asked."""
+    """Summarise the response statuses and the requests that the backend received."""
     codes = re.findall(rb"HTTP/1\.[01] ([0-9]{3})(?: |\r)", answer)
     words = " ".join(code.decode() for code in codes)
     if not words:
@@ -33,7 +33,7 @@ def outcome(answer: bytes, passed: Sequence[bytes]) -> str:
 
 
 def request_in_words(request: bytes) -> str:
-    """Return method, target, and what of the message an input may be about."""
+    """Summarise a request: its method, target, body and the headers that the inputs vary."""
     head, _, body = request.partition(b"\r\n\r\n")
     line, *fields = head.decode("latin-1").split("\r\n")
     method, _, rest = line.partition(" ")
@@ -53,7 +53,7 @@ def request_in_words(request: bytes) -> str:
 
 
 def rows_of_page() -> dict[str, dict[str, str]]:
-    """Return the table's rows: input, and the cell of each proxy and of the reason."""
+    """Return the documented table as {input: {column: cell}}."""
     rows: dict[str, dict[str, str]] = {}
     for line in PAGE.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split(" | ")]
@@ -64,7 +64,7 @@ def rows_of_page() -> dict[str, dict[str, str]]:
 
 
 def measure(talks: dict[str, Talk]) -> dict[str, dict[str, str]]:
-    """Return the outcome of every input with each proxy; the three are asked side by side."""
+    """Return each proxy's outcome for every input, testing the proxies concurrently."""
 
     def ask(name: str) -> dict[str, str]:
         return {key: outcome(*talks[name](octets)) for key, octets in INPUTS.items()}
@@ -80,14 +80,16 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, dic
 
 
 @pytest.mark.parametrize("name", COLUMNS)
-def test_the_table_is_true(name: str, measured: dict[str, dict[str, str]]) -> None:
+def test_documented_table_matches_observed_behaviour(
+    name: str, measured: dict[str, dict[str, str]]
+) -> None:
     if name not in measured:
         pytest.skip(f"{name} {VERSIONS[name]} is not installed, but {version(name)}")
     rows = rows_of_page()
     wrong = {
         key: (rows.get(key, {}).get(name), found)
         for key, found in measured[name].items()
-        # Where it depends on how fast octets come, the page says "one or the other".
+        # For timing-dependent outcomes, the page lists alternatives joined by "or".
         if f"`{found}`" not in rows.get(key, {}).get(name, "").split(" or ")
     }
     assert not wrong, "\n".join(

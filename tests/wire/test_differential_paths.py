@@ -44,16 +44,17 @@ PATHS: Final = (
 )  # fmt: skip
 
 FRAMEWORKS: Final = ("aiohttp", "http.server", "flask")
-# Refused, since some backends decode them: see docs/decisions/0013-ambiguous-paths-are-rejected.md.
+# Rejected because some backends decode them; see
+# docs/decisions/0013-ambiguous-paths-are-rejected.md.
 SLASHES: Final = ("/admin%2Fx", "/admin%2fx", "/%2Fadmin/x")
-# A reading that some backends have and RFC 3986 has not: they leave dot segments alone.
+# Contrary to RFC 3986, some backends do not resolve dot segments.
 DOTS: Final = ("/admin/../other", "/admin/..")
 LEAVE_DOTS: Final = ("aiohttp", "flask")
 
 
 @contextmanager
 def aiohttp_server() -> Iterator[int]:
-    """Run an aiohttp application with a route below /admin, and one for all else."""
+    """Run an aiohttp application with /admin routes and a catch-all route."""
 
     async def admin(request: web.Request) -> web.Response:
         return web.Response(text="admin")
@@ -82,11 +83,11 @@ def aiohttp_server() -> Iterator[int]:
 
 
 class Files(SimpleHTTPRequestHandler):
-    """Says which file it would have served, by the standard library's own reading of a path."""
+    """Reports whether the standard library maps the path to a file under /admin."""
 
     protocol_version = "HTTP/1.1"
 
-    def do_GET(self) -> None:  # The standard library names it.
+    def do_GET(self) -> None:
         inside = Path(self.translate_path(self.path)).relative_to(self.directory).parts
         body = b"admin" if inside[:1] == ("admin",) else b"other"
         self.send_response(200)
@@ -95,12 +96,12 @@ class Files(SimpleHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002  # As inherited.
-        """Say nothing."""
+        """Disable logging."""
 
 
 @contextmanager
 def threaded(server: Any) -> Iterator[int]:
-    """Run a server of the standard library's kind in a thread."""
+    """Run a `socketserver`-style server in a thread."""
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     try:
@@ -112,7 +113,7 @@ def threaded(server: Any) -> Iterator[int]:
 
 
 def flask_server() -> Any:
-    """Make a Flask application like the others, on Werkzeug's server."""
+    """Return a Werkzeug server for the equivalent Flask application."""
     app = import_module("flask").Flask("paths")
     app.add_url_rule("/admin", "a", lambda: "admin")
     app.add_url_rule("/admin/", "b", lambda: "admin")
@@ -143,7 +144,7 @@ def asked(path: str) -> bytes:
 
 
 def verdict(answer: bytes) -> str:
-    """Say what became of a request: who refused it, or what the backend took it for."""
+    """Return the redirect target, the backend's reading of the path, or the status."""
     head, _, body = answer.partition(b"\r\n\r\n")
     status = head[9:12].decode()
     if status in ("301", "302", "308"):
@@ -153,7 +154,7 @@ def verdict(answer: bytes) -> str:
 
 
 def got_through(name: str) -> tuple[str, ...]:
-    """Return the paths that come through the route, and that a framework takes for /admin."""
+    """Return the paths that bypass the route and that the framework treats as /admin."""
     with backend(name) as port:
         endpoint = Endpoint("framework", f"127.0.0.1:{port}")
         with Proxy([endpoint], listener=LISTENER, routes=[ROUTE]) as proxy:
@@ -164,11 +165,11 @@ def got_through(name: str) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
-def test_no_spelling_gets_around_a_route(name: str) -> None:
+def test_only_known_dot_segment_paths_bypass_a_route(name: str) -> None:
     assert got_through(name) == (DOTS if name in LEAVE_DOTS else ())
 
 
-def test_a_slash_in_a_name_passes_where_it_decides_nothing() -> None:
+def test_encoded_slash_is_forwarded_if_it_cannot_affect_routing() -> None:
     with (
         Origin(answering(response(b"passed on"))) as origin,
         Proxy([origin], listener=LISTENER, routes=[ROUTE]) as proxy,
@@ -179,7 +180,7 @@ def test_a_slash_in_a_name_passes_where_it_decides_nothing() -> None:
             assert origin.requests[-1].startswith(b"GET " + path.encode() + b" ")
 
 
-def test_what_passes_passes_unchanged() -> None:
+def test_accepted_paths_are_forwarded_unchanged() -> None:
     with (
         Origin(answering(response())) as origin,
         Proxy([origin], listener=LISTENER, routes=[ROUTE]) as proxy,
@@ -195,7 +196,7 @@ def test_what_passes_passes_unchanged() -> None:
 
 
 def rows_of_page() -> dict[str, tuple[str, str, str]]:
-    """Return path: what Accord does, what nginx does, why."""
+    """Return the documented table as {path: (Accord's result, nginx's result, reason)}."""
     found = {}
     section = PAGE.read_text().partition("## Paths")[2]
     for line in section.splitlines():
@@ -205,8 +206,8 @@ def rows_of_page() -> dict[str, tuple[str, str, str]]:
     return found
 
 
-def test_the_table_of_paths_is_true(tmp_path: Path) -> None:
-    """Every path of which Accord's route and nginx's location say different things is there."""
+def test_documented_path_table_matches_observed_behaviour(tmp_path: Path) -> None:
+    """The table lists every path that Accord and nginx treat differently."""
     if version("nginx") != VERSIONS["nginx"]:
         pytest.skip(f"nginx {VERSIONS['nginx']} is not installed, but {version('nginx')}")
     with ExitStack() as stack:

@@ -1,8 +1,8 @@
 """
-What an intermediary owes by RFC 9110 (S) and RFC 9112 (M): the requests that it passes on.
+Requirements of RFC 9110 and RFC 9112 for an intermediary that forwards requests.
 
-Each test bears the number of its duty. The duties that other files hold are in `ELSEWHERE`,
-and one test sees to it that none of the 37 is without a test.
+Each test name has the number of its requirement ("duty"). `ELSEWHERE` lists tests in other files,
+and one test checks that all 37 requirements are covered.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ from wire.kit import (
 DUTIES = 37
 HERE = ("wire.test_duties_requests", "wire.test_duties_responses")
 ELSEWHERE = {
-    1: ("wire.test_forward.test_what_ends_here_is_not_passed_on",),
-    3: ("wire.test_forward.test_what_ends_here_is_not_passed_on",),
+    1: ("wire.test_forward.test_hop_by_hop_and_spoofed_headers_are_removed",),
+    3: ("wire.test_forward.test_hop_by_hop_and_spoofed_headers_are_removed",),
     4: ("wire.test_failures.test_bad_requests", "wire.test_failures.test_bad_responses"),
-    9: ("wire.test_forward.test_request_and_response_pass",),
+    9: ("wire.test_forward.test_request_and_response_are_forwarded",),
     12: ("wire.test_failures.test_backend_that_closes_exactly_at_reuse",),
-    13: ("wire.test_forward.test_expectation_goes_on_and_its_answer_comes_back",),
-    14: ("wire.test_forward.test_interim_responses_pass_but_not_to_an_old_client",),
+    13: ("wire.test_forward.test_expect_and_100_continue_are_forwarded",),
+    14: ("wire.test_forward.test_interim_responses_skip_http10_clients",),
     17: ("wire.test_failures.test_all_backends_refuse",),
     23: ("wire.test_failures.test_client_gone_mid_upload_ends_the_backend_request",),
     24: ("wire.test_forward.test_uploads", "http1.test_framing.test_malformed_chunks"),
-    25: ("wire.test_forward.test_chunked_response_is_framed_anew",),
-    26: ("wire.test_forward.test_old_client_gets_no_chunks_and_a_close",),
+    25: ("wire.test_forward.test_chunked_response_is_rechunked",),
+    26: ("wire.test_forward.test_http10_client_gets_no_chunks_and_a_close",),
     28: ("wire.test_forward.test_absolute_form_decides_the_host",),
-    32: ("wire.test_forward.test_early_answer_reaches_a_client_that_still_sends",),
+    32: ("wire.test_forward.test_early_response_reaches_a_sending_client",),
     34: (
-        "wire.test_pathologies.test_what_a_backend_says_to_an_idle_connection_is_no_answer",
+        "wire.test_pathologies.test_408_on_an_idle_connection_is_ignored",
         "wire.test_forward.test_pipelined_requests_are_answered_in_order",
     ),
-    35: ("wire.test_tunnel.test_octets_pass_both_ways_after_an_upgrade",),
+    35: ("wire.test_tunnel.test_bytes_flow_both_ways_after_an_upgrade",),
     37: (
-        "wire.test_tunnel.test_what_may_not_be_asked_is_taken_off_and_an_unasked_101_is_refused",
+        "wire.test_tunnel.test_invalid_upgrade_is_removed_and_its_101_rejected",
         "wire.test_tunnel.test_a_101_for_another_protocol_is_refused",
         "wire.test_tunnel.test_a_route_may_allow_other_protocols_or_none",
     ),
@@ -59,20 +59,20 @@ LAST = b"Connection: close\r\n\r\n"
 
 
 def request(*fields: bytes, line: bytes = b"GET / HTTP/1.1", body: bytes = b"") -> bytes:
-    """Return a request that ends its connection."""
+    """Build a request with `Connection: close`."""
     lines = b"".join(field + b"\r\n" for field in (line, b"Host: a", *fields))
     return lines + LAST + body
 
 
 def through(*requests: bytes, upstream: Upstream | None = None) -> tuple[list[bytes], list[bytes]]:
-    """Send each request on a connection of its own; return the answers, and what came through."""
+    """Send each request on a new connection; return the responses and forwarded requests."""
     with Origin(answering(response())) as origin, Proxy([origin], upstream=upstream) as proxy:
         answers = [proxy.talk(each) for each in requests]
     return answers, origin.requests
 
 
 def refused(octets: bytes, status: int = 400) -> None:
-    """See that a request is answered by us, that its connection ends, and that nobody gets it."""
+    """Assert that the proxy rejects a request, closes the connection and forwards nothing."""
     answers, passed = through(octets + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
     assert answers[0].startswith(b"HTTP/1.1 %d " % status), answers[0][:100]
     assert answers[0].count(b"HTTP/1.1 ") == 1
@@ -85,7 +85,7 @@ def fields_of(head: bytes) -> list[bytes]:
 
 
 def values(head: bytes, name: bytes) -> list[bytes]:
-    """Return the values of all fields of a name."""
+    """Return all values of a header."""
     pairs = [field.partition(b":") for field in fields_of(head)]
     return [value.strip() for key, _, value in pairs if key.lower() == name.lower()]
 
@@ -102,10 +102,10 @@ def test_every_duty_has_a_test() -> None:
     assert covered == set(range(1, DUTIES + 1))
 
 
-# --- Fields -----------------------------------------------------------------------------------
+# --- Headers --------------------------------------------------------------------------------------
 
 
-def test_duty_01_every_field_that_connection_names_ends_here() -> None:
+def test_duty_01_headers_listed_in_connection_are_removed() -> None:
     sent = request(b"Connection: X-A , ,x-b", b"X-A: 1", b"X-B: 2", b"x-b: 3", b"X-AB: stays")
     _, [passed] = through(sent)
     assert values(passed, b"X-AB") == [b"stays"]
@@ -113,7 +113,7 @@ def test_duty_01_every_field_that_connection_names_ends_here() -> None:
 
 
 @pytest.mark.parametrize("name", [b"Host", b"Content-Length", b"Via", b"Transfer-Encoding"])
-def test_duty_01_connection_cannot_take_out_what_frames_or_routes(name: bytes) -> None:
+def test_duty_01_connection_cannot_remove_framing_or_routing_headers(name: bytes) -> None:
     body = b"Content-Length: 4"
     sent = request(
         b"Connection: " + name, b"Via: 1.1 x", body, line=b"POST / HTTP/1.1", body=b"body"
@@ -136,12 +136,12 @@ def test_duty_01_connection_cannot_take_out_what_frames_or_routes(name: bytes) -
         b"Proxy-Authorization: Basic eDp5",
     ],
 )
-def test_duty_02_fields_of_one_hop_are_dropped_unnamed_too(field: bytes) -> None:
+def test_duty_02_hop_by_hop_headers_are_removed_even_if_unlisted(field: bytes) -> None:
     _, [passed] = through(request(field))
     assert not values(passed, field.partition(b":")[0])
 
 
-def test_duty_03_unknown_fields_pass_and_keep_their_order() -> None:
+def test_duty_03_unknown_headers_are_forwarded_in_order() -> None:
     sent = [b"X-Odd!#$%&'*+.^`|~: \x80\xff", b"Cookie: a=1", b"X-Empty:", b"cookie: b=2", b"X: 1"]
     _, [passed] = through(request(*sent, b"x: 2", b"X:\t3 "))
     kept = [field for field in fields_of(passed) if field[:1] in b"XxCc"]
@@ -152,16 +152,16 @@ def test_duty_03_unknown_fields_pass_and_keep_their_order() -> None:
 
 @pytest.mark.parametrize("octet", [b"\r", b"\n", b"\0"])
 @pytest.mark.parametrize("place", [b"X-%b: 1", b"X: 1%b2", b"X: 1%b"])
-def test_duty_04_cr_lf_and_nul_in_a_field_are_refused(octet: bytes, place: bytes) -> None:
+def test_duty_04_cr_lf_and_nul_in_a_header_are_rejected(octet: bytes, place: bytes) -> None:
     refused(request(place % octet))
 
 
 @pytest.mark.parametrize("octet", [b"\x01", b"\x0b", b"\x0c", b"\x1b", b"\x7f"])
-def test_duty_04_other_control_octets_are_refused_too(octet: bytes) -> None:
+def test_duty_04_other_control_characters_are_rejected(octet: bytes) -> None:
     refused(request(b"X: 1" + octet))
 
 
-def test_duty_05_a_request_may_come_through_us_but_not_for_ever() -> None:
+def test_duty_05_repeated_via_entries_are_detected_as_a_loop() -> None:
     ours = b"1.1 lb-00000000"
     answers, passed = through(
         request(b"Via: " + b", ".join([ours] * 3)),
@@ -172,18 +172,18 @@ def test_duty_05_a_request_may_come_through_us_but_not_for_ever() -> None:
     assert len(passed) == 1
 
 
-def test_duty_05_who_routes_to_oneself_gets_an_answer() -> None:
+def test_duty_05_proxy_that_routes_to_itself_returns_508() -> None:
     with Proxy([]) as proxy:
         proxy.install(endpoints=[Endpoint("self", f"127.0.0.1:{proxy.port}")])
         assert proxy.talk(request()).startswith(b"HTTP/1.1 508 ")
 
 
-def test_duty_06_via_is_one_line_and_ours_comes_last() -> None:
+def test_duty_06_via_is_merged_and_the_proxy_is_appended() -> None:
     _, [passed] = through(request(b"Via: 1.0 a", b"X: y", b"via: 2 b"))
     assert values(passed, b"Via") == [b"1.0 a, 2 b, 1.1 lb-00000000"]
 
 
-def test_via_without_us() -> None:
+def test_via_false_adds_no_via_entry() -> None:
     silent = Upstream("app", via=False)
     _, [plain] = through(request(), upstream=silent)
     assert values(plain, b"Via") == []
@@ -192,7 +192,7 @@ def test_via_without_us() -> None:
 
 
 @pytest.mark.parametrize("method", [b"OPTIONS", b"TRACE"])
-def test_duty_07_max_forwards_counts_down_and_ends_at_us(method: bytes) -> None:
+def test_duty_07_max_forwards_is_decremented_and_stops_at_zero(method: bytes) -> None:
     line = method + b" / HTTP/1.1"
     answers, passed = through(
         request(b"Max-Forwards: 2", line=line), request(b"Max-Forwards: 0", line=line)
@@ -208,12 +208,12 @@ def test_duty_07_max_forwards_of_other_methods_is_left_alone() -> None:
 
 
 @pytest.mark.parametrize("value", [b"-1", b"1, 1", b"", b"x", b"9" * 30])
-def test_duty_07_max_forwards_that_is_no_number_is_refused(value: bytes) -> None:
+def test_duty_07_invalid_max_forwards_is_rejected(value: bytes) -> None:
     refused(request(b"Max-Forwards: " + value, line=b"OPTIONS / HTTP/1.1"))
 
 
 @pytest.mark.parametrize("version", [b"HTTP/1.0", b"HTTP/1.1"])
-def test_duty_08_we_speak_1_1_whatever_the_client_speaks(version: bytes) -> None:
+def test_duty_08_proxy_uses_http11_for_any_client_version(version: bytes) -> None:
     answers, [passed] = through(request(line=b"GET / " + version))
     assert passed.startswith(b"GET / HTTP/1.1\r\n")
     assert answers[0].startswith(b"HTTP/1.1 200 ")
@@ -226,7 +226,7 @@ def test_duty_08_we_speak_1_1_whatever_the_client_speaks(version: bytes) -> None
         b"/;a=b/c;d", b"/caf%C3%A9", b"/a?b?c=d//../e", b"/%25%32%65", b"/x|y\"z<>`{}^",
     ],
 )  # fmt: skip
-def test_duty_09_path_and_query_go_on_to_the_octet(target: bytes) -> None:
+def test_duty_09_path_and_query_are_forwarded_unchanged(target: bytes) -> None:
     _, [passed] = through(request(line=b"GET " + target + b" HTTP/1.1"))
     assert passed.startswith(b"GET " + target + b" HTTP/1.1\r\n")
 
@@ -244,7 +244,7 @@ def test_duty_10_and_11_content_and_credentials_are_left_alone() -> None:
     assert [field for field in fields_of(passed) if field in own] == own
 
 
-def test_duty_15_conditions_and_ranges_go_on() -> None:
+def test_duty_15_conditional_and_range_headers_are_forwarded() -> None:
     own = [
         b'If-Match: "a"', b'If-None-Match: W/"b", *', b"If-Modified-Since: yesterday",
         b"If-Unmodified-Since: Tue, 15 Nov 1994 12:45:26 GMT", b'If-Range: "c"',
@@ -263,12 +263,12 @@ BAD_LENGTHS = [
 
 
 @pytest.mark.parametrize("value", BAD_LENGTHS)
-def test_duty_18_and_22_a_length_that_is_none_is_refused(value: bytes) -> None:
+def test_duty_18_and_22_invalid_content_length_is_rejected(value: bytes) -> None:
     refused(request(b"Content-Length: " + value, line=b"POST / HTTP/1.1", body=b"body"))
 
 
 @pytest.mark.parametrize("second", [b"4", b"04", b"5", b"0"])
-def test_duty_18_two_lengths_are_refused_equal_or_not(second: bytes) -> None:
+def test_duty_18_duplicate_content_length_is_rejected(second: bytes) -> None:
     lengths = (b"Content-Length: 4", b"content-length:" + second)
     refused(request(*lengths, line=b"POST / HTTP/1.1", body=b"body"))
 
@@ -276,7 +276,7 @@ def test_duty_18_two_lengths_are_refused_equal_or_not(second: bytes) -> None:
 @pytest.mark.parametrize(
     ("value", "goes_on"), [(b"4", b"4"), (b"0004", b"4"), (b"\t4\t ", b"4"), (b"0", b"0")]
 )
-def test_duty_18_a_length_goes_on_in_its_plain_form(value: bytes, goes_on: bytes) -> None:
+def test_duty_18_content_length_is_normalised(value: bytes, goes_on: bytes) -> None:
     sent = request(b"Content-Length:" + value, line=b"POST / HTTP/1.1", body=b"body"[: int(value)])
     _, [passed] = through(sent)
     assert values(passed, b"Content-Length") == [goes_on]
@@ -320,12 +320,14 @@ CHUNKS = b"4\r\nbody\r\n0\r\n\r\n"
         (b"Transfer-Encoding\t: chunked", 400),
     ],
 )  # fmt: skip
-def test_duty_21_no_spelling_of_transfer_encoding_but_one(coding: bytes, status: int) -> None:
+def test_duty_21_transfer_encoding_other_than_chunked_is_rejected(
+    coding: bytes, status: int
+) -> None:
     refused(request(coding, line=b"POST / HTTP/1.1", body=CHUNKS), status)
 
 
 @pytest.mark.parametrize("coding", [b"Transfer_Encoding: chunked", b"Transfer-Encodin: chunked"])
-def test_duty_21_what_only_looks_like_a_coding_frames_nothing(coding: bytes) -> None:
+def test_duty_21_transfer_encoding_lookalike_does_not_affect_framing(coding: bytes) -> None:
     sent = request(coding, b"Content-Length: 4", line=b"POST / HTTP/1.1", body=b"body")
     _, [passed] = through(sent)
     assert passed.endswith(b"\r\n\r\nbody")
@@ -333,7 +335,7 @@ def test_duty_21_what_only_looks_like_a_coding_frames_nothing(coding: bytes) -> 
 
 
 @pytest.mark.parametrize("spelling", [b"Chunked", b"CHUNKED", b"  chunked "])
-def test_duty_21_the_coding_may_be_spelt_in_any_case(spelling: bytes) -> None:
+def test_duty_21_transfer_encoding_is_case_insensitive(spelling: bytes) -> None:
     sent = request(b"TRANSFER-ENCODING:" + spelling, line=b"POST / HTTP/1.1", body=CHUNKS)
     _, [passed] = through(sent)
     assert values(passed, b"Transfer-Encoding") == []
@@ -343,7 +345,7 @@ def test_duty_21_the_coding_may_be_spelt_in_any_case(spelling: bytes) -> None:
 
 @pytest.mark.parametrize("length", [b"4", b"0", b"x"])
 @pytest.mark.parametrize("first", [True, False])
-def test_duty_20_length_beside_chunked_is_refused(length: bytes, first: bool) -> None:
+def test_duty_20_content_length_with_chunked_is_rejected(length: bytes, first: bool) -> None:
     pair = [b"Content-Length: " + length, b"Transfer-Encoding: chunked"]
     refused(request(*(pair if first else pair[::-1]), line=b"POST / HTTP/1.1", body=CHUNKS))
 
@@ -353,7 +355,7 @@ def test_duty_20_chunked_in_http_1_0_is_refused() -> None:
 
 
 @pytest.mark.parametrize("framing", [b"Content-Length: 9", b"Transfer-Encoding: chunked"])
-def test_duty_23_half_a_body_is_never_pooled_nor_taken_for_a_whole(framing: bytes) -> None:
+def test_duty_23_truncated_body_closes_the_backend_connection(framing: bytes) -> None:
     ends: list[bytes | None] = []
 
     def script(connection: Connection, number: int) -> None:
@@ -391,7 +393,7 @@ def test_duty_23_half_a_body_is_never_pooled_nor_taken_for_a_whole(framing: byte
         b"4\r\nbody\r\n0\r\n" + b"X: y\r\n" * 3000 + b"\r\n",
     ],
 )
-def test_duty_24_and_25_chunks_and_trailers_that_are_none(chunks: bytes) -> None:
+def test_duty_24_and_25_malformed_chunks_and_trailers_are_rejected(chunks: bytes) -> None:
     sent = request(b"Transfer-Encoding: chunked", line=b"POST / HTTP/1.1", body=chunks)
     answers, passed = through(sent + b"GET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n")
     assert answers[0].startswith(b"HTTP/1.1 400 "), answers[0][:100]
@@ -399,7 +401,7 @@ def test_duty_24_and_25_chunks_and_trailers_that_are_none(chunks: bytes) -> None
     assert not any(b"smuggled" in each or each.endswith(b"0\r\n\r\n") for each in passed)
 
 
-def test_duty_24_and_25_extensions_and_trailers_end_here() -> None:
+def test_duty_24_and_25_chunk_extensions_and_trailers_are_removed() -> None:
     chunks = b'0004;a="b;\x80"\r\nbody\r\n00;last\r\nHost: evil\r\nContent-Length: 3\r\n\r\n'
     sent = request(b"Transfer-Encoding: chunked", line=b"POST / HTTP/1.1", body=chunks)
     _, [passed] = through(sent)
@@ -418,18 +420,18 @@ def test_duty_24_and_25_extensions_and_trailers_end_here() -> None:
         [b"\xc3\xa4"], [b"a\tb"], [b"<a>"], [b'"a"'],
     ],
 )  # fmt: skip
-def test_duty_27_host_is_there_once_and_a_host(hosts: list[bytes]) -> None:
+def test_duty_27_missing_duplicate_or_invalid_host_is_rejected(hosts: list[bytes]) -> None:
     lines = b"".join(b"Host: " + host + b"\r\n" for host in hosts)
     refused(b"GET / HTTP/1.1\r\n" + lines + LAST)
 
 
 @pytest.mark.parametrize("host", [b"a:", b"a:8080", b"[::1]:80", b"A.Example.", b"127.0.0.1"])
-def test_duty_27_a_host_goes_on_as_it_came(host: bytes) -> None:
+def test_duty_27_host_is_forwarded_unchanged(host: bytes) -> None:
     _, [passed] = through(b"GET / HTTP/1.1\r\nhost:" + host + b"\r\n" + LAST)
     assert values(passed, b"Host") == [host]
 
 
-def test_duty_27_an_old_client_need_not_say_a_host() -> None:
+def test_duty_27_http10_client_may_omit_host() -> None:
     answers, [passed] = through(b"GET / HTTP/1.0\r\n\r\n")
     assert answers[0].startswith(b"HTTP/1.1 200 ")
     assert re.fullmatch(rb"127\.0\.0\.1:[0-9]+", values(passed, b"Host")[0])
@@ -464,12 +466,12 @@ def test_duty_28_absolute_form_becomes_origin_form(
         b"http://\xc3\xb6/",
     ],
 )  # fmt: skip
-def test_duty_28_and_36_targets_that_are_none(target: bytes) -> None:
+def test_duty_28_and_36_invalid_targets_are_rejected(target: bytes) -> None:
     refused(request(line=b"GET " + target + b" HTTP/1.1"))
 
 
-def test_duty_36_letters_beyond_ascii_go_on_encoded(tmp_path: Path) -> None:
-    """Whoever stands behind us sees what RFC 3986 allows, and our own rules see the same."""
+def test_duty_36_non_ascii_target_is_percent_encoded(tmp_path: Path) -> None:
+    """Backends get a valid RFC 3986 target, and routes match against the same target."""
     log = tmp_path / "access.log"
     route = Route("size", path="/gr%c3%b6%c3%9fe", respond=Respond(204))
     with (
@@ -514,11 +516,11 @@ def test_duty_30_folded_lines_are_refused(fold: bytes) -> None:
         b"\xef\xbb\xbfGET / HTTP/1.1\r\nHost: a\r\n" + LAST,
     ],
 )
-def test_duty_31_lines_end_in_crlf_and_begin_with_a_name(octets: bytes) -> None:
+def test_duty_31_malformed_lines_are_rejected(octets: bytes) -> None:
     refused(octets)
 
 
-def test_duty_31_values_are_octets() -> None:
+def test_duty_31_header_values_are_opaque_bytes() -> None:
     _, [passed] = through(request(b"X: \xc3\xa4 \xff\xfe \xa0"))
     assert values(passed, b"X") == [b"\xc3\xa4 \xff\xfe \xa0"]
 
@@ -551,14 +553,16 @@ def test_duty_31_values_are_octets() -> None:
         (b"PRI * HTTP/2.0", 505),
     ],
 )
-def test_duty_36_request_lines_that_are_not_ours(line: bytes, status: int) -> None:
+def test_duty_36_invalid_or_unsupported_request_lines_are_rejected(
+    line: bytes, status: int
+) -> None:
     refused(request(line=line), status)
 
 
 # --- Connections ------------------------------------------------------------------------------
 
 
-def test_duty_33_an_old_client_never_keeps_its_connection() -> None:
+def test_duty_33_http10_client_gets_no_keep_alive() -> None:
     old = b"GET / HTTP/1.0\r\nHost: a\r\nConnection: keep-alive\r\nKeep-Alive: timeout=60\r\n\r\n"
     answers, passed = through(old + old)
     assert answers[0].count(b"HTTP/1.1 200 ") == 1
@@ -567,7 +571,7 @@ def test_duty_33_an_old_client_never_keeps_its_connection() -> None:
     assert len(passed) == 1
 
 
-def test_duty_35_after_close_nothing_more_is_looked_at() -> None:
+def test_duty_35_requests_after_connection_close_are_ignored() -> None:
     answers, passed = through(request() + request(line=b"POST /more HTTP/1.1"))
     assert answers[0].count(b"HTTP/1.1 ") == 1
     assert len(passed) == 1
@@ -580,15 +584,15 @@ def test_duty_35_close_is_found_among_other_options(option: bytes) -> None:
     assert b"\r\nConnection: close\r\n" in answer
 
 
-def test_duty_35_a_backends_connection_is_kept_though_the_clients_ends() -> None:
+def test_duty_35_client_close_does_not_close_the_backend_connection() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         for _ in range(3):
             proxy.talk(request())
     assert len(origin.connections) == 1
 
 
-def test_duty_34_answers_keep_the_order_of_the_requests() -> None:
-    """Ours among the backend's: the second is answered at once, but not before the first."""
+def test_duty_34_pipelined_responses_are_in_request_order() -> None:
+    """The proxy generates the second response itself, but sends it after the first."""
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         trace = b"OPTIONS /2 HTTP/1.1\r\nHost: a\r\nMax-Forwards: 0\r\n\r\n"
         sock.sendall(b"GET /1 HTTP/1.1\r\nHost: a\r\n\r\n" + trace + request())

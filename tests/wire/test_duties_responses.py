@@ -1,8 +1,8 @@
 """
-What an intermediary owes by RFC 9110 (S) and RFC 9112 (M): the responses that it passes on.
+Requirements of RFC 9110 and RFC 9112 for an intermediary that forwards responses.
 
-They are judged as hard as requests, and a connection in doubt never carries another: each test
-bears the number of its duty, see `test_duties_requests`.
+Responses are validated as strictly as requests, and a connection in an uncertain state is never
+reused. Test names are numbered as in `test_duties_requests`.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
 def through(answered: bytes, request: bytes = GET_CLOSE) -> bytes:
-    """Return what a client gets when its backend answers so."""
+    """Return what the client receives when the backend sends `answered`."""
     with Origin(answering(answered)) as origin, Proxy([origin]) as proxy:
         return proxy.talk(request)
 
 
 def refused(answered: bytes) -> None:
-    """See that such an answer is a 502, and that its connection carries nothing more."""
+    """Assert that the response causes a 502 and that its connection is not reused."""
     with Origin(answering(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for number in (1, 2):
             sock.sendall(GET)
@@ -63,10 +63,10 @@ def fields_of(head: bytes) -> list[bytes]:
     return head.partition(b"\r\n\r\n")[0].split(b"\r\n")[1:]
 
 
-# --- Fields -----------------------------------------------------------------------------------
+# --- Headers --------------------------------------------------------------------------------------
 
 
-def test_duty_01_every_field_that_connection_names_ends_here() -> None:
+def test_duty_01_headers_listed_in_connection_are_removed() -> None:
     answer = through(
         response(b"ok", b"Connection: , X-A ,,x-b", b"X-Kept: 1", b"X-A: 1", b"X-b: 2")
     )
@@ -82,12 +82,12 @@ def test_duty_01_every_field_that_connection_names_ends_here() -> None:
         b"Upgrade: h2,h2c", b"Proxy-Authenticate: Basic", b"HTTP2-Settings: x",
     ],
 )  # fmt: skip
-def test_duty_02_fields_of_one_hop_end_here(field: bytes) -> None:
+def test_duty_02_hop_by_hop_headers_are_removed(field: bytes) -> None:
     name = b"\r\n" + field.partition(b":")[0].lower() + b":"
     assert name not in through(response(b"ok", field)).lower()
 
 
-def test_duty_03_and_11_all_else_passes_in_its_order() -> None:
+def test_duty_03_and_11_other_headers_are_forwarded_in_order() -> None:
     own = [
         b"Set-Cookie: a=1", b"X_Odd: kept", b"set-cookie: b=2",
         b'WWW-Authenticate: Basic realm="x"',
@@ -100,11 +100,11 @@ def test_duty_03_and_11_all_else_passes_in_its_order() -> None:
 
 
 @pytest.mark.parametrize("octet", [b"\r", b"\n", b"\0", b"\x01", b"\x0b", b"\x7f"])
-def test_duty_04_control_octets_in_a_field_are_a_502(octet: bytes) -> None:
+def test_duty_04_control_characters_in_a_header_cause_502(octet: bytes) -> None:
     refused(response(b"ok", b"X: 1" + octet + b"2"))
 
 
-def test_duty_08_we_speak_1_1_whatever_the_backend_speaks() -> None:
+def test_duty_08_proxy_uses_http11_for_any_backend_version() -> None:
     for request in (GET_CLOSE, OLD):
         answer = through(b"HTTP/1.0 200 Fine\r\nContent-Length: 2\r\n\r\nok", request)
         assert answer.startswith(b"HTTP/1.1 200 Fine\r\n")
@@ -133,11 +133,11 @@ def test_duty_16_date_is_added_where_it_is_missing() -> None:
     "value",
     [b"", b"+2", b"-2", b"2, 2", b"2,3", b"0x2", b"2 2", b"9" * 40, b"two", b"1" * 20],
 )  # fmt: skip
-def test_duty_18_and_22_a_length_that_is_none_is_a_502(value: bytes) -> None:
+def test_duty_18_and_22_invalid_content_length_causes_502(value: bytes) -> None:
     refused(b"HTTP/1.1 200 OK\r\nContent-Length: " + value + b"\r\n\r\nok")
 
 
-def test_duty_18_two_lengths() -> None:
+def test_duty_18_duplicate_content_length_causes_502() -> None:
     for second in (b"1", b"2", b"02"):
         twice = b"Content-Length: 2\r\nContent-Length: " + second
         refused(b"HTTP/1.1 200 OK\r\n" + twice + b"\r\n\r\nok")
@@ -163,7 +163,7 @@ def test_duty_19_no_length_and_no_chunks_in_1xx() -> None:
 
 
 @pytest.mark.parametrize("length", [b"2", b"0", b"x"])
-def test_duty_20_length_beside_chunked_is_a_502(length: bytes) -> None:
+def test_duty_20_content_length_with_chunked_causes_502(length: bytes) -> None:
     body = b"\r\n\r\n2\r\nok\r\n0\r\n\r\n"
     pair = [b"Content-Length: " + length, b"Transfer-Encoding: chunked"]
     for fields in (pair, pair[::-1]):
@@ -192,7 +192,7 @@ def test_duty_21_a_coding_other_than_chunked_is_a_502(coding: bytes) -> None:
         CHUNKED + b"4\r\nhalf\r\n0\r\nX: y\r\n",
     ],
 )
-def test_duty_23_a_short_response_never_looks_whole(answered: bytes) -> None:
+def test_duty_23_truncated_response_never_looks_complete(answered: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(answered)
@@ -200,7 +200,7 @@ def test_duty_23_a_short_response_never_looks_whole(answered: bytes) -> None:
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
         pieces: list[bytes] = []
-        with pytest.raises(ConnectionResetError):  # Not everybody counts what came.
+        with pytest.raises(ConnectionResetError):  # Some clients do not check the length.
             pieces.extend(iter(lambda: sock.recv(65536), b""))
         answer = b"".join(pieces)
         assert answer.startswith(b"HTTP/1.1 200 ")
@@ -215,7 +215,7 @@ def test_duty_23_a_short_response_never_looks_whole(answered: bytes) -> None:
     [b"x\r\n", b"+2\r\nok\r\n", b"2\nok\n0\n\n", b"1\r\nok\r\n0\r\n\r\n", b"f" * 17 + b"\r\n",
      b"2;" + b"x" * 300 + b"\r\nok\r\n0\r\n\r\n", b"0\r\n" + b"X: y\r\n" * 3000 + b"\r\n"],
 )  # fmt: skip
-def test_duty_24_chunks_that_are_none_end_both_connections(chunks: bytes) -> None:
+def test_duty_24_malformed_chunks_abort_the_response(chunks: bytes) -> None:
     answer = through(CHUNKED + chunks)
     assert answer.startswith((b"HTTP/1.1 502 ", b"HTTP/1.1 200 "))
     assert answer.count(b"HTTP/1.1 ") == 1
@@ -226,10 +226,10 @@ def test_duty_24_chunks_that_are_none_end_both_connections(chunks: bytes) -> Non
     ("asked", "said", "passes"),
     [(b"", b"", False), (b"TE: trailers\r\n", b"", True), (b"", b"Trailer: X-Error\r\n", True)],
 )
-def test_duty_25_an_error_told_after_the_body_arrives(
+def test_duty_25_trailers_are_forwarded_if_requested_or_announced(
     asked: bytes, said: bytes, passes: bool
 ) -> None:
-    """Without it half a download looks whole."""
+    """Without an error trailer, a partial download would look complete."""
     trailers = b"X-Error: disk\r\nSet-Cookie: a=1\r\nContent-Length: 7\r\n"
     answered = CHUNKED.replace(b"\r\n\r\n", b"\r\n" + said + b"\r\n") + b"2\r\nok\r\n0\r\n"
     request = GET_CLOSE.replace(b"Host: a\r\n", b"Host: a\r\n" + asked)
@@ -240,7 +240,7 @@ def test_duty_25_an_error_told_after_the_body_arrives(
     )
 
 
-def test_duty_25_and_26_trailers_end_here_and_old_clients_get_no_chunks() -> None:
+def test_duty_25_and_26_trailers_are_dropped_and_http10_gets_no_chunks() -> None:
     answered = CHUNKED + b"2;x\r\nok\r\n0\r\nSet-Cookie: evil\r\n\r\n"
     assert through(answered).endswith(b"\r\n\r\n2\r\nok\r\n0\r\n\r\n")
     old = through(answered, OLD)
@@ -249,7 +249,7 @@ def test_duty_25_and_26_trailers_end_here_and_old_clients_get_no_chunks() -> Non
     assert b"\r\nConnection: close\r\n" in old
 
 
-# --- Heads ------------------------------------------------------------------------------------
+# --- Status line and header syntax ----------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -259,7 +259,7 @@ def test_duty_25_and_26_trailers_end_here_and_old_clients_get_no_chunks() -> Non
         b"X: 1\r\n folded", b"X: 1\r\n\tfolded", b"X: 1\nY: 2", b"X: 1\rY: 2",
     ],
 )  # fmt: skip
-def test_duty_29_30_and_31_lines_that_are_none_are_a_502(line: bytes) -> None:
+def test_duty_29_30_and_31_malformed_header_lines_cause_502(line: bytes) -> None:
     refused(b"HTTP/1.1 200 OK\r\n" + line + b"\r\nContent-Length: 2\r\n\r\nok")
 
 
@@ -273,18 +273,18 @@ def test_duty_29_30_and_31_lines_that_are_none_are_a_502(line: bytes) -> None:
         b"ICY 200 OK", b"\r\nHTTP/1.1 200 OK", b"HTTP/1.1\t200 OK",
     ],
 )  # fmt: skip
-def test_duty_31_status_lines_that_are_none_are_a_502(line: bytes) -> None:
+def test_duty_31_malformed_status_lines_cause_502(line: bytes) -> None:
     refused(line + b"\r\nContent-Length: 2\r\n\r\nok")
 
 
 @pytest.mark.parametrize("text", [b"200", b"200 ", b"200 \xc3\xa4 ok", b"299 X", b"599", b"999 X"])
-def test_duty_31_codes_and_reasons_pass_as_they_came(text: bytes) -> None:
+def test_duty_31_status_and_reason_are_forwarded_unchanged(text: bytes) -> None:
     answer = through(b"HTTP/1.1 " + text + b"\r\nContent-Length: 2\r\n\r\nok")
     assert answer.startswith(b"HTTP/1.1 " + text + b"\r\n")
 
 
 @pytest.mark.parametrize("whole", [True, False])
-def test_an_oversized_head_is_a_502(whole: bool) -> None:
+def test_oversized_response_headers_cause_502(whole: bool) -> None:
     big = b"HTTP/1.1 200 OK\r\nX: " + b"y" * REPLY_HEAD_BYTES_MAX
     answer = through(big + (b"\r\nContent-Length: 0\r\n\r\n" if whole else b""))
     assert answer.startswith(b"HTTP/1.1 502 ")
@@ -295,7 +295,7 @@ def test_an_oversized_head_is_a_502(whole: bool) -> None:
     assert through(most).startswith(b"HTTP/1.1 200 ")
 
 
-# --- Without a body, and to the end of the connection -----------------------------------------
+# --- Bodiless and close-delimited responses -------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -310,7 +310,7 @@ def test_an_oversized_head_is_a_502(whole: bool) -> None:
         (b"GET", CHUNKED + b"0\r\n\r\n\r\n"),
     ],
 )
-def test_octets_after_the_end_reach_nobody(method: bytes, answered: bytes) -> None:
+def test_bytes_after_the_end_of_a_response_are_discarded(method: bytes, answered: bytes) -> None:
     request = method + b" / HTTP/1.1\r\nHost: a\r\n\r\n"
     with Origin(answering(answered)) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(request * 2)
@@ -334,13 +334,13 @@ def test_octets_after_the_end_reach_nobody(method: bytes, answered: bytes) -> No
         (response(b"no", status=b"500 No"), GET_CLOSE, 1),
     ],
 )
-def test_duty_35_which_connections_are_kept(
+def test_duty_35_which_backend_connections_are_reused(
     answered: bytes, request_: bytes, connections: int
 ) -> None:
     assert connections_after(answered, request_) == connections
 
 
-def test_a_body_to_the_end_of_its_connection() -> None:
+def test_close_delimited_body_is_forwarded() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 200 OK\r\n\r\nall ")
@@ -356,7 +356,7 @@ def test_a_body_to_the_end_of_its_connection() -> None:
     assert head.endswith(b"\r\n\r\n")
 
 
-def test_a_body_to_the_end_that_is_reset_is_not_taken_for_whole() -> None:
+def test_close_delimited_body_that_is_reset_does_not_look_complete() -> None:
     got = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -377,25 +377,25 @@ def test_a_body_to_the_end_that_is_reset_is_not_taken_for_whole() -> None:
 # --- 1xx --------------------------------------------------------------------------------------
 
 
-def test_duty_14_all_interim_answers_pass_in_order() -> None:
+def test_duty_14_interim_responses_are_forwarded_in_order() -> None:
     interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early\r\nLink: </a>\r\n\r\n"
     more = b"HTTP/1.1 102 Processing\r\nX: y\r\n\r\nHTTP/1.1 199 Odd\r\n\r\n"
     answer = through(interim + more + response())
     assert answer.startswith(interim + more + b"HTTP/1.1 200 OK\r\n")
 
 
-def test_interim_answers_are_as_many_as_the_backend_likes() -> None:
-    """They are signs of life. In one read they must not be one frame each on the stack."""
+def test_number_of_interim_responses_is_unlimited() -> None:
+    """Backends use them as heartbeats. Many in one read must not cause deep recursion."""
     answer = through(b"HTTP/1.1 102 Processing\r\n\r\n" * 2000 + response(b"done"))
     assert answer.count(b"HTTP/1.1 102 ") == 2000
     assert answer.endswith(b"done")
 
 
-def test_interim_answers_move_the_backends_deadline() -> None:
+def test_interim_responses_restart_the_response_header_timeout() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         for _ in range(4):
-            proxy.await_ticks(2)  # Half a second each: in all, twice what it has for an answer.
+            proxy.await_ticks(2)  # Half a second each, so twice the timeout in total.
             connection.send(b"HTTP/1.1 102 Processing\r\n\r\n")
         connection.send(response(b"done"))
 
@@ -404,8 +404,8 @@ def test_interim_answers_move_the_backends_deadline() -> None:
         assert proxy.talk(GET_CLOSE).endswith(b"done")
 
 
-def test_interim_answers_wait_for_a_client_that_does_not_read() -> None:
-    """A backend without end must not fill our memory."""
+def test_interim_responses_respect_client_backpressure() -> None:
+    """An endless stream of them must not exhaust memory."""
     sent = 0
 
     def script(connection: Connection, number: int) -> None:
@@ -430,7 +430,7 @@ def test_interim_answers_wait_for_a_client_that_does_not_read() -> None:
         assert sent < 40_000_000, "what the kernel holds apart, it had to wait"
 
 
-def test_duty_14_fields_of_one_hop_end_here_in_1xx_too() -> None:
+def test_duty_14_hop_by_hop_headers_are_removed_from_1xx() -> None:
     answer = through(
         b"HTTP/1.1 103 E\r\nConnection: X-A\r\nX-A: 1\r\nKeep-Alive: x\r\n\r\n" + response()
     )
@@ -448,7 +448,7 @@ def test_duty_14_fields_of_one_hop_end_here_in_1xx_too() -> None:
         (b"HTTP/1.1 200 OK\nContent-Length: 0\r\n\n", b"bare CR, LF"),
     ],
 )
-def test_who_never_answers_in_http_is_not_waited_for(octets: bytes, advice: bytes) -> None:
+def test_non_http_response_fails_immediately_with_a_hint(octets: bytes, advice: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(octets)
@@ -460,7 +460,7 @@ def test_who_never_answers_in_http_is_not_waited_for(octets: bytes, advice: byte
     assert advice in answer
 
 
-def test_an_interim_answer_without_a_final_one() -> None:
+def test_interim_response_without_a_final_one_is_not_retried() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 103 Early\r\n\r\n")
@@ -473,17 +473,17 @@ def test_an_interim_answer_without_a_final_one() -> None:
 
 
 @pytest.mark.parametrize("upgrade", [b"", b"Connection: Upgrade\r\nUpgrade: websocket\r\n"])
-def test_duty_37_a_101_that_nobody_asked_for_is_a_502(upgrade: bytes) -> None:
+def test_duty_37_unsolicited_101_causes_502(upgrade: bytes) -> None:
     answer = through(b"HTTP/1.1 101 Switching\r\n" + upgrade + b"\r\nraw octets")
     assert answer.startswith(b"HTTP/1.1 502 ")
     assert b"raw octets" not in answer
 
 
-# --- Before it was asked ----------------------------------------------------------------------
+# --- Unsolicited responses ------------------------------------------------------------------------
 
 
-def test_duty_34_an_answer_before_the_question_is_nobodys() -> None:
-    """It comes with the connection, before a request was written."""
+def test_duty_34_response_before_the_request_prevents_reuse() -> None:
+    """The backend responds as soon as it accepts the connection."""
 
     def script(connection: Connection, number: int) -> None:
         connection.send(response(b"poison"))
@@ -495,13 +495,13 @@ def test_duty_34_an_answer_before_the_question_is_nobodys() -> None:
         for _ in range(4):
             answers.append(proxy.talk(GET_CLOSE))
             until(lambda: proxy.idle == 0, "a connection with octets on it is closed")
-    # What arrives together with the request's leaving cannot be told from its answer; the
-    # good one that follows must be nobody's.
+    # A response that crosses the request cannot be told from the real one. The real one that
+    # follows must not reach any client.
     assert all(answer.count(b"HTTP/1.1 ") == 1 for answer in answers)
     assert len(origin.connections) >= 4
 
 
-def test_duty_34_octets_on_an_idle_connection_end_it() -> None:
+def test_duty_34_bytes_on_an_idle_connection_close_it() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(response(b"good"))
@@ -520,8 +520,8 @@ def test_duty_34_octets_on_an_idle_connection_end_it() -> None:
         assert read_response(sock)[1] == b"good"
 
 
-def test_duty_17_which_codes_are_ours() -> None:
-    """503 and 504 are made here and never 421; a backend's own 421 passes."""
+def test_duty_17_proxy_generates_503_and_504_and_forwards_421() -> None:
+    """The proxy never generates 421 in these cases."""
     with Proxy([]) as proxy:
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 503 ")
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.1))
@@ -535,8 +535,8 @@ def test_duty_17_which_codes_are_ours() -> None:
     assert through(response(status=b"421 Misdirected")).startswith(b"HTTP/1.1 421 ")
 
 
-def test_a_head_that_repeats_is_not_read_into_the_next_one() -> None:
-    """Responses with equal heads are read once: their bodies differ all the same."""
+def test_responses_with_identical_headers_keep_their_own_bodies() -> None:
+    """Identical headers are parsed only once, which must not affect the bodies."""
 
     def script(connection: Connection, number: int) -> None:
         for body in (b"one", b"two", b"six"):
@@ -553,8 +553,8 @@ def test_a_head_that_repeats_is_not_read_into_the_next_one() -> None:
 
 
 @pytest.mark.parametrize("pieces", [1, 40], ids=["at once", "by octets"])
-def test_a_head_whose_lines_all_end_in_lf_alone_is_one(pieces: int) -> None:
-    """A board in MicroPython answers so, or a script behind netcat; what follows stays as it is."""
+def test_headers_with_only_bare_lf_line_endings_are_accepted(pieces: int) -> None:
+    """MicroPython boards and netcat scripts respond this way. The body is left unchanged."""
     octets = b"HTTP/1.0 200 OK\nX-A: 1\n\na\r\n\r\nb\n\nc"
 
     def script(connection: Connection, number: int) -> None:

@@ -1,4 +1,4 @@
-"""Answers that come before the request has ended, and clients that go: nobody loses an answer."""
+"""Responses sent before the request is complete, and clients that disconnect mid-request."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from wire.tls_kit import MATERIAL, TLS, trusting
 EXPECTING = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 MEGABYTE = 1024 * 1024
-NOTICED_S = 10.0  # A second, where there is time for it; its backend sleeps for good.
+NOTICED_S = 10.0  # About 1 s on an idle machine. The backend never wakes up.
 SEALED: dict[str, Any] = {"listener": replace(LISTENER, tls=TLS), "material": MATERIAL}
 
 
@@ -40,7 +40,7 @@ SEALED: dict[str, Any] = {"listener": replace(LISTENER, tls=TLS), "material": MA
 
 
 def answering_heads(answer: bytes) -> Callable[[Connection, int], None]:
-    """Make a script that answers a request's head and reads on until the end."""
+    """Make a script that responds after the request headers, then reads until EOF."""
 
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
@@ -52,8 +52,8 @@ def answering_heads(answer: bytes) -> Callable[[Connection, int], None]:
 
 
 @pytest.mark.parametrize("status", [b"417 Expectation Failed", b"401 Unauthorized", b"200 OK"])
-def test_a_final_answer_to_an_expectation_ends_the_connection(status: bytes) -> None:
-    """The client may or may not send its body now, so nobody can tell what comes next."""
+def test_final_response_to_expect_100_closes_the_connection(status: bytes) -> None:
+    """The client may or may not send the body now, so the next bytes are ambiguous."""
     final = answering_heads(response(b"said", status=status))
     with Origin(final) as origin, Proxy([origin]) as proxy:
         with proxy.connect() as sock:
@@ -68,7 +68,7 @@ def test_a_final_answer_to_an_expectation_ends_the_connection(status: bytes) -> 
     assert len(origin.connections) == 1
 
 
-def test_a_client_that_expects_may_send_at_once() -> None:
+def test_client_may_send_the_body_without_waiting_for_100() -> None:
     continuing = answering(CONTINUE + response())
     with Origin(continuing) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         buffer = bytearray()
@@ -78,7 +78,7 @@ def test_a_client_that_expects_may_send_at_once() -> None:
     assert [request[-4:] for request in origin.requests] == [b"body", b"more"]
 
 
-def test_an_expectation_that_we_answer_ourselves() -> None:
+def test_proxy_rejection_of_expect_100_closes_the_connection() -> None:
     routes = [
         Route("no", path="/", respond=Respond(403, body="no")),
         Route("small", path="/small", upstream="app", body_max=3),
@@ -90,7 +90,7 @@ def test_an_expectation_that_we_answer_ourselves() -> None:
     assert not origin.requests
 
 
-def test_an_old_client_expects_nothing() -> None:
+def test_expect_from_an_http10_client_is_ignored() -> None:
     octets = b"POST / HTTP/1.0\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\nbody"
     with Origin(answering(CONTINUE + response())) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(octets)
@@ -98,7 +98,7 @@ def test_an_old_client_expects_nothing() -> None:
     assert b"Expect" not in origin.requests[0]
 
 
-# --- No client loses an answer to a RST -------------------------------------------------------
+# --- Early responses are not lost to a TCP reset --------------------------------------------------
 
 REFUSALS = {
     b"/big": b"413",
@@ -109,8 +109,8 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("target", REFUSALS)
-def test_a_client_that_sends_all_before_it_reads_gets_its_answer(target: bytes) -> None:
-    """http.client does so, and what stands upon it: a RST within its writing is all it sees."""
+def test_client_that_sends_everything_before_reading_gets_the_response(target: bytes) -> None:
+    """http.client and libraries built on it would see only the reset while writing."""
     routes = [
         Route("big", path="/big", upstream="app", body_max=10),
         Route("nobody", path="/nobody", respond=Respond(403, body="no")),
@@ -126,8 +126,10 @@ def test_a_client_that_sends_all_before_it_reads_gets_its_answer(target: bytes) 
         until(lambda: proxy.clients == 0, "the client forgotten")
 
 
-def test_a_client_that_sends_slowly_on_gets_its_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its answer was written long ago; it reads only once it has sent everything."""
+def test_client_that_keeps_sending_slowly_gets_the_early_response(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The client reads the response only after it has sent the whole body."""
     monkeypatch.setattr(client_http1, "LINGER_S", 0.6)
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(b"POST /../ HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\n")
@@ -137,11 +139,11 @@ def test_a_client_that_sends_slowly_on_gets_its_answer(monkeypatch: pytest.Monke
         assert read_all(sock).startswith(b"HTTP/1.1 400 ")
 
 
-def test_an_answer_that_came_before_a_backends_reset_is_passed_on() -> None:
+def test_response_received_before_a_backend_reset_is_forwarded() -> None:
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
         connection.send(response(b"too much", status=b"413 Payload Too Large"))
-        time.sleep(0)  # Let it leave; what the proxy still sends is answered by a RST.
+        time.sleep(0)  # Let the response leave. Further data from the proxy gets a RST.
         connection.close()
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
@@ -152,7 +154,7 @@ def test_an_answer_that_came_before_a_backends_reset_is_passed_on() -> None:
 
 
 def uploading(proxy: Proxy) -> bytes:
-    """Send much, then read; return the answer's body, b"" where it was cut."""
+    """Upload a large body, then return the response body, or b"" if it was truncated."""
     client = http.client.HTTPConnection("127.0.0.1", proxy.port, timeout=DEADLINE_S)
     try:
         client.request("POST", "/", b"x" * (8 * MEGABYTE))
@@ -166,8 +168,8 @@ def uploading(proxy: Proxy) -> bytes:
 
 
 @pytest.mark.parametrize("ending", ["close", "reset"])
-def test_an_early_answer_that_ends_with_its_connection(ending: str) -> None:
-    """Small servers say no length, and read no upload that they refuse: then the kernel resets."""
+def test_close_delimited_early_response_is_complete_unless_reset(ending: str) -> None:
+    """Small servers send no length and do not read a rejected upload, so the kernel resets."""
 
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
@@ -180,7 +182,7 @@ def test_an_early_answer_that_ends_with_its_connection(ending: str) -> None:
     assert got == {b"you may not" if ending == "close" else b""}
 
 
-# --- Clients that go --------------------------------------------------------------------------
+# --- Client disconnects ---------------------------------------------------------------------------
 
 
 def client_of(proxy: Proxy, secure: bool) -> socket.socket:
@@ -189,7 +191,7 @@ def client_of(proxy: Proxy, secure: bool) -> socket.socket:
 
 
 def leave(sock: socket.socket, reset: bool) -> float:
-    """Close, by a FIN or a RST; return when."""
+    """Close with a FIN or RST, and return the monotonic time."""
     if reset:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     sock.close()
@@ -197,7 +199,7 @@ def leave(sock: socket.socket, reset: bool) -> float:
 
 
 class Silent(Origin):
-    """Takes connections and reads nothing from them."""
+    """A backend that accepts connections and never reads."""
 
     def __init__(self) -> None:
         self._over = threading.Event()
@@ -213,13 +215,13 @@ class Silent(Origin):
 
 @pytest.mark.parametrize(("secure", "reset"), [(False, False), (False, True), (True, False)])
 @pytest.mark.parametrize("begin", [b"Content-Length: 99999999\r\n\r\n", b"%b\r\n\r\nfffffff\r\n"])
-def test_a_client_gone_while_its_body_waits_is_noticed(
+def test_client_disconnect_is_detected_while_its_upload_is_paused(
     begin: bytes, secure: bool, reset: bool
 ) -> None:
     """
-    Its backend takes nothing more, so neither do we: the loop says nothing of its going.
+    The backend is not reading, so the proxy stops reading and gets no disconnect event.
 
-    TLS hides where a body stands, so that one was waited for as long as its backend slept.
+    Regression: TLS hides the position in the body, so the proxy waited as long as the backend did.
     """
     begin = begin.replace(b"%b", b"Transfer-Encoding: chunked")
     with Silent() as origin, Proxy([origin], **(SEALED if secure else {})) as proxy:
@@ -240,8 +242,8 @@ def test_a_client_gone_while_its_body_waits_is_noticed(
 
 
 @pytest.mark.parametrize("ahead", [b"", b"GET /ahead HTTP/1.1\r\nHost: a\r\n\r\n"])
-def test_a_client_that_resets_while_it_waits_is_noticed(ahead: bytes) -> None:
-    """With and without a request sent ahead, for which we stop reading."""
+def test_client_reset_is_detected_while_awaiting_the_response(ahead: bytes) -> None:
+    """Also with a pipelined request, which makes the proxy stop reading."""
     with Silent() as origin, Proxy([origin]) as proxy:
         sock = proxy.connect()
         sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" + ahead)
@@ -253,8 +255,8 @@ def test_a_client_that_resets_while_it_waits_is_noticed(ahead: bytes) -> None:
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_a_whole_upload_that_waits_behind_its_end_is_delivered(secure: bool) -> None:
-    """A half-closed client whose body we have not read yet is not gone."""
+def test_complete_upload_followed_by_a_half_close_is_delivered(secure: bool) -> None:
+    """A half-closed client whose body is still unread has not disconnected."""
     size = 3 * MEGABYTE
     go = threading.Event()
 
@@ -272,7 +274,7 @@ def test_a_whole_upload_that_waits_behind_its_end_is_delivered(secure: bool) -> 
         def send() -> None:
             sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % size)
             sock.sendall(b"x" * size)
-            sock.shutdown(socket.SHUT_WR)  # Without close_notify, as many a client ends.
+            sock.shutdown(socket.SHUT_WR)  # Without close_notify, like many clients.
 
         sender = threading.Thread(target=send)
         sender.start()

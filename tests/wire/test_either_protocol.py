@@ -1,7 +1,7 @@
 """
-What holds whichever protocol a client speaks, and whichever its backend does.
+Behaviour that is the same for HTTP/1.1 and HTTP/2 clients and backends.
 
-What one protocol has alone is in `test_forward` and in `http2`.
+Protocol-specific tests are in `test_forward` and `http2`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def length(body: bytes) -> tuple[bytes, bytes]:
 # --- Requests -------------------------------------------------------------------------------------
 
 
-def test_a_request_and_its_answer_pass(ends: Ends) -> None:
+def test_request_and_response_are_forwarded(ends: Ends) -> None:
     def handle(asked: Asked) -> None:
         asked.say(b"hello", (b"x-y", b"1"))
 
@@ -53,7 +53,7 @@ def test_a_request_and_its_answer_pass(ends: Ends) -> None:
     assert (asked.all(b"host"), asked.all(b"x-a")) == ([b"a.example"], [b"1"])
 
 
-def test_who_asks_is_for_us_to_say(ends: Ends) -> None:
+def test_client_supplied_forwarding_headers_are_replaced(ends: Ends) -> None:
     lies = [(b"x-forwarded-for", b"6.6.6.6"), (b"x-real-ip", b"6.6.6.6"), (b"forwarded", b"for=6")]
     with ends.meet() as between, between.client() as client:
         client.ask(b"/", *lies, (b"proxy", b"http://6.6.6.6"), (b"x-forwarded-proto", b"https"))
@@ -66,7 +66,7 @@ def test_who_asks_is_for_us_to_say(ends: Ends) -> None:
     assert asked.all(b"via")[0].endswith(b" lb-00000000")
 
 
-def test_fields_of_one_name_stay_apart_and_in_order(ends: Ends) -> None:
+def test_repeated_headers_stay_separate_and_in_order(ends: Ends) -> None:
     cookies = [(b"set-cookie", b"a=1"), (b"x-y", b"1"), (b"set-cookie", b"b=2; Path=/")]
     with ends.meet(lambda asked: asked.say(b"", *cookies)) as between, between.client() as client:
         answer = client.ask(b"/", (b"x-a", b"1"), (b"x-b", b"2"), (b"x-a", b"3"))
@@ -87,7 +87,7 @@ def test_uploads(ends: Ends, body: bytes, told: bool) -> None:
     assert not told or between.asked[0].all(b"content-length") == [b"%d" % len(body)]
 
 
-def test_a_host_may_be_said_for_the_client(ends: Ends) -> None:
+def test_host_header_setting_replaces_the_host(ends: Ends) -> None:
     upstream = Upstream("app", host_header="fixed.example", timeouts=PATIENT)
     with ends.meet(upstream=upstream) as between, between.client() as client:
         client.ask()
@@ -96,7 +96,7 @@ def test_a_host_may_be_said_for_the_client(ends: Ends) -> None:
     assert between.asked[0].all(b"x-forwarded-host") == [b"a.example"]
 
 
-# --- Answers --------------------------------------------------------------------------------------
+# --- Responses ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
@@ -114,7 +114,7 @@ def test_downloads(ends: Ends, body: bytes, told: bool) -> None:
 
 
 @pytest.mark.parametrize(("method", "status"), [(b"HEAD", 200), (b"GET", 204), (b"GET", 304)])
-def test_answers_without_a_body(ends: Ends, method: bytes, status: int) -> None:
+def test_responses_without_a_body(ends: Ends, method: bytes, status: int) -> None:
     def handle(asked: Asked) -> None:
         asked.begin(status, *([length(b"hello")] if method == b"HEAD" else []))
         asked.finish()
@@ -126,7 +126,7 @@ def test_answers_without_a_body(ends: Ends, method: bytes, status: int) -> None:
     assert answers[0].fields.get(b"content-length") == (b"5" if method == b"HEAD" else None)
 
 
-def test_hints_come_before_the_answer(ends: Ends) -> None:
+def test_early_hints_precede_the_response(ends: Ends) -> None:
     def handle(asked: Asked) -> None:
         asked.interim(103, (b"link", b"</a>"))
         asked.say()
@@ -137,7 +137,7 @@ def test_hints_come_before_the_answer(ends: Ends) -> None:
     assert (answer.interim, answer.status, answer.body) == ([103], 200, b"ok")
 
 
-def test_trailers_that_were_announced(ends: Ends) -> None:
+def test_announced_trailers_are_forwarded(ends: Ends) -> None:
     def handle(asked: Asked) -> None:
         asked.begin(200, (b"trailer", b"x-sum"))
         asked.write(b"hello")
@@ -150,7 +150,7 @@ def test_trailers_that_were_announced(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize("told", [True, False], ids=["length", "no length"])
-def test_a_part_is_not_taken_for_the_whole(ends: Ends, told: bool) -> None:
+def test_truncated_response_does_not_look_complete(ends: Ends, told: bool) -> None:
     def handle(asked: Asked) -> None:
         if asked.path == b"/whole":
             return asked.say()
@@ -169,7 +169,7 @@ def test_a_part_is_not_taken_for_the_whole(ends: Ends, told: bool) -> None:
     assert b"he".startswith(answer.body)
 
 
-def test_an_answer_may_come_before_the_upload_has(ends: Ends) -> None:
+def test_response_may_arrive_before_the_upload_ends(ends: Ends) -> None:
     def handle(asked: Asked) -> None:
         asked.say(b"no", status=401)
 
@@ -184,14 +184,14 @@ def test_an_answer_may_come_before_the_upload_has(ends: Ends) -> None:
 # --- Connections ----------------------------------------------------------------------------------
 
 
-def test_one_connection_serves_request_after_request(ends: Ends) -> None:
+def test_backend_connection_is_reused(ends: Ends) -> None:
     with ends.meet() as between, between.client() as client:
         assert {client.ask().body for _ in range(20)} == {b"ok"}
         assert len(between.origin.connections) == 1
 
 
-def test_each_has_its_own_answer_where_many_ask_at_once(ends: Ends) -> None:
-    """Over HTTP/2 by one connection, or else by one each."""
+def test_concurrent_requests_get_their_own_responses(ends: Ends) -> None:
+    """HTTP/2 uses one connection; HTTP/1.1 uses one per request."""
     with ends.meet(lambda asked: asked.say(asked.path * 1000)) as between, ExitStack() as stack:
         count = 20 if ends.client == "h1" else 1
         clients = [between.client() for _ in range(count)] * (20 // count)
@@ -201,7 +201,7 @@ def test_each_has_its_own_answer_where_many_ask_at_once(ends: Ends) -> None:
         assert all(each.wait(stream).body == path * 1000 for each, stream, path in sent)
 
 
-def test_a_client_that_leaves_ends_its_request(ends: Ends) -> None:
+def test_client_disconnect_aborts_its_request(ends: Ends) -> None:
     arrived, go = threading.Event(), threading.Event()
 
     def handle(_: Asked) -> None:
@@ -218,7 +218,7 @@ def test_a_client_that_leaves_ends_its_request(ends: Ends) -> None:
         go.set()
 
 
-def test_who_drains_lets_what_runs_end(ends: Ends) -> None:
+def test_draining_lets_in_flight_requests_finish(ends: Ends) -> None:
     go = threading.Event()
 
     def handle(asked: Asked) -> None:
@@ -233,13 +233,15 @@ def test_who_drains_lets_what_runs_end(ends: Ends) -> None:
         assert client.wait(stream).body == b"whole"
 
 
-# --- Backends that fail ---------------------------------------------------------------------------
+# --- Backend failures -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("method", "status", "tries"), [(b"GET", 200, 2), (b"PUT", 200, 2), (b"POST", 502, 1)]
 )
-def test_what_may_be_asked_again_is(ends: Ends, method: bytes, status: int, tries: int) -> None:
+def test_only_idempotent_requests_are_retried(
+    ends: Ends, method: bytes, status: int, tries: int
+) -> None:
     def handle(asked: Asked) -> None:
         if len(between.asked) == 1:
             return asked.abandon()
@@ -253,7 +255,7 @@ def test_what_may_be_asked_again_is(ends: Ends, method: bytes, status: int, trie
     assert {each.body for each in between.asked} == {body or b""}
 
 
-def test_an_answer_that_is_no_good_is_asked_for_elsewhere(ends: Ends) -> None:
+def test_retryable_status_is_retried_on_another_backend(ends: Ends) -> None:
     upstream = Upstream("app", timeouts=PATIENT, retries=Retries(statuses=(503,)))
     asked: list[Asked] = []
 
@@ -271,7 +273,7 @@ def test_an_answer_that_is_no_good_is_asked_for_elsewhere(ends: Ends) -> None:
     assert len(asked) == 2
 
 
-def test_nobody_is_there(ends: Ends) -> None:
+def test_unreachable_backend_causes_502_or_503(ends: Ends) -> None:
     with ends.meet() as between, between.client() as client:
         between.proxy.install(endpoints=[Endpoint("127.0.0.1:1", "127.0.0.1:1")])
         answer = client.ask()
@@ -280,7 +282,7 @@ def test_nobody_is_there(ends: Ends) -> None:
     assert b"error=" in answer.fields[b"proxy-status"]
 
 
-def test_a_silent_backend_is_given_up(ends: Ends) -> None:
+def test_unresponsive_backend_causes_504(ends: Ends) -> None:
     given_up = threading.Event()
     upstream = Upstream("app", timeouts=UpstreamTimeouts(connect=30.0, response_header=0.3))
 
@@ -292,10 +294,10 @@ def test_a_silent_backend_is_given_up(ends: Ends) -> None:
         given_up.set()
 
 
-# --- By routes, limits and plugins ----------------------------------------------------------------
+# --- Routes, limits and plugins -------------------------------------------------------------------
 
 
-def test_what_we_answer_ourselves(ends: Ends) -> None:
+def test_responses_generated_by_routes_and_limits(ends: Ends) -> None:
     listener = replace(LISTENER, upstream=None, limits=ListenerLimits(header_size=8000))
     routes = [
         Route("old", path="/old", respond=Respond(308, "https://new.example/")),
@@ -317,7 +319,7 @@ def test_what_we_answer_ourselves(ends: Ends) -> None:
         assert status(b"/form", body=b"a") == 200
 
 
-def test_a_reload_changes_who_is_asked(ends: Ends) -> None:
+def test_reload_switches_to_the_new_backend(ends: Ends) -> None:
     with (
         ends.origin(lambda asked: asked.say(b"two")) as two,
         ends.meet(lambda asked: asked.say(b"one")) as between,
@@ -328,7 +330,7 @@ def test_a_reload_changes_who_is_asked(ends: Ends) -> None:
         assert client.ask().body == b"two"
 
 
-def test_plugins_change_heads_and_bodies(ends: Ends) -> None:
+def test_plugins_change_headers_and_bodies(ends: Ends) -> None:
     hooks = """
     class Upper:
         def chunk(self, data): return data.upper()
@@ -356,7 +358,7 @@ def test_plugins_change_heads_and_bodies(ends: Ends) -> None:
     assert [(each.all(b"x-one"), each.body) for each in asked] == [([b"1"], b"ABC!")]
 
 
-def test_plugins_hear_how_each_request_ended(ends: Ends) -> None:
+def test_plugins_are_notified_of_each_outcome(ends: Ends) -> None:
     hooks = """
     def start(self):
         self.ends, self.waits = [], False
@@ -382,7 +384,7 @@ def test_plugins_hear_how_each_request_ended(ends: Ends) -> None:
     assert sorted(found) == [("/", 200, "ok"), ("/waits", 499, "client_closed")]
 
 
-def test_the_log_says_the_same_of_all(ends: Ends, tmp_path: Path) -> None:
+def test_access_log_has_the_same_fields_for_all_protocols(ends: Ends, tmp_path: Path) -> None:
     log = tmp_path / "log"
     with ends.meet(log=str(log)) as between:
         with between.client() as client:

@@ -1,4 +1,4 @@
-"""Clients and backends that go away, stall, or send what is no HTTP: at any octet."""
+"""Clients and backends that disconnect, stall or send invalid HTTP, at any byte."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody"
 
 
 def refused_address() -> str:
-    """Return an address where nobody listens."""
-    [port] = free_ports(1)  # Which no connection is given.
+    """Return an address on which nothing listens."""
+    [port] = free_ports(1)  # Never used as an ephemeral port.
     return f"127.0.0.1:{port}"
 
 
@@ -94,7 +94,7 @@ def test_bad_requests(octets: bytes, status: int) -> None:
     assert len(origin.requests) <= 1 + (status == 400)
 
 
-def test_refused_backend_costs_no_request() -> None:
+def test_refused_connection_fails_no_request() -> None:
     gone = Endpoint("gone", refused_address())
     with Origin(answering(response())) as origin, Proxy([gone, origin]) as proxy:
         post_close = POST.replace(b"Host", b"Connection: close\r\nHost")
@@ -104,7 +104,7 @@ def test_refused_backend_costs_no_request() -> None:
     assert len(origin.requests) == 12
 
 
-def test_all_but_one_refuse_and_nobody_notices() -> None:
+def test_requests_succeed_if_all_but_one_backend_refuse() -> None:
     gone = [Endpoint(f"gone{n}", refused_address()) for n in range(5)]
     with Origin(answering(response())) as origin, Proxy([*gone, origin]) as proxy:
         answers = [proxy.talk(GET_CLOSE)[:12] for _ in range(12)]
@@ -131,8 +131,8 @@ def test_no_backend_at_all() -> None:
     assert b"Retry-After: 1" in answer
 
 
-def test_kept_connection_that_died_costs_no_request() -> None:
-    """The backend closes after each response, without saying so; we have heard of it, or not."""
+def test_closed_idle_connection_fails_no_request() -> None:
+    """The backend closes unannounced after each response, which the proxy may not have seen."""
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
@@ -140,7 +140,7 @@ def test_kept_connection_that_died_costs_no_request() -> None:
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for octets in [GET, POST] * 200:
-            if octets is POST:  # Only what the kernel knows by then can be avoided.
+            if octets is POST:  # A POST can only avoid a close that the kernel has seen.
                 until(lambda: all(each.sock.fileno() == -1 for each in origin.connections))
             sock.sendall(octets)
             head, _ = read_response(sock)
@@ -148,8 +148,8 @@ def test_kept_connection_that_died_costs_no_request() -> None:
     assert len(origin.requests) == 400
 
 
-def test_a_backend_that_dies_at_work_on_a_kept_connection() -> None:
-    """That is no idle close, and its request is not given a free try."""
+def test_backend_crash_on_a_reused_connection_gets_no_free_retry() -> None:
+    """A close long after the request was sent is not an idle-close race."""
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
@@ -172,7 +172,7 @@ def test_a_backend_that_dies_at_work_on_a_kept_connection() -> None:
 
 
 def test_backend_that_closes_exactly_at_reuse() -> None:
-    """It reads the second request and closes without a word: safe to repeat only for GET."""
+    """The backend reads the second request and closes. GET is retried; POST is not."""
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
@@ -196,8 +196,8 @@ def test_backend_that_closes_exactly_at_reuse() -> None:
             assert read_response(sock)[0].startswith(b"HTTP/1.1 200")
 
 
-def test_backend_that_closes_after_each_answer() -> None:
-    """uWSGI does, and says nothing of it. The first POSTs may be lost, and no others."""
+def test_backend_that_closes_after_each_response() -> None:
+    """uWSGI does this unannounced. Only the first few POSTs may fail."""
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
@@ -212,7 +212,7 @@ def test_backend_that_closes_after_each_answer() -> None:
 
 
 @pytest.mark.parametrize("reset", [False, True])
-def test_backend_gone_at_every_octet(reset: bool) -> None:
+def test_backend_disconnects_at_every_byte(reset: bool) -> None:
     whole = response(b"0123456789")
     head_size = whole.index(b"\r\n\r\n") + 4
     cut = 0
@@ -229,7 +229,7 @@ def test_backend_gone_at_every_octet(reset: bool) -> None:
             if cut < head_size:
                 assert answer.startswith(b"HTTP/1.1 502"), (cut, answer)
             else:
-                # It has begun, so it ends short; a RST may overtake even its head.
+                # The response has started, so it is truncated. A RST may discard even the headers.
                 assert answer.startswith(b"HTTP/1.1 200") or not answer
                 assert len(answer.partition(b"\r\n\r\n")[2]) < 10
         until(lambda: proxy.clients == 0, "every client connection forgotten")
@@ -238,7 +238,7 @@ def test_backend_gone_at_every_octet(reset: bool) -> None:
 
 @pytest.mark.parametrize("reset", [False, True])
 @pytest.mark.parametrize("octets", [GET, POST])
-def test_client_gone_at_every_octet(octets: bytes, reset: bool) -> None:
+def test_client_disconnects_at_every_byte(octets: bytes, reset: bool) -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         for cut in range(len(octets) + 1):
             with proxy.connect() as sock:
@@ -297,7 +297,7 @@ def test_bad_responses(answered: bytes, why: str) -> None:
         assert len(origin.requests) == 1, "what was answered badly is not repeated"
 
 
-def test_octets_after_a_response_are_never_anyones_answer() -> None:
+def test_bytes_after_a_response_never_reach_a_client() -> None:
     def script(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             connection.send(response(b"%d" % number) + response(b"poison"))
@@ -320,7 +320,7 @@ def stalling(octets: bytes) -> Callable[[Connection, int], None]:
     return script
 
 
-def test_slow_response_head_is_a_504_and_never_repeated() -> None:
+def test_slow_response_headers_cause_504_without_a_retry() -> None:
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.3))
     with Origin(stalling(b"HTTP/1.1 200")) as origin, Proxy([origin], upstream=upstream) as proxy:
         answer = proxy.talk(GET_CLOSE)
@@ -330,7 +330,7 @@ def test_slow_response_head_is_a_504_and_never_repeated() -> None:
     assert len(origin.requests) == 1
 
 
-def test_stalled_body_is_cut() -> None:
+def test_stalled_response_body_is_aborted() -> None:
     upstream = Upstream("app", timeouts=UpstreamTimeouts(stall=0.3))
     whole = response(b"0123456789")
     with Origin(stalling(whole[:-3])) as origin, Proxy([origin], upstream=upstream) as proxy:
@@ -340,10 +340,10 @@ def test_stalled_body_is_cut() -> None:
     assert len(origin.requests) == 1
 
 
-def test_black_hole_is_given_up_after_connect() -> None:
+def test_connect_timeout_causes_504() -> None:
     upstream = Upstream("app", timeouts=UpstreamTimeouts(connect=0.3), retries=Retries(attempts=1))
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
-        # Its queue is full, so the kernel drops what else comes.
+        # Fill the accept queue, so that the kernel drops further SYNs.
         fillers = [socket.socket() for _ in range(4)]
         for filler in fillers:
             filler.setblocking(False)
@@ -358,7 +358,7 @@ def test_black_hole_is_given_up_after_connect() -> None:
     assert b"timeouts.connect" in answer
 
 
-def test_slow_head_is_a_408_and_idling_a_plain_close() -> None:
+def test_slow_request_headers_cause_408_and_idle_connections_close() -> None:
     listener = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3, stall=0.3, idle=0.3))
     with Origin(answering(response())) as origin, Proxy([origin], listener=listener) as proxy:
         assert proxy.talk(b"GET / HT").startswith(b"HTTP/1.1 408 ")
@@ -382,7 +382,7 @@ def test_body_over_the_routes_limit() -> None:
         assert b"route.up.body_max" in answer
 
 
-def test_whole_exchange_timeout() -> None:
+def test_route_timeout_causes_504() -> None:
     route = Route("slow", path="/", upstream="app", timeout=0.3)
     with Origin(stalling(b"")) as origin, Proxy([origin], routes=[route]) as proxy:
         answer = proxy.talk(GET_CLOSE)
@@ -391,8 +391,8 @@ def test_whole_exchange_timeout() -> None:
     assert b"route.slow.timeout" in answer
 
 
-def test_a_stop_answers_what_it_ends() -> None:
-    """Without an answer wget, libcurl and others sent a POST a second time."""
+def test_shutdown_returns_503_for_aborted_requests() -> None:
+    """Regression: without a response, wget, libcurl and others sent the POST again."""
     with Origin(stalling(b"")) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(POST)
         until(lambda: origin.requests, "a request that runs")
@@ -403,7 +403,7 @@ def test_a_stop_answers_what_it_ends() -> None:
     assert b"node.drain_timeout" in answer
 
 
-def test_connections_over_the_limit_are_told() -> None:
+def test_connections_over_the_limit_get_503() -> None:
     listener = replace(LISTENER, limits=ListenerLimits(connections=2))
     with Origin(answering(response())) as origin, Proxy([origin], listener=listener) as proxy:
         with proxy.connect() as one, proxy.connect() as two:
@@ -416,7 +416,7 @@ def test_connections_over_the_limit_are_told() -> None:
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 200")
 
 
-def test_unhealthy_backends_get_nothing_until_all_are() -> None:
+def test_unhealthy_backends_get_no_traffic_unless_all_are_unhealthy() -> None:
     with (
         Origin(answering(response(b"a"))) as a,
         Origin(answering(response(b"b"))) as b,
@@ -438,8 +438,8 @@ def test_unhealthy_backends_get_nothing_until_all_are() -> None:
         assert seen() == {b"a", b"b"}
 
 
-def test_the_first_that_is_found_well_need_not_carry_all() -> None:
-    """After a start, or with a new check, one backend of many had everything for a moment."""
+def test_first_healthy_backend_does_not_get_all_traffic() -> None:
+    """Regression: after a start or a new health check, one backend briefly got everything."""
     with (
         Origin(answering(response(b"a"))) as a,
         Origin(answering(response(b"b"))) as b,

@@ -1,4 +1,4 @@
-"""Files of a folder, as routes serve them."""
+"""Routes that serve static files from a directory."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ MANY = random.Random(5).randbytes(3_000_000)
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Make a site that has been there for a while."""
+    """Create a directory with a small site."""
     site = tmp_path / "site"
     (site / "docs").mkdir(parents=True)
     (site / "a.css").write_bytes(CSS)
@@ -54,7 +54,7 @@ def folder(tmp_path: Path) -> Path:
 
 @contextmanager
 def serving(folder: Path, private: tuple[str, ...] = (), **files: object) -> Iterator[Proxy]:
-    """Serve a folder at /s/ and nothing else."""
+    """Run a proxy that only serves `folder` at /s/."""
     route = Route("files", path="/s/", files=Files(str(folder), **files))  # type: ignore[arg-type]
     with Proxy([], listener=replace(LISTENER, upstream=None), routes=[route]) as proxy:
         if private:
@@ -63,7 +63,7 @@ def serving(folder: Path, private: tuple[str, ...] = (), **files: object) -> Ite
 
 
 def answers(proxy: Proxy) -> dict[str, float]:
-    """Return how the folder has answered so far, by class of status."""
+    """Return the static file response counts by status class."""
     counted = proxy.reading.refresh().by("lb_backend_requests_total", "upstream", "code")
     return {code: count for (upstream, code), count in counted.items() if not upstream and count}
 
@@ -85,7 +85,7 @@ SPELLINGS = re.findall(
 
 @pytest.fixture
 def trap(folder: Path) -> Path:
-    """Put what nobody is to have within reach."""
+    """Add files, symlinks and special files that must never be served."""
     outside = folder.parent
     (outside / "secret.txt").write_text("secret")
     for name in (".env", ".git/config", "docs/.htpasswd", ".well-known/.env", "docs/.well-known/x"):
@@ -102,7 +102,7 @@ def trap(folder: Path) -> Path:
     return folder
 
 
-def test_no_spelling_leads_out_of_a_folder(trap: Path) -> None:
+def test_no_path_spelling_escapes_the_directory(trap: Path) -> None:
     private = (f"{trap}/own/lb.toml", f"{trap}/own/data/")
     with serving(trap, private=private) as proxy:
         assert ask(proxy, "/s/a.css")[0] == 200
@@ -115,7 +115,7 @@ def test_no_spelling_leads_out_of_a_folder(trap: Path) -> None:
         assert ask(proxy, "/s/own/lb.toml")[0] == 404
 
 
-def test_a_folder_has_its_slash_and_its_index(folder: Path) -> None:
+def test_directory_redirects_to_a_trailing_slash_and_serves_its_index(folder: Path) -> None:
     with serving(folder) as proxy:
         assert ask(proxy, "/s/")[2] == b"<h1>home</h1>"
         assert ask(proxy, "/s/docs/")[2] == b"<h1>docs</h1>"
@@ -125,7 +125,7 @@ def test_a_folder_has_its_slash_and_its_index(folder: Path) -> None:
         assert [ask(proxy, f"/s/empty{end}")[0] for end in ("", "/")] == [404, 404]
 
 
-def test_smaller_forms_go_to_whoever_takes_them(folder: Path) -> None:
+def test_precompressed_files_follow_accept_encoding(folder: Path) -> None:
     zipped = gzip.compress(CSS)
     (folder / "a.css.gz").write_bytes(zipped)
     (folder / "a.css.br").write_bytes(b"brotli")
@@ -141,7 +141,7 @@ def test_smaller_forms_go_to_whoever_takes_them(folder: Path) -> None:
             assert fields["vary"] == "Accept-Encoding"
             assert fields["content-type"] == "text/css; charset=utf-8"
             assert body == {"br": b"brotli", "gzip": zipped, None: CSS}[coding]
-        os.utime(folder / "a.css.br", (1e9, 1e9))  # Of a release long ago.
+        os.utime(folder / "a.css.br", (1e9, 1e9))  # Older than the original file.
         until(
             lambda: (
                 ask(proxy, "/s/a.css", Accept_Encoding="br, gzip")[1]["content-encoding"] == "gzip"
@@ -150,7 +150,7 @@ def test_smaller_forms_go_to_whoever_takes_them(folder: Path) -> None:
         )
 
 
-def test_pages_that_are_not_there_are_one_page(folder: Path) -> None:
+def test_missing_pages_fall_back_to_the_spa_index(folder: Path) -> None:
     with serving(folder, missing="index.html", cache_control="immutable") as proxy:
         for target in ("/s/users/42", "/s/users/43", "/s/"):
             status, fields, body = ask(proxy, target, Accept="text/html,*/*;q=0.8")
@@ -164,8 +164,8 @@ def test_pages_that_are_not_there_are_one_page(folder: Path) -> None:
         assert ask(proxy, "/s/users/42", Accept="text/html")[2] == b"there now"
 
 
-def test_pages_have_names_without_their_ending(folder: Path) -> None:
-    """So Next.js, SvelteKit, VitePress and others write and link them."""
+def test_html_pages_are_found_without_their_extension(folder: Path) -> None:
+    """Next.js, SvelteKit, VitePress and others link to pages this way."""
     (folder / "about.html").write_text("about")
     (folder / "blog").mkdir()
     (folder / "blog" / "one.html").write_text("one")
@@ -185,8 +185,8 @@ def test_pages_have_names_without_their_ending(folder: Path) -> None:
         assert ask(proxy, "/s/about")[0] == 404
 
 
-def test_what_has_no_ending_is_json_where_it_must_be(folder: Path) -> None:
-    """Browsers refuse a `webauthn` of another type."""
+def test_well_known_file_without_an_extension_is_json(folder: Path) -> None:
+    """Browsers reject a `webauthn` file with any other type."""
     (folder / ".well-known").mkdir()
     (folder / ".well-known" / "webauthn").write_text("{}")
     (folder / "webauthn").write_text("{}")
@@ -197,8 +197,8 @@ def test_what_has_no_ending_is_json_where_it_must_be(folder: Path) -> None:
     assert types == ["application/json", "application/octet-stream"]
 
 
-def test_no_page_is_immutable(folder: Path) -> None:
-    """One folder has both, the pages and what they refer to by names that change."""
+def test_html_pages_are_never_immutable(folder: Path) -> None:
+    """One directory holds both pages and the content-hashed assets that they refer to."""
     with serving(folder, cache_control="max-age=31536000, immutable") as proxy:
         assert ask(proxy, "/s/")[1]["cache-control"] == "no-cache"
         assert ask(proxy, "/s/a.css")[1]["cache-control"] == "max-age=31536000, immutable"
@@ -206,7 +206,7 @@ def test_no_page_is_immutable(folder: Path) -> None:
         assert ask(proxy, "/s/")[1]["cache-control"] == "max-age=60"
 
 
-def test_a_page_that_says_404_is_one(folder: Path) -> None:
+def test_fallback_named_404_html_has_status_404(folder: Path) -> None:
     (folder / "404.html").write_text("lost")
     with serving(folder, missing="404.html") as proxy:
         status, fields, body = ask(proxy, "/s/users/42", Accept="text/html")
@@ -215,7 +215,7 @@ def test_a_page_that_says_404_is_one(folder: Path) -> None:
         assert ask(proxy, "/s/users/42", **known)[::2] == (404, b"lost")
 
 
-def test_what_is_not_there_is_the_upstreams(folder: Path) -> None:
+def test_missing_files_fall_through_to_the_upstream(folder: Path) -> None:
     route = Route("files", path="/", upstream="app", files=Files(str(folder)))
     with (
         Origin(answering(response(b"app"))) as origin,
@@ -237,14 +237,14 @@ def test_what_is_not_there_is_the_upstreams(folder: Path) -> None:
         assert ask(proxy, "/docs/")[2] == b"<h1>docs</h1>"
 
 
-def test_a_deploy_is_seen_at_once(folder: Path) -> None:
+def test_symlink_switch_serves_the_new_release(folder: Path) -> None:
     releases = [folder.parent / "1", folder.parent / "2"]
     for number, release in enumerate(releases):
         release.mkdir()
         (release / "index.html").write_bytes(b"release %d" % number)
         (release / f"{number}.js").write_bytes(MANY[: number + 100_000])
         for path in release.iterdir():
-            os.utime(path, (1e9, 1e9))  # As in an image, where all files have one date.
+            os.utime(path, (1e9, 1e9))  # All files have one mtime, as in a container image.
     current = folder.parent / "current"
     current.symlink_to(releases[0])
     with serving(current) as proxy:
@@ -262,7 +262,7 @@ def test_a_deploy_is_seen_at_once(folder: Path) -> None:
         assert len(tags) == 2
 
 
-def test_a_file_is_looked_at_again_after_a_moment(folder: Path) -> None:
+def test_cached_file_is_revalidated_after_a_short_interval(folder: Path) -> None:
     with serving(folder) as proxy:
         files = next(iter(proxy.server.config._folders._folders.values()))
         until(lambda: ask(proxy, "/s/a.css")[2] == CSS and files._known, "a file that is not young")
@@ -279,7 +279,7 @@ def test_a_file_is_looked_at_again_after_a_moment(folder: Path) -> None:
 def ask(
     proxy: Proxy, target: str, method: str = "GET", **fields: str
 ) -> tuple[int, dict[str, str], bytes]:
-    """Ask once; return status, fields and body."""
+    """Send one request and return its status, headers and body."""
     lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in fields.items())
     got = proxy.talk(
         f"{method} {target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{lines}\r\n".encode()
@@ -290,9 +290,9 @@ def ask(
     return int(first.split(" ")[1]), {name.lower(): value for name, value in named.items()}, body
 
 
-def test_a_file_comes_with_what_caches_need(folder: Path) -> None:
+def test_file_supports_validators_ranges_and_cache_headers(folder: Path) -> None:
     with serving(folder, cache_control="max-age=60") as proxy:
-        for _ in range(3):  # From the disk, and from memory.
+        for _ in range(3):  # First from disk, then from memory.
             status, fields, body = ask(proxy, "/s/a.css?v=2")
             assert (status, body) == (200, CSS)
             assert fields["content-type"] == "text/css; charset=utf-8"
@@ -310,7 +310,7 @@ def test_a_file_comes_with_what_caches_need(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("slow", [False, True])
-def test_large_files_come_whole(folder: Path, slow: bool) -> None:
+def test_large_files_arrive_complete(folder: Path, slow: bool) -> None:
     with serving(folder) as proxy:
         with proxy.connect_slowly() if slow else proxy.connect() as sock:
             buffer = bytearray()
@@ -320,7 +320,7 @@ def test_large_files_come_whole(folder: Path, slow: bool) -> None:
         assert ask(proxy, "/s/many.bin", Range="bytes=1000000-2500000")[2] == MANY[1000000:2500001]
 
 
-def test_large_files_go_in_pieces_where_the_kernel_can_not_send_them(folder: Path) -> None:
+def test_large_files_are_streamed_over_http2_and_tls(folder: Path) -> None:
     with serving(folder) as proxy, connect(proxy) as client:
         streams = [client.send(b"/s/many.bin") for _ in range(3)]
         small = client.ask(b"/s/a.css")
@@ -339,7 +339,7 @@ def test_large_files_go_in_pieces_where_the_kernel_can_not_send_them(folder: Pat
             assert read_response(sock)[1] == MANY
 
 
-def test_a_disk_that_does_not_answer_keeps_nobody_else_waiting(
+def test_hung_disk_read_does_not_block_other_requests(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers, asked = threading.Event(), threading.Event()
@@ -362,7 +362,7 @@ def test_a_disk_that_does_not_answer_keeps_nobody_else_waiting(
         assert read_response(waiting)[1] == b"<h1>docs</h1>"
 
 
-def test_of_a_rollout_only_what_everybody_may_read(folder: Path) -> None:
+def test_rollout_config_serves_only_world_readable_files(folder: Path) -> None:
     place = folder / "a.css"
     for each in (place, *place.parents):
         if Path(tempfile.gettempdir()) in each.parents:
@@ -373,7 +373,7 @@ def test_of_a_rollout_only_what_everybody_may_read(folder: Path) -> None:
         until(lambda: ask(proxy, "/s/a.css")[0] == 403, "a refusal")
 
 
-def test_a_folder_that_leaves_the_config_finishes_what_it_sends(
+def test_download_finishes_after_its_route_is_removed(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("lb.proxy.files.file_origin.read_at_once", lambda *_: None)
@@ -391,7 +391,7 @@ def test_a_folder_that_leaves_the_config_finishes_what_it_sends(
         assert client.answers[stream].body == MANY
 
 
-def test_a_file_that_shrinks_on_its_way_is_no_whole_one(folder: Path) -> None:
+def test_file_truncated_during_a_download_does_not_look_complete(folder: Path) -> None:
     path = folder / "many.bin"
     with serving(folder) as proxy, proxy.connect_slowly() as sock:
         path.write_bytes(MANY * 8)
@@ -401,8 +401,8 @@ def test_a_file_that_shrinks_on_its_way_is_no_whole_one(folder: Path) -> None:
         assert len(read_all(sock)) < len(MANY) * 8
 
 
-def test_a_download_goes_on_over_a_reload(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # As on file systems that can't say what is in memory: each piece is a thread's.
+def test_download_survives_a_reload(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Simulate a file system without non-blocking reads, so that a thread reads every piece.
     monkeypatch.setattr("lb.proxy.files.file_origin.read_at_once", lambda *_: None)
     (folder / "many.bin").write_bytes(MANY * 8)
     with serving(folder) as proxy, proxy.connect_slowly() as sock:
@@ -414,7 +414,7 @@ def test_a_download_goes_on_over_a_reload(folder: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize(("call", "error"), [("sendfile", errno.EINVAL), ("dup", errno.EMFILE)])
-def test_a_large_file_comes_without_the_kernels_help(
+def test_large_file_is_served_if_sendfile_is_unavailable(
     folder: Path, monkeypatch: pytest.MonkeyPatch, call: str, error: int
 ) -> None:
     def fail(*_: object) -> int:
@@ -428,7 +428,9 @@ def test_a_large_file_comes_without_the_kernels_help(
         monkeypatch.undo()
 
 
-def test_what_fails_in_a_thread_is_answered(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_a_disk_thread_causes_503(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(*_: object, **__: object) -> int:
         raise ValueError
 
@@ -439,7 +441,7 @@ def test_what_fails_in_a_thread_is_answered(folder: Path, monkeypatch: pytest.Mo
         assert ask(proxy, "/s/a.css")[0] == 200
 
 
-def test_a_machine_without_threads_is_got_over(
+def test_failure_to_start_a_thread_causes_503_and_recovers(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_: threading.Thread) -> None:
@@ -452,7 +454,7 @@ def test_a_machine_without_threads_is_got_over(
         assert ask(proxy, "/s/a.css")[0] == 200
 
 
-def test_a_date_that_no_header_can_say_is_not_said(folder: Path) -> None:
+def test_out_of_range_dates_are_omitted(folder: Path) -> None:
     assert formatted(2**31) == "Tue, 19 Jan 2038 03:14:08 GMT"
     assert formatted(0) == formatted(253_402_300_800) == ""
 
@@ -472,7 +474,7 @@ WATCHING = """
 """
 
 
-def test_plugins_see_files_as_any_answer(folder: Path) -> None:
+def test_plugins_see_files_like_any_other_response(folder: Path) -> None:
     with serving(folder) as proxy, proxy.connect() as sock:
         install(proxy, {"one": WATCHING})
         for target, body in (("a.css", CSS), ("many.bin", MANY), ("b.css", None)):
@@ -493,7 +495,7 @@ async def on_response(self, req, res):
 """
 
 
-def test_a_disk_that_answers_after_we_did_is_not_heard(
+def test_disk_result_after_a_timeout_is_ignored(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers, opened = threading.Event(), threading.Event()
@@ -535,7 +537,7 @@ def test_a_disk_that_answers_after_we_did_is_not_heard(
         ("n" * 255, "n" * 255),
     ],
 )
-def test_names_of_all_kinds_are_found(folder: Path, name: str, spelling: str) -> None:
+def test_unusual_file_names_are_found(folder: Path, name: str, spelling: str) -> None:
     place = folder / name
     place.parent.mkdir(parents=True, exist_ok=True)
     place.write_text("found")
@@ -545,7 +547,7 @@ def test_names_of_all_kinds_are_found(folder: Path, name: str, spelling: str) ->
             assert ask(proxy, f"/s/{spelling}")[::2] == (200, b"found")
 
 
-def test_exact_paths_and_patterns_have_their_whole_path_looked_for(folder: Path) -> None:
+def test_exact_and_regex_routes_look_up_the_full_path(folder: Path) -> None:
     files = Files(str(folder))
     (folder / "robots.txt").write_text("robots")
     routes = [
@@ -556,13 +558,13 @@ def test_exact_paths_and_patterns_have_their_whole_path_looked_for(folder: Path)
     with Proxy([], listener=replace(LISTENER, upstream=None), routes=routes) as proxy:
         assert ask(proxy, "/robots.txt")[2] == b"robots"
         assert ask(proxy, "/a.css")[2] == CSS
-        assert ask(proxy, "/p/a.css")[2] == CSS  # By the prefix, which goes before patterns.
+        assert ask(proxy, "/p/a.css")[2] == CSS  # The prefix route takes precedence over the regex.
         assert ask(proxy, "/p/index.html")[2] == b"<h1>home</h1>"
         assert ask(proxy, "/p")[1]["location"] == "/p/"
 
 
-def test_a_large_file_that_nobody_asks_for_is_closed(folder: Path) -> None:
-    """Deleted, it would keep its room on the disk."""
+def test_unused_large_file_is_closed(folder: Path) -> None:
+    """If the file were deleted, an open descriptor would keep its disk space in use."""
     with serving(folder) as proxy:
         [served] = proxy.server.config._folders._folders.values()
         until(

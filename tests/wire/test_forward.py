@@ -1,4 +1,4 @@
-"""What passes through, and how it is changed on the way; on raw octets."""
+"""How HTTP/1.1 messages are forwarded and rewritten, checked on raw bytes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
 GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"
 
 
-def test_request_and_response_pass() -> None:
+def test_request_and_response_are_forwarded() -> None:
     with Origin(answering(response(b"hello", b"X-Kept: 1"))) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(
             b"GET /a%2fb?x=1 HTTP/1.1\r\nHost: A.example\r\nConnection: close\r\n\r\n"
@@ -57,7 +57,7 @@ def test_request_and_response_pass() -> None:
     ]
 
 
-def test_what_ends_here_is_not_passed_on() -> None:
+def test_hop_by_hop_and_spoofed_headers_are_removed() -> None:
     sent = [
         b"GET / HTTP/1.1",
         b"Host: a",
@@ -100,7 +100,7 @@ def test_what_ends_here_is_not_passed_on() -> None:
     ]
 
 
-def test_who_asks_as_another_did_is_not_taken_for_him() -> None:
+def test_identical_requests_get_their_own_client_address() -> None:
     with Origin(answering(response(b"ok"))) as origin, Proxy([origin]) as proxy:
         for address in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
             with socket.create_connection(
@@ -116,7 +116,7 @@ def test_who_asks_as_another_did_is_not_taken_for_him() -> None:
     assert said == [[b"127.0.0.%d" % each] * 2 for each in (1, 1, 2, 2, 3, 3)]
 
 
-def test_underscores_pass_where_they_may_but_for_what_passes_for_another() -> None:
+def test_underscore_headers_are_allowed_unless_they_alias_another() -> None:
     sent = [
         b"GET / HTTP/1.1",
         b"Host: a",
@@ -154,8 +154,8 @@ def test_underscores_pass_where_they_may_but_for_what_passes_for_another() -> No
     ]
 
 
-def test_metadata_do_not_pass_for_what_a_plugin_says() -> None:
-    """To WSGI and CGI the client's would be the same field."""
+def test_underscore_metadata_cannot_spoof_a_plugin_header() -> None:
+    """WSGI and CGI would map both spellings to one variable."""
     sent = [
         b"GET / HTTP/1.1",
         b"Host: a",
@@ -179,7 +179,7 @@ def test_metadata_do_not_pass_for_what_a_plugin_says() -> None:
     ]
 
 
-def test_connections_are_kept_on_both_sides() -> None:
+def test_keep_alive_works_on_both_sides() -> None:
     with (
         Origin(answering(response())) as origin,
         Proxy([origin]) as proxy,
@@ -193,7 +193,7 @@ def test_connections_are_kept_on_both_sides() -> None:
         assert len(origin.connections) == 1
 
 
-def test_fields_that_change_are_read_anew() -> None:
+def test_changed_headers_are_parsed_again() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         for name in (b"one", b"two", b"two", b"one"):
             sock.sendall(b"GET / HTTP/1.1\r\nHost: %b.example\r\n\r\n" % name)
@@ -217,8 +217,8 @@ def test_pipelined_requests_are_answered_in_order() -> None:
     assert bodies == [b"/%d" % n for n in range(500)]
 
 
-def test_thousands_sent_ahead_that_we_answer_ourselves() -> None:
-    """Each answer is ready at once: the next must not be begun from within it."""
+def test_thousands_of_pipelined_requests_with_local_responses() -> None:
+    """Each response is ready immediately, which must not start the next one recursively."""
     listener = Listener("web", ("127.0.0.1:0",), upstream=None)
     routes = [Route("other", path="/other", upstream="app")]
     with Proxy([], listener=listener, routes=routes) as proxy, proxy.connect() as sock:
@@ -281,7 +281,7 @@ CHUNKED = (
 )
 
 
-def test_chunked_response_is_framed_anew() -> None:
+def test_chunked_response_is_rechunked() -> None:
     with Origin(answering(CHUNKED)) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(GET_CLOSE)
 
@@ -294,7 +294,7 @@ def test_chunked_response_is_framed_anew() -> None:
         assert len(origin.connections) == 1
 
 
-def test_old_client_gets_no_chunks_and_a_close() -> None:
+def test_http10_client_gets_no_chunks_and_a_close() -> None:
     with Origin(answering(CHUNKED)) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
 
@@ -306,7 +306,7 @@ def test_old_client_gets_no_chunks_and_a_close() -> None:
     assert origin.requests[0].startswith(b"GET / HTTP/1.1\r\n")
 
 
-def test_body_that_ends_with_its_connection() -> None:
+def test_close_delimited_body_is_sent_chunked() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(b"HTTP/1.0 200 OK\r\n\r\nall of it")
@@ -344,7 +344,7 @@ def test_responses_without_a_body_keep_the_connection(
         assert len(origin.connections) == 1
 
 
-def test_interim_responses_pass_but_not_to_an_old_client() -> None:
+def test_interim_responses_skip_http10_clients() -> None:
     answered = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + response()
     with Origin(answering(answered)) as origin, Proxy([origin]) as proxy:
         new = proxy.talk(GET_CLOSE)
@@ -354,7 +354,7 @@ def test_interim_responses_pass_but_not_to_an_old_client() -> None:
     assert old.startswith(b"HTTP/1.1 200 OK")
 
 
-def test_expectation_goes_on_and_its_answer_comes_back() -> None:
+def test_expect_and_100_continue_are_forwarded() -> None:
     def script(connection: Connection, number: int) -> None:
         head = connection._until(b"\r\n\r\n")
         assert head is not None
@@ -372,11 +372,11 @@ def test_expectation_goes_on_and_its_answer_comes_back() -> None:
         assert read_response(sock)[1] == b"thanks"
 
 
-def test_early_answer_reaches_a_client_that_still_sends() -> None:
+def test_early_response_reaches_a_sending_client() -> None:
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
         connection.send(response(b"no", status=b"401 Unauthorized"))
-        while connection.sock.recv(65536):  # Lingers, as good servers do.
+        while connection.sock.recv(65536):  # Lingering close.
             pass
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
@@ -390,7 +390,7 @@ def test_early_answer_reaches_a_client_that_still_sends() -> None:
     assert answer.endswith(b"no")
 
 
-def test_half_closed_client_gets_its_answer() -> None:
+def test_half_closed_client_gets_its_response() -> None:
     still = answering(response(b"still"))
     with Origin(still) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
@@ -424,7 +424,7 @@ def test_host_policy(policy: str, host: bytes | None) -> None:
     assert b"X-Forwarded-Host: a.example" in origin.requests[0]
 
 
-def test_routes_and_own_answers() -> None:
+def test_routing_and_local_responses() -> None:
     routes = [
         Route("old", path="/old", respond=Respond(308, "https://new.example/")),
         Route("post", path="/form", methods=("POST",), upstream="app"),
@@ -448,7 +448,7 @@ def test_routes_and_own_answers() -> None:
     assert not origin.requests
 
 
-def test_a_known_place_goes_by_its_route_until_that_is_another() -> None:
+def test_route_cache_matches_the_routes_before_and_after_a_reload() -> None:
     by_header = Route("new", path="/a", headers=(("x-new", "1"),), respond=Respond(410))
     routes = (
         Route("post", path="/a", methods=("POST",), respond=Respond(403)),
@@ -485,7 +485,7 @@ def test_a_known_place_goes_by_its_route_until_that_is_another() -> None:
         assert ask("GET /b") == "app"
 
 
-def test_what_is_remembered_of_routes_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_config, "KNOWN_ROUTES_MAX", 3)
     routes = [Route("a", path="/a", upstream="app"), Route("b", path="/b", upstream="app")]
     with (
@@ -504,7 +504,7 @@ def test_what_is_remembered_of_routes_has_a_bound(monkeypatch: pytest.MonkeyPatc
             assert all(sum(map(len, place)) < 99 for place in known)
 
 
-def test_edition_swap_keeps_connections_and_serves_by_the_new_one() -> None:
+def test_config_swap_applies_to_open_client_connections() -> None:
     with (
         Origin(answering(response(b"one"))) as one,
         Origin(answering(response(b"two"))) as two,
@@ -519,7 +519,7 @@ def test_edition_swap_keeps_connections_and_serves_by_the_new_one() -> None:
         until(lambda: one.connections[0].sock.fileno() == -1, "the old backend's idle one closing")
 
 
-def test_a_trusted_proxy_names_its_client_and_nobody_else_does() -> None:
+def test_forwarding_headers_are_accepted_only_from_trusted_proxies() -> None:
     listener = Listener("web", ("127.0.0.1:0",), upstream="app", trusted_proxies=("127.0.0.0/8",))
     claims = (
         b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nX-Forwarded-For: 6.6.6.6, 203.0.113.5"
@@ -540,8 +540,8 @@ def test_a_trusted_proxy_names_its_client_and_nobody_else_does() -> None:
     assert b"abc" not in dropped
 
 
-def test_who_is_trusted_no_more_is_believed_no_more() -> None:
-    """A connection that was there before the reload sent the same fields, and was believed on."""
+def test_removing_a_trusted_proxy_affects_open_connections() -> None:
+    """Regression: a connection that repeated its headers stayed trusted after the reload."""
     listener = Listener("web", ("127.0.0.1:0",), upstream="app", trusted_proxies=("127.0.0.0/8",))
     claims = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.5\r\n\r\n"
     with (
@@ -562,8 +562,8 @@ def test_who_is_trusted_no_more_is_believed_no_more() -> None:
 # --- ACME by webroot --------------------------------------------------------------------------
 
 
-def test_an_acme_challenge_passes_while_all_else_is_sent_to_tls(tmp_path: Path) -> None:
-    """An authority asks in plain HTTP for a file; what answers it is a file server as it is."""
+def test_acme_challenge_is_forwarded_while_other_paths_redirect(tmp_path: Path) -> None:
+    """The CA requests a file over plain HTTP, and an ordinary file server responds."""
     token = "J5lJ_2bZ-q0Yk9xv1nq0JcLk7m9wY2-3fR8uT1o4eHs"
     folder = tmp_path / ".well-known" / "acme-challenge"
     folder.mkdir(parents=True)
@@ -574,7 +574,7 @@ def test_an_acme_challenge_passes_while_all_else_is_sent_to_tls(tmp_path: Path) 
             super().__init__(*words, directory=str(tmp_path))
 
         def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # As inherited.
-            """Say nothing."""
+            """Disable logging."""
 
     routes = [
         Route("acme", path="/.well-known/acme-challenge/", upstream="app"),

@@ -1,9 +1,9 @@
 """
-Whatever clients and backends send, in whatever pieces: nobody else notices.
+Fuzzing: arbitrary input from one client or backend never affects the others.
 
-After each example a plain request on a new connection is answered. After all of them nothing
-is left open, and h11, a parser that we have no part in, has read from our side exactly those
-requests that the access log says went to the backend: no more, no fewer, no others.
+After each example, a plain request on a new connection must succeed. At the end nothing may be left
+open, and h11, an independent parser, must have read exactly the requests that the access log says
+were forwarded.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from lb.model import Upstream, UpstreamTimeouts
 from lb.proxy.sockets import deadlines
 from wire.kit import Connection, Origin, Proxy, read_all, until
 
-SOAK_S: Final = float(os.environ.get("WIRE_SECONDS", "0"))  # for each test here: `make soak-deep`
+SOAK_S: Final = float(os.environ.get("WIRE_SECONDS", "0"))  # per test; see `make soak-deep`
 SEED: Final = int(os.environ.get("WIRE_SEED", "20240229"))
 MUTANTS: Final = 1200
 EXAMPLES: Final = 400
-EXAMPLES_A_SECOND: Final = 40  # about
+EXAMPLES_A_SECOND: Final = 40  # approximate
 ALIVE: Final = b"GET /alive HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 EVENT_MAX: Final = 1024 * 1024
 
@@ -74,7 +74,7 @@ WORDS: Final = (
 
 
 class Seen(NamedTuple):
-    """A request as the origin read it; `body` is None if it did not come whole."""
+    """A request as the backend parsed it. `body` is None if it was incomplete."""
 
     id: str
     method: str
@@ -84,14 +84,14 @@ class Seen(NamedTuple):
 
 
 class FakeContext:
-    """A proxy between a raw client and an origin that lets h11 read."""
+    """A proxy between a raw client and a backend that parses with h11."""
 
     def __init__(self, folder: Path, patience: float = 0.2) -> None:
-        """`patience` is the proxy's with its backend; short where stalls are to be expected."""
+        """`patience` is the backend timeout in seconds; keep it short if stalls are expected."""
         self._log = folder / "access.log"
         self.seen: list[Seen] = []
         self.complaints: list[str] = []
-        self.answer: Sequence[bytes] = ()  # pieces that answer what is not ALIVE, if any
+        self.answer: Sequence[bytes] = ()  # if set, the response to all but ALIVE
         self._origin = Origin(self._serve)
         timeouts = UpstreamTimeouts(response_header=patience, stall=patience)
         upstream = Upstream("app", timeouts=timeouts)
@@ -121,11 +121,13 @@ class FakeContext:
             self._compare_with_log()
 
     def send(self, pieces: Sequence[bytes], end: str) -> bytes:
-        """Send pieces one by one, end our side, return what comes; then see that all is well."""
+        """
+        Send the pieces, close as `end` says, check the proxy's health and return the response.
+        """
         with self.proxy.connect() as sock:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             answer = b""
-            with suppress(OSError):  # It may have enough of us before we are done.
+            with suppress(OSError):  # The proxy may close first.
                 for piece in pieces:
                     sock.sendall(piece)
                     self.proxy.call(lambda: None)
@@ -135,7 +137,7 @@ class FakeContext:
                     sock.shutdown(socket.SHUT_WR)
             if end == "half":
                 answer = read_all(sock)
-        # On a busy machine our own backend may once be too slow for its patience.
+        # On a busy machine the test backend may occasionally time out.
         alive = until(lambda: self.proxy.talk(ALIVE).startswith(b"HTTP/1.1 200 "), "a plain answer")
         assert alive, pieces
         assert not self.proxy.errors, (pieces, self.proxy.errors)
@@ -151,13 +153,13 @@ class FakeContext:
             self.complaints.append(f"{error}: {parser.trailing_data[0]!r}")
 
     def _take_request(self, connection: Connection, parser: h11.Connection) -> bool:
-        """Read and answer one request; False when that was the last."""
+        """Serve one request. Return False if the connection is finished."""
         request: h11.Request | None = None
         body = b""
         while not isinstance(event := parser.next_event(), h11.EndOfMessage):
             if event is h11.NEED_DATA:
                 octets = connection.sock.recv(65_536)
-                if not octets:  # What is cut short is no request.
+                if not octets:  # The request was truncated.
                     if request is not None:
                         self._note(request, None)
                     return False
@@ -192,7 +194,7 @@ class FakeContext:
             path, _, query = each.target.partition("?")
             assert (each.method, path, query) == (line["method"], line["path"], line["query"])
             assert times[each.id] <= len(line["tries"])
-        # Where all went well all of it must have come; else some of it may have.
+        # Only successful requests must have arrived in full.
         whole = {each.id: each.body for each in self.seen if each.body is not None}
         for number, line in forwarded.items():
             if line["outcome"] == "ok":
@@ -205,7 +207,7 @@ def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rounds() -> Iterator[int]:
-    """Go round as often as is usual, and in a soak for as long as that is to take."""
+    """Yield at least `MUTANTS` rounds, and continue for `SOAK_S` seconds in a soak test."""
     until_s = time.monotonic() + SOAK_S
     done = 0
     while done < MUTANTS or time.monotonic() < until_s:
@@ -214,13 +216,13 @@ def rounds() -> Iterator[int]:
 
 
 def cut(octets: bytes, places: Sequence[int]) -> list[bytes]:
-    """Cut octets at places, counted round the end."""
+    """Split data at the given offsets, modulo its length."""
     at = sorted({place % (len(octets) + 1) for place in places} | {0, len(octets)})
     return [octets[a:b] for a, b in pairwise(at)]
 
 
 def mutate(octets: bytes, others: Sequence[bytes], rng: random.Random) -> bytes:
-    """Change octets in one to three places."""
+    """Apply one to three random mutations."""
     for _ in range(rng.randint(1, 3)):
         at = rng.randint(0, len(octets))
         end = min(len(octets), at + rng.randint(1, 8))
@@ -242,7 +244,7 @@ def mutate(octets: bytes, others: Sequence[bytes], rng: random.Random) -> bytes:
 
 
 def check_what_a_client_got(answer: bytes, method: bytes) -> None:
-    """Let h11 read a client's answers: each a response, the last perhaps cut short."""
+    """Check that h11 can parse the response, which may be truncated."""
     parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=EVENT_MAX)
     parser.send(h11.Request(method=method, target="/", headers=[("Host", "a")]))
     parser.send(h11.EndOfMessage())
@@ -275,7 +277,7 @@ requests = st.builds(
 
 
 class Good(NamedTuple):
-    """A well-formed request, and what is to arrive of it."""
+    """A valid request, with the header value and body that the backend must receive."""
 
     octets: bytes
     value: bytes
@@ -283,7 +285,7 @@ class Good(NamedTuple):
 
 
 def good_request(value: bytes, body: bytes, pieces: Sequence[int]) -> Good:
-    """Make a request of a field and a body; chunked if there are pieces to cut that into."""
+    """Build a request, chunked at the offsets in `pieces` if there are any."""
     head = b"POST / HTTP/1.1\r\nHost: a\r\nX-Own: %b\r\n" % value
     if not pieces:
         return Good(head + b"Content-Length: %d\r\n\r\n%b" % (len(body), body), value, body)
@@ -314,8 +316,8 @@ def test_requests_made_of_plausible_parts(tmp_path: Path) -> None:
         run()
 
 
-def test_good_requests_arrive_whatever_the_pieces(tmp_path: Path) -> None:
-    """Each with its own field and body, and with nothing of its neighbours."""
+def test_valid_requests_arrive_however_they_are_split(tmp_path: Path) -> None:
+    """Each request keeps its own header and body."""
     with FakeContext(tmp_path, patience=20.0) as bench:
 
         @quick

@@ -1,9 +1,8 @@
 """
-What arrives at a backend, read by a real nginx: exactly the requests that our log says went there.
+Fuzzing with a real nginx backend, which must parse exactly the requests that Accord logged.
 
-nginx hands each to itself once more, so that it has read the body when it writes its line. Its
-own refusals of what we passed on would be two readings of one message: there may be none but
-those that are its policy.
+nginx proxies each request to itself, so that it has read the body when it logs. If nginx rejects a
+forwarded request other than by policy, the two parsers disagree and the test fails.
 """
 
 from __future__ import annotations
@@ -29,15 +28,15 @@ from wire.kit import Proxy, read_all, until
 from wire.rivals import program, running
 from wire.test_fuzz import REQUESTS, SEED, cut, mutate, rounds
 
-POLICY: Final = {"405"}  # of nginx: TRACE
-UNREAD: Final = "OPTIONS * HTTP/1.1"  # which nginx does not know, so its line has no more than this
-KNOWN: Final = re.compile(r"[A-Z_-]+(?: |$)")  # What nginx takes for a method; else likewise.
+POLICY: Final = {"405"}  # nginx rejects TRACE
+UNREAD: Final = "OPTIONS * HTTP/1.1"  # unsupported by nginx, which logs only the request line
+KNOWN: Final = re.compile(r"[A-Z_-]+(?: |$)")  # The methods that nginx can parse.
 ALIVE: Final = b"GET /alive HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 
 
 @contextmanager
 def nginx(folder: Path) -> Iterator[int]:
-    """Run an nginx that logs what it read, as JSON; give its port."""
+    """Run an nginx that logs each request as JSON, and yield its port."""
     path = program("nginx")
     if path is None:
         pytest.skip("nginx is not installed: it comes with `make test`")
@@ -73,7 +72,7 @@ http {{
 
 
 class FakeContext:
-    """A proxy in front of nginx, and what each of them says afterwards."""
+    """A proxy in front of nginx, with access to both logs."""
 
     def __init__(self, folder: Path, port: int) -> None:
         self.folder = folder
@@ -92,7 +91,7 @@ class FakeContext:
                     self.proxy.call(lambda: None)
                 sock.shutdown(1)
             except OSError:
-                return b""  # It had enough of us.
+                return b""  # The proxy closed first.
             return read_all(sock)
 
     def ours(self) -> dict[str, dict[str, Any]]:
@@ -116,7 +115,7 @@ def bench(folder: Path) -> Iterator[FakeContext]:
 
 
 def compare(made: FakeContext) -> None:
-    """Each request that nginx read is one of ours, and each of ours that went well was read."""
+    """Assert that nginx read only forwarded requests, and all the successful ones."""
     ours = made.ours()
     until(
         lambda: sum(line["outcome"] == "ok" for line in ours.values()) <= len(made.theirs()),
@@ -158,7 +157,7 @@ def test_the_corpus_read_by_nginx(tmp_path: Path) -> None:
             made.send([octets])
 
 
-def test_bodies_arrive_with_the_digest_that_they_left_with(tmp_path: Path) -> None:
+def test_bodies_arrive_unchanged(tmp_path: Path) -> None:
     rng = random.Random(SEED + 2)
     digests = []
     with bench(tmp_path) as made:

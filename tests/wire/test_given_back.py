@@ -1,4 +1,4 @@
-"""What a client is given by a backend and by plugins, in octets, whoever speaks HTTP/1.1 or 2."""
+"""Responses that clients receive from backends, plugins and traffic splits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def speak(h2: H2Connection, event: RequestReceived, number: int) -> None:
 
 
 def fields_by(client: int, proxy: Proxy) -> dict[bytes, bytes]:
-    """Ask for a page; return the answer's fields, their names in lower case."""
+    """Request a page and return the response headers, with lower-case names."""
     if client == 2:
         with connect(proxy) as http2:
             return http2.ask().fields
@@ -40,7 +40,7 @@ def fields_by(client: int, proxy: Proxy) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize(("client", "backend"), [(1, 1), (1, 2), (2, 1), (2, 2)])
-def test_nobody_is_led_past_us(client: int, backend: int) -> None:
+def test_backend_alt_svc_is_removed_but_a_plugin_can_set_it(client: int, backend: int) -> None:
     upstream, lines = Upstream("app"), [b"%b: %b" % field for field in SAYS.items()]
     script = answering(response(b"ok", *lines))
     if backend == 2:
@@ -53,8 +53,8 @@ def test_nobody_is_led_past_us(client: int, backend: int) -> None:
         assert fields_by(client, proxy)[b"alt-svc"] == b"ours"
 
 
-def test_a_reply_says_its_date_once_and_its_letters_as_they_came() -> None:
-    """A name in UTF-8 is read as latin-1, octet by octet, and has to leave so."""
+def test_plugin_reply_has_one_date_and_preserves_non_ascii_bytes() -> None:
+    """A UTF-8 value is decoded as latin-1 and must be encoded back to the same bytes."""
     hooks = """
     def on_request(self, req):
         named = {"Date": "Thu, 01 Jan 2026 00:00:00 GMT", "X-Name": req.headers.get("x-name")}
@@ -72,7 +72,7 @@ def test_a_reply_says_its_date_once_and_its_letters_as_they_came() -> None:
     assert b"\r\nX-Again: " + name + b"\r\n" in head
 
 
-def test_who_reads_an_answer_leaves_its_length() -> None:
+def test_watching_a_body_preserves_content_length() -> None:
     hooks = """
     def start(self): self.read = b""
     def chunk(self, data): self.read += data
@@ -94,7 +94,7 @@ def test_who_reads_an_answer_leaves_its_length() -> None:
 @pytest.mark.parametrize(
     "octets", [b"HTTP/1.1 304 Not Modified\r\nContent-Length: 0\r\n\r\n", response(b"short")]
 )
-def test_an_answer_that_is_replaced_leaves_its_connection(octets: bytes, waits: str) -> None:
+def test_replacing_a_response_keeps_the_backend_connection(octets: bytes, waits: str) -> None:
     hooks = f"""
     {waits}def on_response(self, req, res):
         return reply(410) if res.backend else None
@@ -111,8 +111,8 @@ def test_an_answer_that_is_replaced_leaves_its_connection(octets: bytes, waits: 
 
 
 @pytest.mark.parametrize("cookie", ["a=1", "uid=", 'uid=""'])
-def test_newcomers_are_split_too(cookie: str) -> None:
-    """Whoever lacks the cookie is told apart by address, as everybody is by `client_ip`."""
+def test_clients_without_the_split_cookie_are_split_by_address(cookie: str) -> None:
+    """Without the cookie, the split behaves as with `client_ip`."""
     split = Route("all", split=(("app", 0.5), ("none", 0.5)), split_by="cookie:uid")
     listener = Listener("web", ("127.0.0.1:0",))
     with (
@@ -129,8 +129,8 @@ def test_newcomers_are_split_too(cookie: str) -> None:
     assert 8 <= statuses.count(b"200") <= 32
 
 
-def test_clients_of_a_socket_file_are_not_all_one(tmp_path: Path) -> None:
-    """They have no address: were that a key, one side and one backend would get all of them."""
+def test_unix_socket_clients_are_spread_across_backends(tmp_path: Path) -> None:
+    """They have no address, so hashing it would send them all to one upstream and backend."""
     split, file = Route("all", split=(("app", 0.5), ("none", 0.5))), f"{tmp_path}/web"
     with (
         Origin(answering(response(b"a"))) as one,

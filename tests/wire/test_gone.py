@@ -1,9 +1,8 @@
 """
-Who has gone leaves nothing in memory, long before Python looks for garbage.
+Closed connections are freed by reference counting, without the garbage collector.
 
-Whatever names each other in a circle stays until the collector comes, and a worker lets it come
-late. So it is switched off here while connections of every kind come and go: what is there of them
-afterwards would be there for thousands, too.
+Reference cycles last until a collection, which workers run rarely. These tests disable the
+collector, open and close each kind of connection, and count the objects that remain.
 """
 
 from __future__ import annotations
@@ -64,14 +63,14 @@ from wire.test_tunnel import ASK, HELLO, SWITCHING, echoing, open_tunnel, read_e
 from wire.tls_kit import MATERIAL, TLS, connected, secure, tls_origin, trusting
 from wire.tls_kit import upstream as by_tls
 
-COUNT: Final = 8  # connections of a kind: as many objects of one type, less two, are too many
+COUNT: Final = 8  # connections per kind; more than COUNT - 2 objects of a type is a leak
 BIG: Final = response(bytes(3_000_000))
-LONG: Final = response(bytes(300_000))  # more than a slow client's sockets hold
+LONG: Final = response(bytes(300_000))  # more than a slow client's socket buffers hold
 QUICK: Final = ListenerTimeouts(header=0.1, stall=0.1, idle=0.1)
 POST: Final = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n"
 V1: Final = b"PROXY TCP4 1.2.3.4 5.6.7.8 9 10\r\n"
-REMEMBERED_BYTES_MAX: Final = 2_500  # of one exchange, however much it carried
-LASTING: Final = (type, ModuleType, FunctionType, Enum, WorkerState)  # There is one of each.
+REMEMBERED_BYTES_MAX: Final = 2_500  # per request, whatever its size
+LASTING: Final = (type, ModuleType, FunctionType, Enum, WorkerState)  # Shared objects.
 MODULES: Final = ("lb", "uvloop", "asyncio", "_asyncio", "_ssl")
 
 Visit = Callable[[Proxy], None]
@@ -85,7 +84,7 @@ def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def objects() -> Counter[str]:
-    """Count what there is of ours, of the loop's and of OpenSSL's."""
+    """Count the live objects of Accord, the event loop and OpenSSL, by type."""
     found: Counter[str] = Counter()
     for each in gc.get_objects():
         kind = each if isinstance(each, FunctionType) else type(each)
@@ -97,9 +96,9 @@ def objects() -> Counter[str]:
 @contextmanager
 def remembering(proxy: Proxy) -> Iterator[Callable[[], list[int]]]:
     """
-    Have exchanges remembered as they are, which all are whose log is not JSON.
+    Make the log retain exchange objects, as it does for every format except JSON.
 
-    Whoever calls what this gives has them forgotten, and learns what each weighed.
+    The yielded function discards the retained exchanges and returns their sizes.
     """
     worker = proxy.server.worker
     log = AccessLogWriter(AccessLog(output=os.devnull, format="combined"), "a", 0, worker.meters)
@@ -120,7 +119,7 @@ def remembering(proxy: Proxy) -> Iterator[Callable[[], list[int]]]:
 
 
 def weight(exchange: object) -> int:
-    """Return the octets of all that can only be reached by it, or by others like it."""
+    """Return the size in bytes of everything reachable from an exchange, except shared objects."""
     size, seen, found = 0, set[int](), [exchange]
     while found:
         each = found.pop()
@@ -131,7 +130,7 @@ def weight(exchange: object) -> int:
     return size
 
 
-# Kinds of connections: how they are served, and what one client does.
+# Each kind of connection consists of a proxy setup and a client behaviour.
 
 
 @contextmanager
@@ -155,7 +154,7 @@ def behind_tls(script: Script, upstream: Upstream, *alpn: str) -> Iterator[Proxy
 
 
 def closing(connection: Connection, number: int) -> None:
-    """Answer once, and be gone."""
+    """Respond once and close."""
     connection.request()
     connection.send(response(b"ok", b"Connection: close"))
 
@@ -166,7 +165,7 @@ def resetting(connection: Connection, number: int) -> None:
 
 
 def one_stream(connection: Connection, number: int) -> None:
-    """Answer one request in HTTP/2, and be gone."""
+    """Respond to one HTTP/2 request and close."""
 
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         say(h2, event)
@@ -187,7 +186,7 @@ def ask(proxy: Proxy, octets: bytes = GET) -> None:
 
 
 def send(proxy: Proxy, octets: bytes) -> None:
-    """Send octets, and wait for the end, whatever comes."""
+    """Send bytes, half-close and read until EOF, ignoring errors."""
     with proxy.connect() as sock, suppress(OSError):
         sock.sendall(octets)
         sock.shutdown(socket.SHUT_WR)
@@ -202,7 +201,7 @@ def reset(proxy: Proxy, octets: bytes) -> None:
 
 
 def stay_silent(proxy: Proxy, octets: bytes = b"") -> None:
-    """Send octets, and nothing more, until we are told to go."""
+    """Send bytes, then stay idle until the proxy closes the connection."""
     with proxy.connect() as sock:
         sock.sendall(octets)
         read_all(sock)
@@ -260,7 +259,7 @@ def ask_in_http2_by_tls(proxy: Proxy) -> None:
 
 
 def leave_http2(proxy: Proxy) -> None:
-    """Leave while a request runs."""
+    """Disconnect with a request in flight."""
     with connect(proxy) as client:
         client.send(method=b"POST", body=b"abc", end=False)
         until(lambda: proxy.clients)
@@ -295,7 +294,7 @@ def talk_in_tunnel_by_tls(proxy: Proxy) -> None:
 
 HASTY = replace(LISTENER, timeouts=QUICK)
 PROXIED = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.1",), timeouts=QUICK)
-PATIENT = replace(PROXIED, timeouts=LISTENER.timeouts)  # with handshakes on a busy machine
+PATIENT = replace(PROXIED, timeouts=LISTENER.timeouts)  # handshakes are slow on a busy machine
 COUNTED = replace(LISTENER, limits=ListenerLimits(connections_per_client=100))
 FULL = replace(LISTENER, limits=ListenerLimits(connections_per_client=0, connections=0))
 MEMORY = Upstream("app", buffer=Buffer(8_000_000, 8_000_000))
@@ -412,7 +411,7 @@ KINDS: dict[str, tuple[Callable[[], Serving], Visit]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_connections_leave_nothing_behind(kind: str) -> None:
+def test_closed_connections_leak_no_objects(kind: str) -> None:
     serving, visit = KINDS[kind]
     with serving() as proxy, remembering(proxy) as forget:
         for _ in range(2):
@@ -436,8 +435,10 @@ def test_connections_leave_nothing_behind(kind: str) -> None:
             assert max(weights, default=0) < REMEMBERED_BYTES_MAX
 
 
-def test_memory_goes_back_once_many_have_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What 800 connections had stayed with the worker, in pieces between what was still used."""
+def test_memory_is_returned_to_the_os_after_many_disconnects(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Regression: heap fragmentation kept the memory of 800 closed connections in the worker."""
     given: list[int] = []
     monkeypatch.setattr(server, "LEFT_MIN", 6)
     with served() as proxy:

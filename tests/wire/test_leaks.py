@@ -1,4 +1,4 @@
-"""After everything that the tests know to send, in three ways: nothing is left, nobody got it."""
+"""Sending the whole test corpus leaks no resources, and no data between clients."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def send(proxy: Proxy, octets: bytes, way: str) -> None:
 
 
 def left(proxy: Proxy) -> dict[str, int]:
-    """Count whatever could be left of a client or of an exchange."""
+    """Return all counters of client, request and connection state."""
 
     def count() -> dict[str, int]:
         board = proxy.server
@@ -94,8 +94,8 @@ def left(proxy: Proxy) -> dict[str, int]:
 
 
 def settle(proxy: Proxy) -> None:
-    """All of it comes to nothing, once what may be kept has been kept for its time."""
-    with suppress(AssertionError):  # What is not nothing is shown below.
+    """Assert that all counters reach zero once the idle timeouts expire."""
+    with suppress(AssertionError):  # The assertion below shows the details.
         until(lambda: not any(left(proxy).values()), "nothing left")
     assert left(proxy) == dict.fromkeys(left(proxy), 0)
 
@@ -135,8 +135,8 @@ def test_nothing_is_left_after_the_whole_corpus(way: str) -> None:
         until(lambda: len(os.listdir("/proc/self/fd")) <= before + 3, "descriptors closed")
 
 
-def test_nobody_gets_what_is_anothers() -> None:
-    """While the corpus goes through, clients that behave get their own answers and nothing else."""
+def test_no_client_gets_another_clients_response() -> None:
+    """Well-behaved clients get only their own responses while the corpus is being sent."""
     listener: Listener = replace(LISTEN, timeouts=ListenerTimeouts(header=0.2, stall=0.2))
 
     def script(connection: Connection, number: int) -> None:
@@ -160,7 +160,7 @@ def test_nobody_gets_what_is_anothers() -> None:
                 if body != token or buffer:
                     wrong.append(body + b" for " + token)
                 if count % 900 == 0:
-                    return  # As many as one connection carries, and a few to spare.
+                    return  # Stay below the limit of requests per connection.
 
     with Origin(script) as origin, Proxy([origin], listener=listener, upstream=UPSTREAM) as proxy:
         good = [threading.Thread(target=behave, args=(proxy, who)) for who in range(3)]

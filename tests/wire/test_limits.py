@@ -1,4 +1,4 @@
-"""Each limit of a listener or a route: its status, its count, and its word in the access log."""
+"""The status, metric and access log outcome of each listener and route limit."""
 
 from __future__ import annotations
 
@@ -75,8 +75,8 @@ def test_connections_over_their_limit(tmp_path: Path) -> None:
     assert (line["status"], line["outcome"]) == (503, "resource_limited")
 
 
-def test_what_is_wrong_by_itself_is_no_limit() -> None:
-    """The hint to a client was once taken for a setting: "listener.web.write % as %25"."""
+def test_malformed_request_is_not_counted_as_a_limit_rejection() -> None:
+    """Regression: the hint was reported as a setting, "listener.web.write % as %25"."""
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         answer = proxy.talk(request(b"GET /% HTTP/1.1"))
         assert answer.startswith(b"HTTP/1.1 400 ")
@@ -84,7 +84,7 @@ def test_what_is_wrong_by_itself_is_no_limit() -> None:
         assert not proxy.reading.refresh().by("lb_limit_rejections_total", "limit")
 
 
-def test_of_very_many_upstreams_each_has_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_upstream_is_visited_when_there_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
     many: dict[Any, Any] = {number: number for number in range(live_config.SEEN_AT_ONCE + 7)}
 
     def look() -> list[Any]:

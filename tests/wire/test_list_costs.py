@@ -38,7 +38,7 @@ from lb.testing import Origin, call, make
 
 HEAD_BYTES: Final = 28_000
 LINE_BYTES: Final = 7_900
-TIMES_MAX: Final = 10  # Compared with parsing an ordinary head, which is half of a request's cost.
+TIMES_MAX: Final = 10  # Relative to parsing ordinary headers, half of a request's cost.
 TRIES: Final = 20
 PLUGINS: Final = Path(__file__).parents[2] / "plugins"
 PROXY: Final = direct("10.0.0.1")
@@ -59,7 +59,7 @@ def read(lines: bytes = b"A: b", target: bytes = b"/", method: bytes = b"GET") -
 
 
 def ordinary() -> object:
-    """Parse a head in which nothing is a list. Its header names are new, as the inputs are."""
+    """Parse headers that contain no lists. Their names are unique, like those of the inputs."""
     number = next(NUMBERS)
     return read(b"\r\n".join(b"X-%d-%d: %b" % (number, each, b"v" * 280) for each in range(95)))
 
@@ -179,7 +179,7 @@ def seconds(work: Work) -> float:
 
 
 @pytest.mark.parametrize("name", INPUTS)
-def test_it_costs_about_as_much_as_an_ordinary_head(name: str) -> None:
+def test_cost_is_close_to_that_of_ordinary_headers(name: str) -> None:
     work, times = INPUTS[name](), 0.0
     for _ in range(TRIES):
         times = seconds(work) / seconds(ordinary)
@@ -196,7 +196,7 @@ def test_it_costs_about_as_much_as_an_ordinary_head(name: str) -> None:
         (judge_response_begun, b"HTTP/1.1 200 OK\nA: "),
     ],
 )
-def test_one_more_byte_of_a_head_does_not_rescan_the_others(
+def test_one_more_header_byte_does_not_rescan_the_others(
     check: Callable[[bytes, int], object], start: bytes
 ) -> None:
     def cost(size: int) -> float:

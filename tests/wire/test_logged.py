@@ -1,4 +1,4 @@
-"""What a request that passed leaves behind: its line, and what is remembered of it."""
+"""Access log lines and the in-memory records of recent requests."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def ask(proxy: Proxy, method: bytes = b"GET") -> bytes:
     ],
     ids=["short", "long", "chunked", "head", "an error of ours"],
 )
-def test_combined_has_the_size_of_the_body(
+def test_combined_format_logs_the_body_size(
     tmp_path: Path, answer: bytes, method: bytes, size: int | None
 ) -> None:
     path = tmp_path / "access.log"
@@ -46,7 +46,7 @@ def test_combined_has_the_size_of_the_body(
     assert f'" {got[9:12].decode()} {len(body) if size is None else size} "-" "-"\n' in line
 
 
-def test_what_is_remembered_of_one_that_failed_has_no_cookies(tmp_path: Path) -> None:
+def test_record_of_a_failed_request_has_no_cookies(tmp_path: Path) -> None:
     log = AccessLog(str(tmp_path / "log"), "{status} {header:cookie}")
     with Origin(lambda connection, _: connection.close()) as origin, Proxy([origin]) as proxy:
         proxy.install(replace(proxy._plans, access_log=log))
@@ -57,8 +57,8 @@ def test_what_is_remembered_of_one_that_failed_has_no_cookies(tmp_path: Path) ->
     assert (tmp_path / "log").read_text() == "502 id=secret\n"
 
 
-def test_which_of_a_backend_s_endpoints_answered_is_said(tmp_path: Path) -> None:
-    """As of a service of Kubernetes: its one name tells nothing of the pod that fails."""
+def test_log_identifies_the_endpoint_of_each_attempt(tmp_path: Path) -> None:
+    """The name of a Kubernetes service, for example, does not identify the failing pod."""
     log = AccessLog(str(tmp_path / "log"))
     with Origin(answering(response())) as one, Origin(answering(response())) as other:
         service = [Endpoint("shop", each.address) for each in (one, other)]

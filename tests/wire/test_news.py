@@ -1,4 +1,4 @@
-"""Answers that may be long in coming, because they tell what happens."""
+"""Event streams and long polls get longer timeouts than other responses."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ EVENTS = b"Content-Type: text/event-stream"
     ],
     ids=["events", "unbuffered", "long head", "kubectl get -w", "kubectl logs -f", "docker run"],
 )
-def test_events_may_be_long_in_coming(target: bytes, field: bytes) -> None:
-    """A stream in which nothing happened for a minute was cut: browsers missed what came next."""
+def test_event_streams_are_exempt_from_the_stall_timeout(target: bytes, field: bytes) -> None:
+    """Regression: a stream that was idle for a minute was closed, and browsers missed events."""
     happens = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -45,7 +45,7 @@ def test_events_may_be_long_in_coming(target: bytes, field: bytes) -> None:
     ):
         sock.sendall(GET.replace(b"/", target, 1))
         until(lambda: b"data: 1" in sock.recv(65_536), "the first")
-        proxy.await_ticks(3)  # Each is longer than an answer may pause.
+        proxy.await_ticks(3)  # Each tick exceeds the stall timeout.
         (client,) = proxy.server.clients
         socket_of = client._transport.get_extra_info
         asks = proxy.call(
@@ -78,7 +78,7 @@ def test_events_may_be_long_in_coming(target: bytes, field: bytes) -> None:
         (b"/v2.0/videos/events", False),
     ],
 )
-def test_who_asks_for_news_that_do_not_say_so(target: bytes, follows: bool) -> None:
+def test_streaming_requests_are_recognised_by_their_target(target: bytes, follows: bool) -> None:
     assert quiet.follows(target) is follows
 
 
@@ -93,8 +93,8 @@ def test_who_asks_for_news_that_do_not_say_so(target: bytes, follows: bool) -> N
     ],
     ids=["Consul", "SignalR", "BOSH"],
 )
-def test_long_polls_may_be_long_in_coming(request_: bytes) -> None:
-    """They are answered after minutes: a 504 each half minute also spoke against the backend."""
+def test_long_polls_are_exempt_from_the_response_header_timeout(request_: bytes) -> None:
+    """Regression: long polls got a 504 every 30 seconds, which counted against the backend."""
     asked, happens = threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -111,7 +111,7 @@ def test_long_polls_may_be_long_in_coming(request_: bytes) -> None:
     ):
         sock.sendall(request_)
         assert asked.wait(DEADLINE_S)
-        proxy.await_ticks(3)  # Each is longer than an answer may take.
+        proxy.await_ticks(3)  # Each tick exceeds the response header timeout.
         happens.set()
         assert read_response(sock)[1] == b"news"
 
@@ -123,7 +123,7 @@ def test_long_polls_may_be_long_in_coming(request_: bytes) -> None:
         (b"/v1/catalog/services?stale=&index=7", True),
         (b"/consul/v1/health/service/web?index=7&passing=1", True),
         (b"/v1/jobs?index=7&wait=300000ms", True),
-        (b"/v1/kv/a?wait=5m", False),  # Without an index it is answered at once.
+        (b"/v1/kv/a?wait=5m", False),  # Returns immediately without an index.
         (b"/v1/catalog/products?index=7", False),
         (b"/v1/books?index=7", False),
         (b"/books?index=7&wait=5m", False),
@@ -144,11 +144,11 @@ def test_long_polls_may_be_long_in_coming(request_: bytes) -> None:
         (b"/api/v4/jobs/7/trace", False),
     ],
 )
-def test_who_asks_to_be_kept_waiting(target: bytes, polls: bool) -> None:
+def test_long_polls_are_recognised_by_their_target(target: bytes, polls: bool) -> None:
     assert quiet.polls(target) is polls
 
 
-def test_a_long_poll_of_a_client_that_has_left_has_no_more_time_than_others() -> None:
+def test_long_poll_gets_the_normal_timeout_once_its_client_closes() -> None:
     asked, over = threading.Event(), threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -171,8 +171,8 @@ def test_a_long_poll_of_a_client_that_has_left_has_no_more_time_than_others() ->
         over.set()
 
 
-def test_a_backend_without_news_is_not_kept_for_a_client_that_has_left() -> None:
-    """Nor where it does not mind that the client has: there is nothing to send to it."""
+def test_idle_event_stream_ends_when_its_client_closes() -> None:
+    """This holds even if the backend ignores the half-close."""
     over = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -185,6 +185,6 @@ def test_a_backend_without_news_is_not_kept_for_a_client_that_has_left() -> None
         with proxy.connect() as sock:
             sock.sendall(GET)
             until(lambda: b"data: 1" in sock.recv(65_536), "the first")
-            proxy.await_ticks(3)  # By now the next one may take an hour.
+            proxy.await_ticks(3)  # The long timeout applies by now.
         until(lambda: not proxy.running, "the exchange's end")
         over.set()

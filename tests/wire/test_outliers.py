@@ -1,4 +1,4 @@
-"""A worker that decides by itself: ejection, the half-open trial, slow start, draining."""
+"""Decisions local to a worker: outlier ejection, half-open trials, slow start and draining."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BUSY = response(b"busy", status=b"503 Service Unavailable")
 
 
 class Moody:
-    """What an origin answers, changed at will."""
+    """A backend script whose response the test can change."""
 
     def __init__(self) -> None:
         self.answer = response(b"well")
@@ -35,7 +35,7 @@ class Moody:
 
 
 def times_out(proxy: Proxy) -> int:
-    """How often in a row the first backend was ejected, up to now; 0 while it is in."""
+    """Return the first backend's number of consecutive ejections, or 0 if it is not ejected."""
 
     def count() -> int:
         ejection = proxy.backends[0].ejection
@@ -57,7 +57,7 @@ def eject_first(proxy: Proxy, moody: Moody) -> None:
     until(lambda: proxy.talk(GET) and is_out(proxy), "the ejection")
 
 
-def test_one_trial_decides() -> None:
+def test_one_trial_request_decides_whether_a_backend_returns() -> None:
     moody = Moody()
     with (
         Origin(moody.script) as bad,
@@ -75,7 +75,7 @@ def test_one_trial_decides() -> None:
         until(lambda: proxy.talk(GET) and not is_out(proxy), "its return")
 
 
-def test_no_trial_by_what_may_not_be_repeated() -> None:
+def test_ejected_backend_is_probed_with_a_get_rather_than_a_post() -> None:
     moody = Moody()
     with (
         Origin(moody.script) as bad,
@@ -93,7 +93,7 @@ def test_no_trial_by_what_may_not_be_repeated() -> None:
         assert not is_out(proxy)
 
 
-def test_where_all_others_refuse_who_is_out_is_asked() -> None:
+def test_ejected_backend_is_used_if_all_others_refuse() -> None:
     moody = Moody()
     rule = Outlier(errors=3, within=10.0, eject=600.0, ejected_max=0.5)
     with (
@@ -110,7 +110,7 @@ def test_where_all_others_refuse_who_is_out_is_asked() -> None:
         assert is_out(proxy), "its time is not over"
 
 
-def test_clients_that_leave_say_nothing_of_a_backend() -> None:
+def test_client_disconnects_do_not_count_against_a_backend() -> None:
     def silent(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             pass
@@ -131,7 +131,7 @@ def test_clients_that_leave_say_nothing_of_a_backend() -> None:
         assert not proxy.call(lambda: [one for one in proxy.backends if one.failures])
 
 
-def test_slow_start_for_who_joins_later() -> None:
+def test_slow_start_applies_to_backends_added_later() -> None:
     policy = Upstream("app", slow_start=2.0)
     body = answering(response(b"old"))
     with (
@@ -166,7 +166,7 @@ def test_an_idle_connection_to_a_backend_that_drains_is_closed() -> None:
         assert proxy.idle == 1
 
 
-def test_what_runs_is_asked_to_end_when_soft_has_passed() -> None:
+def test_responses_get_connection_close_after_the_soft_drain_timeout() -> None:
     def slow(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             until(lambda: gone, "the drain")
@@ -190,7 +190,7 @@ def test_what_runs_is_asked_to_end_when_soft_has_passed() -> None:
 
 
 @pytest.mark.parametrize("left", ["another", "none"])
-def test_an_address_that_leaves_dns_finishes_what_it_has(left: str) -> None:
+def test_address_removed_from_dns_finishes_its_requests(left: str) -> None:
     def slow(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             until(lambda: gone, "the end of the drain")
@@ -210,7 +210,7 @@ def test_an_address_that_leaves_dns_finishes_what_it_has(left: str) -> None:
             assert b"late" in client.recv(65536)
 
 
-def test_an_address_that_left_dns_is_cut_once_its_backend_is_removed() -> None:
+def test_requests_to_an_old_dns_address_end_when_the_backend_is_removed() -> None:
     def silent(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             pass
@@ -228,7 +228,7 @@ def test_an_address_that_left_dns_is_cut_once_its_backend_is_removed() -> None:
 
 
 @pytest.mark.parametrize("state", list(State))
-def test_weight_0_is_for_those_who_prefer_it(state: State) -> None:
+def test_weight_0_backend_gets_only_requests_that_prefer_it(state: State) -> None:
     hooks = """
     def on_request(self, req):
         if req.path == "/mine":
@@ -242,7 +242,7 @@ def test_weight_0_is_for_those_who_prefer_it(state: State) -> None:
             assert mine[-1:] == (b"b" if state is State.ACTIVE else b"a")
 
 
-def test_a_removed_backend_can_be_cut() -> None:
+def test_requests_to_a_removed_backend_can_be_aborted() -> None:
     def silent(connection: Connection, number: int) -> None:
         while connection.request() is not None:
             pass

@@ -1,4 +1,4 @@
-"""More clients, or more work, than there is room for."""
+"""Overload: connection limits, file descriptor exhaustion and load shedding."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def held_back(proxy: Proxy) -> bool:
     return bool(proxy.call(lambda: proxy.listeners._view[proxy.listeners._paused]))
 
 
-def test_clients_over_the_limit_wait_and_are_let_in(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_over_the_limit_wait_and_are_accepted_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(listening, "WAIT_S", 60.0)
     limited = replace(LISTENER, limits=ListenerLimits(connections=2))
     with (
@@ -67,8 +69,8 @@ def test_clients_over_the_limit_wait_and_are_let_in(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("asked", [False, True])
-def test_who_is_silent_makes_room_for_others(asked: bool) -> None:
-    """One address that held silent connections closed a site to everybody."""
+def test_idle_connections_are_evicted_for_new_clients(asked: bool) -> None:
+    """Regression: one address holding idle connections locked everyone else out."""
     most = 40
     limited = replace(LISTENER, limits=ListenerLimits(connections=most))
     with (
@@ -95,13 +97,13 @@ def test_who_is_silent_makes_room_for_others(asked: bool) -> None:
         assert read_response(neighbour)[0].startswith(b"HTTP/1.1 200 "), "it stays"
 
 
-def test_several_clients_are_accepted_in_a_turn() -> None:
-    """Else whoever opens connections quickly keeps all others waiting, a turn for each."""
+def test_several_clients_are_accepted_per_loop_iteration() -> None:
+    """Otherwise a client that connects rapidly delays all others by one iteration each time."""
     count = 4 * SERVERS_A_QUEUE
 
     async def turns_for_all() -> int:
         turns = 0
-        for _ in range(count):  # The loop is here meanwhile, so they stand in the queue.
+        for _ in range(count):  # The loop is blocked, so these wait in the accept queue.
             stack.enter_context(proxy.connect())
         while proxy.clients < count:
             await asyncio.sleep(0)
@@ -112,7 +114,7 @@ def test_several_clients_are_accepted_in_a_turn() -> None:
         assert proxy.call(turns_for_all) < count / 2
 
 
-def test_a_burst_is_let_in_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_burst_is_accepted_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listening, "WAIT_S", 60.0)
     most = 3 * SERVERS_A_QUEUE + 1
     limited = replace(LISTENER, limits=ListenerLimits(connections=most))
@@ -135,7 +137,7 @@ def test_a_burst_is_let_in_up_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> N
 
 @contextmanager
 def two_doors(most: int) -> Iterator[tuple[Proxy, Origin, int]]:
-    """A listener with two addresses, and the port of the second."""
+    """Run a listener with two addresses; yield the proxy, the backend and the second port."""
     second = socket.create_server(("127.0.0.1", 0), backlog=512)
     port = second.getsockname()[1]
     limited = replace(LISTENER, limits=ListenerLimits(connections=most))
@@ -146,8 +148,8 @@ def two_doors(most: int) -> Iterator[tuple[Proxy, Origin, int]]:
         yield proxy, origin, port
 
 
-def test_a_queue_that_nobody_had_before_takes_clients_though_few_may_come() -> None:
-    """As an upgrade to more workers brings them: bound, and not listening yet."""
+def test_new_socket_accepts_clients_under_a_low_limit() -> None:
+    """An upgrade that adds workers passes sockets that are bound but not yet listening."""
     limited = replace(LISTENER, limits=ListenerLimits(connections=1))
     fresh = socket.socket()
     fresh.bind(("127.0.0.1", 0))
@@ -163,7 +165,7 @@ def test_a_queue_that_nobody_had_before_takes_clients_though_few_may_come() -> N
 def test_a_limit_holds_for_all_addresses_of_a_listener(
     most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who came to the second one was refused at once, though there might have been room soon."""
+    """Regression: clients of the second address were refused instead of waiting."""
     monkeypatch.setattr(listening, "WAIT_S", 60.0)
 
     def come() -> None:
@@ -181,8 +183,10 @@ def test_a_limit_holds_for_all_addresses_of_a_listener(
 
 
 @pytest.mark.parametrize("door", [0, 1])
-def test_who_is_on_the_way_in_takes_room(door: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where we accepted by ourselves, the loop went on as if those had not come."""
+def test_connections_being_accepted_count_towards_the_limit(
+    door: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the loop's accepts ignored connections that the worker had accepted itself."""
     monkeypatch.setattr(listening, "WAIT_S", 60.0)
     most = 5 * SERVERS_A_QUEUE
 
@@ -208,7 +212,7 @@ def test_who_is_on_the_way_in_takes_room(door: int, monkeypatch: pytest.MonkeyPa
         assert not any(refused.values()), "the others wait"
 
 
-def test_no_address_of_a_listener_has_all_the_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_addresses_of_a_listener_take_turns_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listening, "WAIT_S", 60.0)
     with two_doors(1) as (proxy, origin, second), ExitStack() as stack:
         inside = stack.enter_context(proxy.connect())
@@ -226,8 +230,8 @@ def test_no_address_of_a_listener_has_all_the_room(monkeypatch: pytest.MonkeyPat
         assert hosts in ([True, False] * 4, [False, True] * 4), "by turns"
 
 
-def test_a_queue_is_left_though_clients_keep_coming() -> None:
-    """A worker with too much to do ends, too: another has the queue from then on."""
+def test_worker_releases_its_socket_while_clients_keep_arriving() -> None:
+    """An overloaded worker must still be able to stop and leave the socket to another."""
     most = 100
 
     def accept(address: str) -> Any:
@@ -236,7 +240,7 @@ def test_a_queue_is_left_though_clients_keep_coming() -> None:
         return before(address)
 
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
-        others = [stack.enter_context(proxy._sock.dup())]  # Whose the queue is as well.
+        others = [stack.enter_context(proxy._sock.dup())]  # Stands for another worker.
         before, proxy.server.accept = proxy.server.accept, accept  # type: ignore[method-assign]
         leave = partial(proxy.listeners.close, proxy.listener.addresses[0], 0, for_good=False)
 
@@ -248,8 +252,8 @@ def test_a_queue_is_left_though_clients_keep_coming() -> None:
         assert len(others) < most
 
 
-def test_who_waits_in_a_queue_that_another_worker_has_is_left_to_it() -> None:
-    """Here they would be over our limit, and be refused."""
+def test_queued_clients_are_left_to_the_successor_worker() -> None:
+    """This worker would refuse them as being over its limit."""
     limited = replace(LISTENER, limits=ListenerLimits(connections=1))
     with (
         Origin(answering(response())) as origin,
@@ -271,7 +275,7 @@ def test_who_waits_in_a_queue_that_another_worker_has_is_left_to_it() -> None:
         assert {name for _, name in found} == waiting
 
 
-def test_waiting_at_a_limit_costs_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_at_the_limit_uses_no_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listening, "WAIT_S", 60.0)
     limited = replace(LISTENER, limits=ListenerLimits(connections=1))
     with (
@@ -289,7 +293,7 @@ def test_waiting_at_a_limit_costs_no_time(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
-    """Fault 41: new clients wait, those inside are served, and it goes on when some have left."""
+    """Fault 41: new clients wait, connected ones are served, and accepting resumes later."""
     caplog.set_level("INFO")
     with (
         Origin(answering(response())) as origin,
@@ -299,7 +303,7 @@ def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
         descriptors = proxy.server.descriptors
 
         def look(limit: int) -> None:
-            """Have this process seem to be allowed so many; the clients are in it as well."""
+            """Fake the descriptor limit, because the test's clients share this process."""
             descriptors.read_limit = lambda: limit
             descriptors._look_at = descriptors._next_log_at = 0.0
 
@@ -309,7 +313,7 @@ def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
             read_response(sock)
         proxy.call(lambda: look(20))
         until(lambda: descriptors.room <= 0, "it notices")
-        first = stack.enter_context(proxy.connect())  # With it the door closes.
+        first = stack.enter_context(proxy.connect())  # This one pauses accepting.
         until(lambda: held_back(proxy), "the pause")
         waiting = [first, *(stack.enter_context(proxy.connect()) for _ in range(3))]
         for sock in waiting:
@@ -325,8 +329,10 @@ def test_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
         assert any("accepting new clients again" in line for line in caplog.messages)
 
 
-def test_a_machine_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
-    """Whatever our own limit: a server that finds none would close whom it accepts."""
+def test_system_wide_descriptor_exhaustion_pauses_accepting(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Without a pause, the event loop would close new clients, whatever the process limit."""
     with (
         Origin(answering(response())) as origin,
         Proxy([origin]) as proxy,
@@ -352,7 +358,7 @@ def test_a_machine_out_of_descriptors(caplog: pytest.LogCaptureFixture) -> None:
         until(lambda: not held_back(proxy), "the door is open again")
 
 
-def test_what_was_used_just_now_is_not_closed_for_its_descriptor() -> None:
+def test_recently_used_idle_connection_is_not_closed_to_free_a_descriptor() -> None:
     with (
         Origin(answering(response())) as origin,
         Proxy([origin]) as proxy,
@@ -360,7 +366,7 @@ def test_what_was_used_just_now_is_not_closed_for_its_descriptor() -> None:
         proxy.connect() as other,
     ):
         for sock in (one, other):
-            sock.sendall(GET)  # Both at once: two connections to the backend.
+            sock.sendall(GET)  # Concurrent requests open two backend connections.
         for sock in (one, other):
             read_response(sock)
         until(lambda: proxy.idle == 2)
@@ -376,12 +382,12 @@ def test_what_was_used_just_now_is_not_closed_for_its_descriptor() -> None:
         assert proxy.idle == 0
 
 
-def test_no_descriptor_for_a_backend_is_503_and_no_blame() -> None:
+def test_descriptor_exhaustion_causes_503_without_blaming_the_backend() -> None:
     with Origin(answering(response())) as origin, Proxy([origin], upstream=ONE_TRY) as proxy:
         with proxy.connect() as client:
             soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             until(lambda: proxy.clients == 1)
-            # The lowest free number would not do: whatever else ends meanwhile frees a lower one.
+            # A limit at the lowest free descriptor is unreliable: any close may free a lower one.
             resource.setrlimit(resource.RLIMIT_NOFILE, (STANDARD_STREAMS, hard))
             try:
                 client.sendall(GET_CLOSE)
@@ -394,16 +400,16 @@ def test_no_descriptor_for_a_backend_is_503_and_no_blame() -> None:
 
 
 STANDARD_STREAMS = 3
-"""Descriptors that every process holds: a limit of as many leaves none to be opened."""
+"""Descriptors that every process holds. With this limit, no more can be opened."""
 ONE_TRY = Upstream("app", retries=replace(Upstream("app").retries, attempts=1))
 
 
-def test_a_drowning_worker_turns_away_but_for_readiness() -> None:
+def test_overloaded_worker_sheds_requests_except_readiness_checks() -> None:
     ready = replace(LISTENER, ready_path="/-/ready")
     with Origin(answering(response())) as origin, Proxy([origin], listener=ready) as proxy:
 
         def drown() -> None:
-            proxy.server.load.shed = 100.0  # A tick takes a tenth of one away.
+            proxy.server.load.shed = 100.0  # Decreases by 0.1 per tick.
 
         proxy.call(drown)
         answer = proxy.talk(GET_CLOSE)
@@ -425,7 +431,7 @@ def test_a_drowning_worker_turns_away_but_for_readiness() -> None:
         (errno.EHOSTUNREACH, Failure.REFUSED),
     ],
 )
-def test_whose_fault_it_is_that_there_is_no_connection(
+def test_connect_errors_are_classified_as_local_or_backend_failures(
     number: int, blamed: Failure, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Proxy([]) as proxy:

@@ -1,4 +1,4 @@
-"""Long uploads on connections that carried one before: the kernel moves what is there."""
+"""Large uploads are forwarded with splice() on connections that carried one before."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def post(body: bytes, method: bytes = b"POST") -> bytes:
 
 @contextmanager
 def passing(proxy: Proxy) -> Iterator[socket.socket]:
-    """Connect a client that has sent a long body, and had its answer."""
+    """Yield a client connection that has completed one large upload."""
     with proxy.connect() as sock:
         sock.sendall(post(BODY))
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
@@ -45,7 +45,9 @@ def passing(proxy: Proxy) -> Iterator[socket.socket]:
         yield sock
 
 
-def test_bodies_of_all_lengths_come_whole_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bodies_of_all_sizes_arrive_intact_in_both_directions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     moved: list[int] = []
     splice = os.splice
 
@@ -90,11 +92,11 @@ def test_a_backend_that_reads_slowly_gets_all_of_it() -> None:
             reads.set()
             assert read_response(sock)[1] == b"ok"
             assert origin.requests.pop().endswith(BODY)
-        reads.set()  # The end, too.
+        reads.set()  # Let the backend read the EOF.
 
 
-def test_requests_sent_ahead_are_answered_in_order() -> None:
-    """Also where the first read ends within one of them."""
+def test_pipelined_requests_get_responses_in_order() -> None:
+    """This holds even if the first read ends in the middle of a request."""
     heads = [b"GET /%d HTTP/1.1\r\nHost: a\r\nX: %b\r\n\r\n" % (n, b"x" * 3000) for n in range(5)]
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         with passing(proxy) as sock:
@@ -108,7 +110,7 @@ def test_requests_sent_ahead_are_answered_in_order() -> None:
     assert last.endswith(BODY)
 
 
-def test_a_refusal_comes_from_a_backend_that_does_not_read_it() -> None:
+def test_rejection_from_a_backend_that_stops_reading_is_forwarded() -> None:
     def script(connection: Connection, number: int) -> None:
         if not origin.requests:
             connection.request()
@@ -124,7 +126,7 @@ def test_a_refusal_comes_from_a_backend_that_does_not_read_it() -> None:
     assert body == b"no"
 
 
-def test_a_client_that_leaves_within_a_body_ends_the_request() -> None:
+def test_client_disconnect_mid_body_aborts_the_request() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         with passing(proxy) as sock:
             sock.sendall(post(BODY)[:-1])
@@ -133,7 +135,7 @@ def test_a_client_that_leaves_within_a_body_ends_the_request() -> None:
         assert len(origin.requests) == 1
 
 
-def test_what_a_full_socket_leaves_is_given_back_and_meets_no_other_body() -> None:
+def test_bytes_that_a_full_socket_rejects_are_returned_and_not_leaked() -> None:
     def transport(sock: socket.socket) -> asyncio.Transport:
         return cast("asyncio.Transport", SimpleNamespace(get_extra_info=lambda _: sock))
 

@@ -1,4 +1,4 @@
-"""Odd moments: what once went wrong for somebody, each with what they would have seen."""
+"""Regression tests for races and edge cases. Each docstring describes the original symptom."""
 
 from __future__ import annotations
 
@@ -49,18 +49,18 @@ def hang_up(connection: Connection, number: int) -> None:
 
 
 @pytest.mark.parametrize("script", [reset, greet, hang_up])
-def test_backend_that_is_gone_as_soon_as_it_stands(
+def test_backend_that_closes_or_sends_on_accept_causes_502(
     script: Callable[[Connection, int], None],
 ) -> None:
-    """Clients waited for ever for an answer from a backend that closes, or speaks, at once."""
+    """Clients waited forever if a backend closed or sent data right after accepting."""
     with Origin(script) as origin, Proxy([origin]) as proxy:
         answers = [proxy.talk(GET_CLOSE) for _ in range(10)]
         assert [answer[:13] for answer in answers] == [b"HTTP/1.1 502 "] * 10
         until(lambda: proxy.running == 0, "every exchange over")
 
 
-def test_client_and_backend_gone_while_connecting() -> None:
-    """No timeout fired any more, for anybody, once a dead connection had got into a pool."""
+def test_client_and_backend_disconnect_while_connecting() -> None:
+    """All timeouts stopped firing once a dead connection had entered a pool."""
     gone = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -78,13 +78,13 @@ def test_client_and_backend_gone_while_connecting() -> None:
         assert proxy.talk(b"") == b""
 
 
-def test_connection_that_was_never_used_dies_at_its_first_request() -> None:
-    """A client got a 502, though all that had died was a connection kept from another's request."""
+def test_unused_pooled_connection_that_dies_gets_a_free_retry() -> None:
+    """A client got a 502 because a connection opened for another request had died."""
     upstream = Upstream("app", retries=Retries(attempts=1))
 
     def script(connection: Connection, number: int) -> None:
         if number == 1:
-            connection.sock.recv(1)  # A request comes: it is closed at that moment.
+            connection.sock.recv(1)  # Close as soon as a request arrives.
         else:
             while connection.request() is not None:
                 connection.send(response())
@@ -96,8 +96,8 @@ def test_connection_that_was_never_used_dies_at_its_first_request() -> None:
     assert len(origin.connections) == 2
 
 
-def test_kept_connection_dies_after_another_backend_refused() -> None:
-    """Now and then a client got a 502, although one of two backends was well."""
+def test_idle_connection_dies_after_another_backend_refused() -> None:
+    """Clients occasionally got a 502 although one of two backends was healthy."""
     gone = Endpoint("gone", "127.0.0.1:1")
 
     def script(connection: Connection, number: int) -> None:
@@ -110,8 +110,8 @@ def test_kept_connection_dies_after_another_backend_refused() -> None:
     assert answers == [b"HTTP/1.1 200 "] * 20
 
 
-def test_what_a_backend_says_to_an_idle_connection_is_no_answer() -> None:
-    """A client got a 408 that a backend had said before it saw the request."""
+def test_408_on_an_idle_connection_is_ignored() -> None:
+    """A client got a 408 that the backend had sent before it saw the request."""
     close, closed = threading.Event(), threading.Event()
     farewell = response(b"", b"Connection: close", status=b"408 Request Timeout")
 
@@ -138,8 +138,8 @@ def test_what_a_backend_says_to_an_idle_connection_is_no_answer() -> None:
     assert body == b"good", head
 
 
-def test_backend_replaced_during_the_pause_before_a_second_try() -> None:
-    """A request went back to a backend that had been removed, and failed there."""
+def test_backend_replaced_during_the_retry_backoff() -> None:
+    """A request was retried on a backend that had been removed, and failed."""
 
     def script(connection: Connection, number: int) -> None:
         connection.request()
@@ -159,8 +159,8 @@ def test_backend_replaced_during_the_pause_before_a_second_try() -> None:
     assert len(old.requests) == 1
 
 
-def test_connecting_fails_by_our_own_fault() -> None:
-    """A client waited for ever for a backend whose address was no address."""
+def test_internal_error_while_connecting_causes_502() -> None:
+    """A client waited forever for a backend with an invalid address."""
     with Proxy([Endpoint("odd", "a" * 64 + ".example:80")]) as proxy:
         assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 502 ")
         assert proxy.errors
@@ -168,8 +168,8 @@ def test_connecting_fails_by_our_own_fault() -> None:
         proxy.errors.clear()
 
 
-def test_chunks_in_an_old_response_end_the_connection() -> None:
-    """A client could get the rest of another's response, framed otherwise by another reader."""
+def test_chunked_http10_response_prevents_connection_reuse() -> None:
+    """Ambiguous framing could give a client the rest of another client's response."""
     answer = (
         b"HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
     )
@@ -179,8 +179,8 @@ def test_chunks_in_an_old_response_end_the_connection() -> None:
     assert len(origin.connections) == 3
 
 
-def test_short_response_to_an_old_client_ends_with_a_reset() -> None:
-    """An HTTP/1.0 client took half a download for the whole: it ended as a whole one does."""
+def test_truncated_response_to_an_http10_client_ends_with_a_reset() -> None:
+    """An HTTP/1.0 client saw a clean close and treated a partial download as complete."""
     seen = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -205,7 +205,7 @@ def test_short_response_to_an_old_client_ends_with_a_reset() -> None:
 
 
 def test_thousands_of_empty_lines() -> None:
-    """One client's megabyte of empty lines stopped a worker, and all its clients, for seconds."""
+    """A megabyte of empty lines from one client blocked a worker for seconds."""
     listener = replace(LISTENER, timeouts=ListenerTimeouts(header=60.0))
     with (
         Origin(answering(response())) as origin,
@@ -218,8 +218,8 @@ def test_thousands_of_empty_lines() -> None:
         assert proxy.call(time.thread_time) - before < 0.5, "seconds of work"
 
 
-def test_connections_turned_away_do_not_count() -> None:
-    """A listener at its limit stayed closed while those it had refused lingered."""
+def test_refused_connections_do_not_count_towards_the_limit() -> None:
+    """A listener stayed at its limit while refused connections lingered."""
     listener = replace(LISTENER, limits=ListenerLimits(connections=1))
     with Origin(answering(response())) as origin, Proxy([origin], listener=listener) as proxy:
         with proxy.connect() as served:
@@ -235,8 +235,8 @@ def test_connections_turned_away_do_not_count() -> None:
     assert answer.startswith(b"HTTP/1.1 200")
 
 
-def test_big_heads_are_not_kept_for_idle_clients() -> None:
-    """A worker's memory grew by several times the head that each idle client had once sent."""
+def test_large_headers_are_not_retained_for_idle_connections() -> None:
+    """Each idle client used several times the size of its last headers in memory."""
     big = b"X-Big: " + b"y" * 30_000
     head = GET[:-2] + big + b"\r\n\r\n"
     with (
@@ -261,11 +261,11 @@ def test_big_heads_are_not_kept_for_idle_clients() -> None:
         assert proxy.call(remembered) < 20_480
 
 
-# --- Stopping, and new editions -------------------------------------------------------------------
+# --- Shutdown and reload --------------------------------------------------------------------------
 
 
-def test_what_runs_while_draining_is_answered_with_a_close() -> None:
-    """Clients sent their next request into a connection that a stopping worker then closed."""
+def test_in_flight_request_gets_connection_close_while_draining() -> None:
+    """Clients sent their next request on a connection that a stopping worker then closed."""
     go = threading.Event()
 
     with (
@@ -281,8 +281,8 @@ def test_what_runs_while_draining_is_answered_with_a_close() -> None:
     assert b"\r\nConnection: close" in head
 
 
-def test_clients_of_an_address_that_left_its_listener() -> None:
-    """Who had come through an address that a reload took away was never asked to go."""
+def test_clients_of_a_removed_address_get_connection_close() -> None:
+    """Connections to an address that a reload had removed were never drained."""
     moved = replace(LISTENER, addresses=("127.0.0.1:1",))
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(GET)
@@ -294,15 +294,15 @@ def test_clients_of_an_address_that_left_its_listener() -> None:
     assert b"\r\nConnection: close" in head
 
 
-def test_stopping_between_a_clients_arrival_and_its_connection() -> None:
-    """Stopping a busy worker ended in a traceback, and left a client that nobody served."""
+def test_shutdown_between_accept_and_connection_made() -> None:
+    """Stopping a busy worker raised an exception and left a client unserved."""
     with socket.create_server(("127.0.0.1", 0)) as peer, Proxy([]) as proxy:
 
         async def drain_before_it_stands() -> None:
-            # uvloop makes the protocol a turn before it connects it.
+            # uvloop creates the protocol one iteration before it connects it.
             client = proxy.server.accept(proxy.listener.addresses[0])
             await proxy.listeners.drain(0.0)
-            loop: Any = asyncio.get_running_loop()  # A client is no asyncio.Protocol by name.
+            loop: Any = asyncio.get_running_loop()  # The client does not subclass Protocol.
             await loop.create_connection(lambda: client, *peer.getsockname())
 
         proxy.call(drain_before_it_stands)

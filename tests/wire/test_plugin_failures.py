@@ -1,4 +1,4 @@
-"""What becomes of a request whose plugin fails, in octets."""
+"""What happens to a request when a plugin fails."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ERRORS = ["ValueError('x')", "SystemExit(3)", "RecursionError()", "StopIteration
 @pytest.mark.parametrize("on_error", ["closed", "open"])
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("hook", ["on_request", "on_response", "on_finish"])
-def test_whatever_a_hook_raises(hook: str, error: str, on_error: str) -> None:
+def test_exception_in_a_hook_follows_on_error(hook: str, error: str, on_error: str) -> None:
     more = {"on_request": "", "on_response": ", res", "on_finish": ", end"}[hook]
     hooks = f"""
     def {hook}(self, req{more}):
@@ -51,7 +51,7 @@ def test_whatever_a_hook_raises(hook: str, error: str, on_error: str) -> None:
 
 @pytest.mark.parametrize("given", ["'text'", "True", "404", "[]"])
 @pytest.mark.parametrize("hook", ["on_request", "on_response"])
-def test_what_is_no_answer_is_a_failure(hook: str, given: str) -> None:
+def test_invalid_return_value_is_a_plugin_failure(hook: str, given: str) -> None:
     more = ", res" if hook == "on_response" else ""
     hooks = f"""
     def {hook}(self, req{more}):
@@ -77,8 +77,10 @@ def test_what_is_no_answer_is_a_failure(hook: str, given: str) -> None:
         ("on_response", "res.transform_body(self.Views())", b"200"),
     ],
 )
-def test_what_an_author_gives_of_a_wrong_type(hook: str, does: str, status: bytes) -> None:
-    """It fails where he gives it: behind his hook nobody would answer the client."""
+def test_wrong_types_from_a_plugin_are_converted_or_cause_500(
+    hook: str, does: str, status: bytes
+) -> None:
+    """The error must be raised inside the hook; later, the client would get no response."""
     name = hook.removeprefix("async ")
     define = hook.replace(name, f"def {name}")
     hooks = f"""
@@ -93,7 +95,7 @@ def test_what_an_author_gives_of_a_wrong_type(hook: str, does: str, status: byte
         assert proxy.talk(posts)[9:12] == status
 
 
-def test_what_is_done_again_and_again_may_wait() -> None:
+def test_periodic_task_may_be_async() -> None:
     hooks = """
     def start(self):
         self.beats = 0
@@ -106,8 +108,8 @@ def test_what_is_done_again_and_again_may_wait() -> None:
         until(lambda: plugin(proxy).beats > 1, "its beats")
 
 
-def test_a_name_alone_is_kept_from_clients_too() -> None:
-    """A comma that was forgotten would let anybody say who he is."""
+def test_identity_headers_may_be_a_single_string() -> None:
+    """A forgotten comma must not let clients spoof their identity."""
     hooks = """
     def start(self):
         self.identity_headers = ("x-user")
@@ -121,7 +123,7 @@ def test_a_name_alone_is_kept_from_clients_too() -> None:
 
 
 @pytest.mark.parametrize("what", ["raise ValueError", "return None", "return 'text'"])
-def test_a_body_that_cannot_be_changed_is_cut(what: str) -> None:
+def test_failed_body_transform_aborts_the_response(what: str) -> None:
     hooks = f"""
     class Broken:
         def chunk(self, data): {what}
@@ -134,7 +136,7 @@ def test_a_body_that_cannot_be_changed_is_cut(what: str) -> None:
         assert got == b"" or got.startswith(b"HTTP/1.1 500") or not got.endswith(b"0\r\n\r\n")
 
 
-def test_enough_failures_switch_it_off_for_a_while(
+def test_repeated_failures_disable_a_plugin_temporarily(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("lb.proxy.plugins.plugin_chain.OFF_S", 0.3)
@@ -159,8 +161,8 @@ def test_enough_failures_switch_it_off_for_a_while(
 
 
 @pytest.mark.parametrize("on_error", ["closed", "open"])
-def test_who_is_off_hears_of_the_end_of_what_it_was_asked_about(on_error: str) -> None:
-    """Else what it counts up at the beginning, and down at the end, never comes down again."""
+def test_disabled_plugin_gets_on_finish_for_requests_it_saw(on_error: str) -> None:
+    """Otherwise a counter that the plugin increments in on_request would never be decremented."""
     hooks = """
     def start(self):
         self.running = 0
@@ -189,7 +191,7 @@ def test_who_is_off_hears_of_the_end_of_what_it_was_asked_about(on_error: str) -
         slow.sendall(b"GET /slow HTTP/1.1\r\nHost: a\r\n\r\n")
         until(lambda: plugin(proxy).running == 1, "a request that takes long")
         (live,) = proxy.server.config.plugins._lives.values()
-        live.well_at = -100.0  # It was long ago.
+        live.well_at = -100.0  # The last success was long ago.
         for _ in range(7):
             proxy.talk(odd)
         assert proxy.reading.refresh().total("lb_plugin_off", plugin="one") == 1
@@ -201,10 +203,10 @@ def test_who_is_off_hears_of_the_end_of_what_it_was_asked_about(on_error: str) -
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
 @pytest.mark.parametrize("on_error", ["closed", "open"])
-def test_who_makes_it_fail_switches_it_off_for_nobody(
+def test_failures_caused_by_one_client_do_not_disable_a_plugin(
     kind: str, on_error: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Closed, all others would be shut out by him; open, nobody would be looked at."""
+    """Disabling it would lock out all clients (closed) or skip all checks (open)."""
     hooks = f"""
     {kind} on_request(self, req):
         if int(req.headers.get("x-number", "0")) == 7:
@@ -224,8 +226,8 @@ def test_who_makes_it_fail_switches_it_off_for_nobody(
     assert 1 <= sum("failed in on_request" in text for text in caplog.messages) <= 5
 
 
-def test_one_client_alone_switches_off_nobody_that_has_served() -> None:
-    """However long ago: a small site may have no other client for minutes."""
+def test_one_client_cannot_disable_a_plugin_that_has_ever_succeeded() -> None:
+    """A small site may have no other client for minutes."""
     hooks = """
     def on_request(self, req):
         int(req.headers.get("x-number", "0"))
@@ -249,7 +251,7 @@ def test_one_client_alone_switches_off_nobody_that_has_served() -> None:
         assert proxy.talk(CLOSE)[9:12] == b"500", "it fails at what several send"
 
 
-def test_all_hooks_of_a_sample_are_timed_one_that_is_off_included() -> None:
+def test_sampling_times_all_hooks_and_tolerates_a_disabled_plugin() -> None:
     hooks = """
     def on_response(self, req, res):
         raise ValueError("never")
@@ -267,13 +269,13 @@ def test_all_hooks_of_a_sample_are_timed_one_that_is_off_included() -> None:
             assert proxy.talk(CLOSE)[9:12] == b"500"
         assert timed(proxy, "on_response") >= 1
         assert timed(proxy, "on_finish") >= 1
-        for _ in range(3):  # Off: nobody asks it, and what answers for it has no series.
+        for _ in range(3):  # The plugin is disabled, and its stand-in has no metric series.
             proxy.await_ticks(1)
             assert proxy.talk(CLOSE)[9:12] == b"500"
 
 
 @pytest.mark.parametrize("paths", [(), ("/a", "/b")])
-def test_who_cannot_start_is_tried_again_and_said_once(
+def test_failed_start_is_retried_and_logged_once(
     paths: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     routes = [Route(path, path=path, upstream="app") for path in paths]
@@ -311,8 +313,10 @@ def test_who_cannot_start_is_tried_again_and_said_once(
     assert sum("started after a retry" in text for text in caplog.messages) == 1
 
 
-def test_who_could_not_start_and_has_gone_holds_up_no_tick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its listener has clients yet, and so keeps it; its code is in no plan any more."""
+def test_removed_plugin_that_failed_to_start_does_not_break_the_tick(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A listener with open connections retains the plugin after its code left the config."""
     monkeypatch.setattr("lb.proxy.plugins.plugin_host.START_AGAIN_S", 0.05)
     hooks = """
     def start(self):
@@ -330,7 +334,7 @@ def test_who_could_not_start_and_has_gone_holds_up_no_tick(monkeypatch: pytest.M
         proxy.await_ticks(3)
 
 
-def test_a_reload_tries_again_at_once_who_could_not_start() -> None:
+def test_reload_immediately_retries_a_failed_start() -> None:
     hooks = """
     def start(self):
         SEEN.append(self)
@@ -343,7 +347,7 @@ def test_a_reload_tries_again_at_once_who_could_not_start() -> None:
         assert proxy.talk(CLOSE)[9:12] == b"200"
 
 
-def test_a_start_that_takes_long_is_tried_more_rarely() -> None:
+def test_slow_failing_start_is_retried_less_often() -> None:
     broken = _Broken(None, FakeContext())
     waits = []
     for _ in range(9):

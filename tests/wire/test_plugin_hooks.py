@@ -1,4 +1,4 @@
-"""What plugins do to requests and responses, in octets."""
+"""How plugin hooks change requests and responses, checked on raw bytes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def on_finish(self, req, end):
 """
 
 
-def test_an_answer_keeps_the_connection_and_reaches_no_backend() -> None:
+def test_plugin_reply_keeps_the_connection_and_skips_the_backend() -> None:
     with (
         Origin(answering(response())) as origin,
         hooked([origin], {"one": SAYS_NO}) as proxy,
@@ -65,7 +65,7 @@ def test_an_answer_keeps_the_connection_and_reaches_no_backend() -> None:
 
 
 @pytest.mark.parametrize("expects", [b"", b"Expect: 100-continue\r\n"])
-def test_an_answer_before_the_body_has_come_is_not_lost(expects: bytes) -> None:
+def test_plugin_reply_during_an_upload_is_not_lost(expects: bytes) -> None:
     head = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n" + expects + b"\r\n"
     with (
         Origin(answering(response())) as origin,
@@ -78,7 +78,7 @@ def test_an_answer_before_the_body_has_come_is_not_lost(expects: bytes) -> None:
         assert b"\r\nConnection: close\r\n" in answer
 
 
-def test_requests_sent_ahead_are_answered_in_turn() -> None:
+def test_pipelined_requests_get_responses_in_order() -> None:
     hooks = """
     def on_request(self, req):
         return reply(200, body=req.path) if req.path != "/a" else None
@@ -91,7 +91,7 @@ def test_requests_sent_ahead_are_answered_in_turn() -> None:
         assert bodies == [b"back", b"/x", b"back"]
 
 
-def test_what_goes_on_is_what_the_plugin_made_of_it() -> None:
+def test_backend_receives_the_request_as_the_plugin_changed_it() -> None:
     hooks = """
     def on_request(self, req):
         assert (req.method, req.path, req.query, req.host) == ("GET", "/a", "b=c", "shop.example")
@@ -120,7 +120,7 @@ def test_what_goes_on_is_what_the_plugin_made_of_it() -> None:
     assert got.count(b"\r\nHost:") == 1
 
 
-def test_what_frames_a_message_is_not_a_plugin_s_to_write() -> None:
+def test_plugin_cannot_set_framing_headers() -> None:
     hooks = """
     def on_request(self, req):
         req.headers.set("Content-Length", "5")
@@ -144,7 +144,7 @@ def transforming(way: str) -> str:
     "body",
     [b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"],
 )
-def test_a_request_s_body_is_changed_as_it_passes(body: bytes) -> None:
+def test_request_body_is_transformed(body: bytes) -> None:
     with (
         Origin(answering(response())) as origin,
         hooked([origin], {"one": transforming("request")}) as proxy,
@@ -156,7 +156,7 @@ def test_a_request_s_body_is_changed_as_it_passes(body: bytes) -> None:
     assert got.endswith(b"\r\n\r\nABC!")
 
 
-def test_a_request_gets_another_body_whatever_comes() -> None:
+def test_replace_body_works_with_or_without_a_client_body() -> None:
     hooks = """
     def on_request(self, req):
         req.replace_body(b"ours")
@@ -181,9 +181,7 @@ def test_a_request_gets_another_body_whatever_comes() -> None:
          b"\r\n\r\n2\r\nAB\r\n1\r\n!\r\n0\r\n\r\n"),
     ],
 )  # fmt: skip
-def test_a_response_s_body_is_changed_as_it_passes(
-    answer: bytes, request_: bytes, body: bytes
-) -> None:
+def test_response_body_is_transformed(answer: bytes, request_: bytes, body: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
         asked = connection.request()
         assert asked is not None
@@ -196,7 +194,7 @@ def test_a_response_s_body_is_changed_as_it_passes(
     assert b"Content-Length: 3" not in got
 
 
-def test_a_large_response_passes_a_slow_client_with_bounded_memory() -> None:
+def test_transformed_response_respects_client_backpressure() -> None:
     size = 8 << 20
     with (
         Origin(answering(response(b"a" * size))) as origin,
@@ -209,7 +207,7 @@ def test_a_large_response_passes_a_slow_client_with_bounded_memory() -> None:
         assert got.count(b"A") == size
 
 
-def test_heads_and_status_of_responses_ours_included() -> None:
+def test_on_response_edits_backend_and_local_responses() -> None:
     hooks = """
     def on_request(self, req):
         return reply(429) if req.path == "/no" else None
@@ -236,7 +234,7 @@ def test_heads_and_status_of_responses_ours_included() -> None:
         assert b"X-Seen: 503 ours" in proxy.talk(CLOSE)
 
 
-def test_another_answer_instead_of_the_backend_s() -> None:
+def test_on_response_can_replace_the_response() -> None:
     hooks = """
     def on_response(self, req, res):
         return reply(200, body="instead\\n")
@@ -252,7 +250,7 @@ def test_another_answer_instead_of_the_backend_s() -> None:
         until(lambda: proxy.busy == 0, "no connection left")
 
 
-def test_order_both_ways() -> None:
+def test_response_hooks_run_in_reverse_order() -> None:
     hooks = """
     def on_request(self, req):
         req.headers.append("X-Way", self.name)
@@ -270,7 +268,7 @@ def test_order_both_ways() -> None:
     assert [line[8:] for line in got.split(b"\r\n") if line.startswith(b"X-Back")] == names[::-1]
 
 
-def test_those_after_an_answer_never_hear_of_it() -> None:
+def test_plugins_after_a_reply_are_not_called() -> None:
     after = NOTES_ENDS
     with (
         Origin(answering(response())) as origin,
@@ -294,7 +292,7 @@ def test_backends_are_preferred_and_forbidden(way: str) -> None:
     assert got == {b"b" if way == "prefer" else b"a"}
 
 
-def test_a_login_leads_to_no_forbidden_backend() -> None:
+def test_pinned_ntlm_connection_respects_forbid() -> None:
     hooks = """
     def on_request(self, req):
         req.forbid(req.headers.get("X-Forbid"))
@@ -308,7 +306,7 @@ def test_a_login_leads_to_no_forbidden_backend() -> None:
                 assert read_response(sock)[1] == asked
 
 
-def test_a_forbidden_backend_is_asked_by_no_retry_either() -> None:
+def test_retry_respects_forbid() -> None:
     hooks = """
     def on_request(self, req):
         req.forbid("b")
@@ -321,7 +319,7 @@ def test_a_forbidden_backend_is_asked_by_no_retry_either() -> None:
             assert not two.requests
 
 
-def test_the_end_is_told_once_whatever_it_is() -> None:
+def test_on_finish_is_called_once_for_every_outcome() -> None:
     def script(connection: Connection, number: int) -> None:
         asked = connection.request()
         if asked is not None and b"/cut" in asked:
@@ -329,7 +327,7 @@ def test_the_end_is_told_once_whatever_it_is() -> None:
         elif asked is not None and b"/gone" not in asked:
             connection.send(response())
         elif asked is not None:
-            connection.request()  # Waits for the client to go.
+            connection.request()  # Blocks until the client disconnects.
 
     policy = Upstream("app")
     with Origin(script) as origin, hooked([origin], {"one": NOTES_ENDS}, upstream=policy) as proxy:
@@ -348,7 +346,7 @@ def test_the_end_is_told_once_whatever_it_is() -> None:
         ]
 
 
-# --- Hooks that wait --------------------------------------------------------------------------
+# --- Async hooks ----------------------------------------------------------------------------------
 
 WAITS = """
 def start(self):
@@ -366,7 +364,7 @@ def open_gate(proxy: Any) -> None:
     proxy.call(plugin(proxy).gate.set)
 
 
-def test_a_request_waits_with_its_body_and_the_next_one_after_it() -> None:
+def test_async_hook_holds_the_body_and_the_next_pipelined_request() -> None:
     with (
         Origin(answering(response())) as origin,
         hooked([origin], {"one": WAITS}) as proxy,
@@ -385,7 +383,7 @@ def test_a_request_waits_with_its_body_and_the_next_one_after_it() -> None:
         assert b"X-Waited: 1\r\n" in got
 
 
-def test_a_client_that_leaves_ends_the_wait() -> None:
+def test_client_disconnect_cancels_an_async_request_hook() -> None:
     with Origin(answering(response())) as origin, hooked([origin], {"one": WAITS}) as proxy:
         with proxy.connect() as sock:
             sock.sendall(GET)
@@ -395,7 +393,7 @@ def test_a_client_that_leaves_ends_the_wait() -> None:
         assert not origin.requests
 
 
-def test_a_hook_that_waits_too_long_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_async_hook_timeout_is_a_plugin_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.proxy.plugins.plugin_hooks.HOOK_SECONDS_MAX", 0.05)
     with Origin(answering(response())) as origin, hooked([origin], {"one": WAITS}) as proxy:
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
@@ -414,7 +412,7 @@ async def on_response(self, req, res):
 
 
 @pytest.mark.parametrize("size", [2, 3 << 20])
-def test_a_response_waits_and_loses_nothing(size: int) -> None:
+def test_async_response_hook_loses_no_data(size: int) -> None:
     with (
         Origin(answering(response(b"y" * size))) as origin,
         hooked([origin], {"one": WAITS_BACK}) as proxy,
@@ -430,7 +428,7 @@ def test_a_response_waits_and_loses_nothing(size: int) -> None:
         assert len(read_response(sock)[1]) == size
 
 
-def test_a_backend_that_dies_while_the_hook_waits_cuts_the_response() -> None:
+def test_backend_close_during_an_async_hook_truncates_the_response() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nabc")
@@ -446,7 +444,7 @@ def test_a_backend_that_dies_while_the_hook_waits_cuts_the_response() -> None:
         assert read_all(sock).endswith(b"abc")
 
 
-def test_a_client_that_leaves_while_the_response_waits() -> None:
+def test_client_disconnect_during_an_async_response_hook_leaks_nothing() -> None:
     with Origin(answering(response())) as origin, hooked([origin], {"one": WAITS_BACK}) as proxy:
         with proxy.connect() as sock:
             sock.sendall(GET)
@@ -455,8 +453,8 @@ def test_a_client_that_leaves_while_the_response_waits() -> None:
         until(lambda: proxy.clients == 0 and proxy.busy == 0, "all gone")
 
 
-def test_what_is_being_answered_goes_to_no_backend() -> None:
-    """It left the queue while a plugin looked at its 504, and its backend was busy for ever."""
+def test_timed_out_request_is_not_forwarded_during_its_response_hook() -> None:
+    """Regression: it was dequeued while a hook handled its 504, and leaked a backend slot."""
     go = threading.Event()
 
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
@@ -481,10 +479,10 @@ def test_what_is_being_answered_goes_to_no_backend() -> None:
         assert len(origin.requests) == 1
 
 
-# --- Editions ---------------------------------------------------------------------------------
+# --- Reloads --------------------------------------------------------------------------------------
 
 
-def test_changed_code_is_for_new_requests_and_the_old_is_stopped_after_its_last() -> None:
+def test_old_plugin_code_stops_after_its_last_request() -> None:
     old = (
         WAITS
         + """
@@ -512,8 +510,8 @@ def on_response(self, req, res):
         until(lambda: before.stopped == 1, "it is stopped")
 
 
-def test_a_listener_that_is_removed_keeps_its_plugins_for_who_is_there() -> None:
-    """The edition could not be installed."""
+def test_removed_listener_keeps_its_plugins_for_open_connections() -> None:
+    """Regression: the new config could not be applied."""
     source = source_of("one", SAYS_NO)
     code = PluginCode("one", digest_of(source), "one.py", "one")
     use = PluginUse("one", "listener.web.plugins", "closed", "{}")
@@ -530,7 +528,7 @@ def test_a_listener_that_is_removed_keeps_its_plugins_for_who_is_there() -> None
             assert read_response(sock)[0].startswith(b"HTTP/1.1 403 ")
 
 
-def test_what_did_not_change_keeps_what_it_knows() -> None:
+def test_unchanged_plugin_keeps_its_state_across_a_reload() -> None:
     with Origin(answering(response())) as origin, hooked([origin], {"one": NOTES_ENDS}) as proxy:
         proxy.talk(CLOSE)
         before = plugin(proxy)
@@ -539,7 +537,7 @@ def test_what_did_not_change_keeps_what_it_knows() -> None:
         assert len(before.ends) == 1
 
 
-def test_a_route_with_several_paths_has_its_plugins_once() -> None:
+def test_route_with_several_paths_has_one_plugin_instance() -> None:
     source = source_of("one", "def start(self):\n    SEEN.append(self)")
     code = PluginCode("one", digest_of(source), "one.py", "one")
     use = PluginUse("one", "route.both.plugins", "closed", "{}")
@@ -554,7 +552,7 @@ def test_a_route_with_several_paths_has_its_plugins_once() -> None:
         assert one.start.__globals__["SEEN"] == [one]
 
 
-def test_a_websocket_passes_the_request_s_hook() -> None:
+def test_websocket_upgrade_runs_the_request_hook() -> None:
     hooks = NOTES_ENDS.replace("return None", "req.headers.set('X-Up', str(req.wants_upgrade))")
 
     def script(connection: Connection, number: int) -> None:
@@ -576,7 +574,7 @@ def test_a_websocket_passes_the_request_s_hook() -> None:
 
 
 def leave(sock: socket.socket) -> None:
-    """Go as one goes who wants nothing any more: an end alone may mean that it only listens."""
+    """Close with a TCP reset, because a FIN may be only a half-close."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     sock.close()
 

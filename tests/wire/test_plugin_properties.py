@@ -1,6 +1,7 @@
-"""Whatever plugins, clients and backends do together: one whole answer, or a cut, and no traces.
+"""
+Property test: every request gets one complete or aborted response, and leaks nothing.
 
-Two plugins do what fields of the request tell them to, and so does the backend.
+Request headers control the behaviour of two plugins and the backend.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from lb.proxy.plugins import plugin_chain
 from wire.kit import Connection, Origin, Proxy, until
 from wire.plugin_kit import hooked, plugin
 
-EXAMPLES = int(os.environ.get("PLUGIN_EXAMPLES", "0"))  # 0: a few, always the same.
+EXAMPLES = int(os.environ.get("PLUGIN_EXAMPLES", "0"))  # 0: a small, deterministic run.
 
 HOOKS = """
 def told(self, req, hook):
@@ -94,26 +95,26 @@ PIECE = b"0123456789" * 10
 
 
 def waiting(words: list[str]) -> list[str]:
-    """Return these, and each of them as what comes of waiting."""
+    """Return the actions together with their async variants."""
     return [*words, *(f"wait-{word}" for word in words)]
 
 
 @dataclass(frozen=True)
 class Play:
-    """What all of them do at one request."""
+    """The behaviour of the client, the plugins and the backend for one request."""
 
     method: str
     framing: str
     pieces: int
     backend: str
-    stays: bool  # The client, until it has its answer.
+    stays: bool  # Whether the client waits for the response.
     asked: tuple[str, str]
     shown: tuple[str, str]
     ends: tuple[str, str]
 
     @property
     def harmless(self) -> bool:
-        """Whether plugins leave status and bodies as they are."""
+        """Whether the plugins leave the status and bodies unchanged."""
         return {*self.asked, *self.shown} <= HARMLESS
 
     def octets(self, number: int) -> list[bytes]:
@@ -137,7 +138,7 @@ class Play:
 
 
 def pairs(words: list[str]) -> st.SearchStrategy[tuple[str, str]]:
-    # Mostly nothing, or hardly any request would get far.
+    # Favour "pass", or few requests would get far.
     one = st.one_of(st.just("pass"), st.sampled_from(words))
     return st.tuples(one, one)
 
@@ -156,7 +157,7 @@ PLAYS = st.builds(
 
 
 def behave(connection: Connection, number: int) -> None:
-    """Be the backend."""
+    """Respond as the X-Back header specifies."""
     while (request := connection.request()) is not None:
         head = request.partition(b"\r\n\r\n")[0]
         kind = head.partition(b"X-Back: ")[2].partition(b"\r\n")[0]
@@ -191,13 +192,13 @@ def behave(connection: Connection, number: int) -> None:
 @pytest.fixture(scope="module")
 def proxy() -> Iterator[Proxy]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plugin_chain, "ERRORS_MAX", 1 << 40)  # Nobody is switched off.
+        patch.setattr(plugin_chain, "ERRORS_MAX", 1 << 40)  # Never disable a plugin.
         with Origin(behave) as origin, hooked([origin], {"one": HOOKS, "two": HOOKS}) as made:
             yield made
 
 
 class Answer:
-    """What comes back for a request, as h11 reads it."""
+    """A response, parsed by h11."""
 
     def __init__(self, sock: socket.socket, method: str) -> None:
         self.status = 0
@@ -213,7 +214,7 @@ class Answer:
             try:
                 event = reader.next_event()
             except h11.RemoteProtocolError:
-                # h11 has no other name for an end within a body; all else is a failure.
+                # h11 raises this for EOF within a body too. Any other cause fails the test.
                 if not ended:
                     raise
                 return
@@ -238,13 +239,13 @@ class Answer:
 
 
 class Numbers:
-    """Each request of all examples has a number of its own."""
+    """A counter that numbers requests across all examples."""
 
     last = 0
 
 
 def seen(proxy: Proxy, number: int) -> list[tuple[str, str]]:
-    """Return what both plugins were asked and told of a request."""
+    """Return the on_request and on_finish calls that both plugins recorded for a request."""
     found = []
     for name in ("one", "two"):
         module = sys.modules[type(plugin(proxy, name)).__module__]
@@ -258,11 +259,11 @@ def seen(proxy: Proxy, number: int) -> list[tuple[str, str]]:
     suppress_health_check=list(HealthCheck),
 )
 @given(play=PLAYS)
-def test_one_whole_answer_or_a_cut_and_no_traces(proxy: Proxy, play: Play) -> None:
+def test_response_is_complete_or_aborted_and_nothing_leaks(proxy: Proxy, play: Play) -> None:
     Numbers.last += 1
     number = Numbers.last
     with closing(proxy.connect()) as sock:
-        with suppress(BrokenPipeError, ConnectionResetError):  # It may be answered before.
+        with suppress(BrokenPipeError, ConnectionResetError):  # The response may come early.
             for piece in play.octets(number):
                 sock.sendall(piece)
         if play.stays:
@@ -280,11 +281,11 @@ def told_all_who_were_asked(proxy: Proxy, number: int) -> bool:
 
 
 def judge(play: Play, sock: socket.socket) -> None:
-    """Read the answer, and if the connection stays, another one by nobody's leave."""
+    """Check the response. If the connection stays open, check that a plain request works."""
     answer = Answer(sock, play.method)
     assert not answer.extra
     if not answer.whole:
-        # Cut is only what had begun, and whose rest there is none of.
+        # Only a failure after the response started may truncate it.
         assert play.backend in ("cut", "reset") or "fail" in " ".join(play.shown)
     if play.harmless and play.backend not in ("dies", "cut", "reset"):
         none = play.backend == "none" and play.method != "HEAD"

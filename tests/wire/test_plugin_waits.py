@@ -1,4 +1,4 @@
-"""A body that is there before its plugins are: each plugin sees all of it all the same."""
+"""Plugins see the whole request body even if it arrives while an async hook is waiting."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ ALL_AT_ONCE = [
 
 
 def released(proxy: object, name: str = "one") -> None:
-    """Let those go who wait, once somebody does."""
+    """Wait until a hook is blocked, then release it."""
     until(lambda: plugin(proxy, name).waiting, "somebody waits")  # type: ignore[arg-type]
     proxy.call(plugin(proxy, name).gate.set)  # type: ignore[attr-defined, arg-type]
 
 
 @pytest.mark.parametrize("whole", ALL_AT_ONCE, ids=["length", "chunks"])
-def test_a_change_is_made_to_what_came_before_it_was_asked_for(whole: bytes) -> None:
-    """Half of it framed by the old length and half by chunks would be two requests to a backend."""
+def test_transform_applies_to_data_received_before_it_was_set(whole: bytes) -> None:
+    """Mixing the old length with chunked framing would look like two requests to a backend."""
     with (
         Origin(answering(response())) as origin,
         hooked([origin], {"one": WAITS, "two": DOUBLES}) as proxy,
@@ -71,7 +71,7 @@ def test_a_change_is_made_to_what_came_before_it_was_asked_for(whole: bytes) -> 
 
 
 @pytest.mark.parametrize("whole", ALL_AT_ONCE, ids=["length", "chunks"])
-def test_who_watches_sees_what_came_before(whole: bytes) -> None:
+def test_watcher_sees_data_received_before_it_was_set(whole: bytes) -> None:
     with (
         Origin(answering(response())) as origin,
         hooked([origin], {"one": WAITS, "two": WATCHES}) as proxy,
@@ -86,8 +86,8 @@ def test_who_watches_sees_what_came_before(whole: bytes) -> None:
         assert got.endswith(b"\r\n\r\n" + BODY)
 
 
-def test_what_comes_meanwhile_is_bounded_and_lost_to_nobody() -> None:
-    """A client that sends on while a hook waits is held, and then heard to the end."""
+def test_upload_during_an_async_hook_is_paused_and_not_lost() -> None:
+    """The proxy stops reading while the hook waits, and reads the rest afterwards."""
     body = bytes(range(256)) * 48 * 1024
     with (
         Origin(answering(response())) as origin,
@@ -111,7 +111,7 @@ def test_what_comes_meanwhile_is_bounded_and_lost_to_nobody() -> None:
         assert origin.requests[0].endswith(body)
 
 
-def test_an_upstream_that_is_removed_meanwhile_still_serves_it() -> None:
+def test_upstream_removed_during_a_hook_still_serves_the_request() -> None:
     with (
         Origin(answering(response())) as origin,
         hooked([origin], {"one": WAITS}) as proxy,
@@ -130,7 +130,7 @@ def test_an_upstream_that_is_removed_meanwhile_still_serves_it() -> None:
         proxy.install(proxy._plans)
 
 
-def test_a_body_over_its_limit_that_came_meanwhile_is_refused() -> None:
+def test_oversized_body_received_during_a_hook_is_rejected() -> None:
     route = Route(name="r", upstream="app", body_max=100)
     with (
         Origin(answering(response())) as origin,
@@ -143,7 +143,7 @@ def test_a_body_over_its_limit_that_came_meanwhile_is_refused() -> None:
         assert not origin.requests
 
 
-def test_a_refusal_leaves_the_connection_where_the_next_request_begins() -> None:
+def test_connection_is_reusable_after_an_async_hook_rejects() -> None:
     says_no = WAITS + "    return reply(403)\n"
     with (
         Origin(answering(response())) as origin,

@@ -1,4 +1,4 @@
-"""Pages of the operator's own where a backend answers with an error."""
+"""`replace_errors`: custom error pages replace error responses from backends."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CHUNKED = b"HTTP/1.1 503 No\r\nRetry-After: 7\r\nTransfer-Encoding: chunked\r\n\
 def paged(
     origin: Origin, plugins: dict[str, str] | None = None, upstream: Upstream | None = None
 ) -> Iterator[Proxy]:
-    """Have one page for 500, shown in place of nobody's, and one for 503, of backends' too."""
+    """Run a proxy with error pages for 500 and 503. Only 503 replaces backend responses."""
     with Proxy([origin], upstream=upstream) as proxy:
         mark = digest_of(PAGE)
         listener = replace(
@@ -43,7 +43,7 @@ def paged(
 
 
 def in_parts(*parts: bytes) -> Callable[[Connection, int], None]:
-    """Answer every request by these, one after the other."""
+    """Make a script that responds to every request with these parts, in order."""
 
     def script(connection: Connection, number: int) -> None:
         while connection.request() is not None:
@@ -61,7 +61,9 @@ def in_parts(*parts: bytes) -> Callable[[Connection, int], None]:
         (CHUNKED, b"5\r\ntrace\r\n", b"0\r\n\r\n"),
     ],
 )
-def test_a_page_for_both_protocols_over_one_connection(parts: tuple[bytes, ...]) -> None:
+def test_page_replaces_the_error_and_the_backend_connection_is_reused(
+    parts: tuple[bytes, ...],
+) -> None:
     with Origin(in_parts(*parts)) as origin, paged(origin) as proxy:
         with proxy.connect() as sock:
             for _ in range(2):
@@ -79,13 +81,13 @@ def test_a_page_for_both_protocols_over_one_connection(parts: tuple[bytes, ...])
             assert client.ask(method=b"HEAD").body == b""
 
 
-def test_a_backend_that_speaks_http2() -> None:
+def test_page_replaces_an_error_from_an_http2_backend() -> None:
     def handle(h2: H2Connection, event: RequestReceived, number: int) -> None:
         stream = event.stream_id or 0
         h2.send_headers(stream, [(b":status", b"503")])
         h2.send_data(stream, b"trace", end_stream=True)
 
-    # A connection stands once a thread of the test has said SETTINGS, on a busy machine.
+    # Connecting includes waiting for a test thread's SETTINGS, slow on a busy machine.
     upstream = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
     with (
         Origin(speaking(handle)) as origin,
@@ -100,7 +102,7 @@ def test_a_backend_that_speaks_http2() -> None:
         assert len(origin.connections) == 1
 
 
-def test_others_answers_pass() -> None:
+def test_unlisted_statuses_are_not_replaced() -> None:
     for status in (b"500 No", b"404 Not Found", b"200 OK"):
         with (
             Origin(answering(response(b"its own", status=status))) as origin,
@@ -119,7 +121,7 @@ def test_others_answers_pass() -> None:
         CHUNKED + b"%x\r\n" % (4 * REPLACED_BYTES_MAX) + b"x" * (3 * REPLACED_BYTES_MAX),
     ],
 )
-def test_nobody_waits_for_the_end_of_what_is_long(answer: bytes) -> None:
+def test_long_error_body_is_not_drained(answer: bytes) -> None:
     with Origin(answering(answer)) as origin, paged(origin) as proxy, proxy.connect() as sock:
         for _ in range(2):
             sock.sendall(GET)
@@ -128,7 +130,7 @@ def test_nobody_waits_for_the_end_of_what_is_long(answer: bytes) -> None:
         until(lambda: proxy.busy == 0, "no connection left")
 
 
-def test_plugins_are_shown_the_page() -> None:
+def test_plugins_see_the_error_page() -> None:
     hooks = """
     def on_response(self, req, res):
         res.headers.set("X-Seen", f"{res.status} {res.backend or 'ours'}")

@@ -1,4 +1,4 @@
-"""Answers that are taken elsewhere, and requests that wait for a place."""
+"""Retries on other backends, and the queue of requests that wait for a backend."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ BUSY = response(b"busy", status=b"503 Service Unavailable")
 
 
 @pytest.mark.parametrize("octets", [GET_CLOSE, PUT, PUT_MUCH])
-def test_listed_statuses_are_taken_elsewhere(octets: bytes) -> None:
+def test_listed_statuses_are_retried_on_another_backend(octets: bytes) -> None:
     upstream = Upstream("app", retries=Retries(statuses=(503,)))
     with (
         Origin(answering(BUSY)) as busy,
@@ -47,7 +47,7 @@ def test_listed_statuses_are_taken_elsewhere(octets: bytes) -> None:
     assert {request.partition(b"\r\n\r\n")[2] for request in good.requests} == {body}
 
 
-def test_a_listed_status_stands_where_nothing_better_is_to_be_had() -> None:
+def test_listed_status_is_returned_if_no_retry_is_possible() -> None:
     upstream = Upstream("app", retries=Retries(statuses=(503,)))
     with Origin(answering(BUSY)) as one, Origin(answering(BUSY)) as two:
         with Proxy([one, two], upstream=upstream) as proxy:
@@ -59,8 +59,8 @@ def test_a_listed_status_stands_where_nothing_better_is_to_be_had() -> None:
             assert proxy.talk(GET_CLOSE).endswith(b"busy")
 
 
-def test_what_one_mirror_lacks_is_asked_of_another() -> None:
-    """As apt meets it: an index that names what has not come to all mirrors yet."""
+def test_404_can_be_retried_on_another_mirror() -> None:
+    """apt sees this when an index lists a file that has not reached all mirrors yet."""
     upstream = Upstream("app", retries=Retries(statuses=(404,)))
     with (
         Origin(answering(response(b"none", status=b"404 Not Found"))) as late,
@@ -81,8 +81,8 @@ def test_what_one_mirror_lacks_is_asked_of_another() -> None:
         (b"Wed, 01 Jan 2025 00:00:00 GMT", b"whole"),
     ],
 )
-def test_no_client_joins_parts_of_two_files(said: bytes, rest: bytes) -> None:
-    """WhiteNoise, aiohttp and others send a part whatever If-Range says."""
+def test_range_response_that_violates_if_range_is_refetched(said: bytes, rest: bytes) -> None:
+    """WhiteNoise, aiohttp and others ignore If-Range and send a partial response."""
 
     def script(connection: Connection, number: int) -> None:
         while request := connection.request():
@@ -99,7 +99,7 @@ def test_no_client_joins_parts_of_two_files(said: bytes, rest: bytes) -> None:
         assert proxy.talk(asked + said + b"\r\n\r\n").partition(b"\r\n\r\n")[2] == rest
 
 
-def test_other_statuses_are_answers() -> None:
+def test_unlisted_statuses_are_not_retried() -> None:
     upstream = Upstream("app", retries=Retries(statuses=(502,)))
     with (
         Origin(answering(BUSY)) as busy,
@@ -109,7 +109,7 @@ def test_other_statuses_are_answers() -> None:
         assert {proxy.talk(GET_CLOSE)[-4:] for _ in range(4)} == {b"busy", b"good"}
 
 
-def test_any_method_is_repeated_where_the_upstream_says_so() -> None:
+def test_non_idempotent_setting_retries_any_method() -> None:
     def closing(connection: Connection, number: int) -> None:
         connection.request()
 
@@ -123,8 +123,8 @@ def test_any_method_is_repeated_where_the_upstream_says_so() -> None:
         assert bad.requests
 
 
-def test_all_that_one_backend_worked_on_is_taken_elsewhere() -> None:
-    """On new connections, whose end says more than that of a kept one."""
+def test_all_in_flight_requests_of_a_dead_backend_are_retried() -> None:
+    """These are new connections, so their close is a failure and not an idle-close race."""
     together = threading.Barrier(20)
 
     def dying(connection: Connection, number: int) -> None:
@@ -142,7 +142,7 @@ def test_all_that_one_backend_worked_on_is_taken_elsewhere() -> None:
     assert [answer[-4:] for answer in answers] == [b"good"] * 40
 
 
-def test_what_webdav_only_reads_by_is_repeated() -> None:
+def test_read_only_webdav_methods_are_retried() -> None:
     def closing(connection: Connection, number: int) -> None:
         connection.request()
 
@@ -158,7 +158,7 @@ def test_what_webdav_only_reads_by_is_repeated() -> None:
     assert bad.requests
 
 
-def test_requests_wait_for_a_place_and_are_served_in_order() -> None:
+def test_requests_over_the_backend_limit_are_queued() -> None:
     go = threading.Event()
     running: list[int] = []
     most: list[int] = []
@@ -188,7 +188,7 @@ def test_requests_wait_for_a_place_and_are_served_in_order() -> None:
     assert max(most) == 2
 
 
-def test_who_waits_too_long_or_finds_the_queue_full_is_told() -> None:
+def test_queue_timeout_and_full_queue_cause_503() -> None:
     go = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -218,7 +218,7 @@ def test_who_waits_too_long_or_finds_the_queue_full_is_told() -> None:
     assert b"Retry-After: 1" in timed_out
 
 
-def test_who_leaves_the_middle_of_the_queue_makes_room() -> None:
+def test_disconnect_frees_a_slot_in_the_queue() -> None:
     go = threading.Event()
 
     upstream = Upstream(
@@ -242,7 +242,7 @@ def test_who_leaves_the_middle_of_the_queue_makes_room() -> None:
             sock.close()
 
 
-def test_who_leaves_the_queue_takes_no_place() -> None:
+def test_request_that_left_the_queue_is_not_forwarded() -> None:
     go = threading.Event()
 
     upstream = Upstream(
@@ -267,8 +267,8 @@ def test_who_leaves_the_queue_takes_no_place() -> None:
     assert [request.split()[1] for request in origin.requests] == [b"/1", b"/3"]
 
 
-def test_who_waits_gets_a_backend_that_comes_meanwhile() -> None:
-    """More backends were added for a long queue, and the queue went on waiting."""
+def test_queued_request_uses_a_newly_added_backend() -> None:
+    """Regression: queued requests kept waiting after backends were added."""
     go = threading.Event()
 
     upstream = Upstream("app", limits=UpstreamLimits(requests_per_backend=1, queue_timeout=60.0))
@@ -290,7 +290,7 @@ def test_who_waits_gets_a_backend_that_comes_meanwhile() -> None:
 
 
 @pytest.mark.skipif(is_compiled(), reason="a compiled method cannot be replaced")
-def test_who_waits_is_still_balanced_by_its_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queued_request_keeps_its_hash_key(monkeypatch: pytest.MonkeyPatch) -> None:
     go = threading.Event()
 
     limits = UpstreamLimits(requests_per_backend=1, queue_timeout=60.0)
@@ -321,7 +321,7 @@ def test_who_waits_is_still_balanced_by_its_key(monkeypatch: pytest.MonkeyPatch)
     assert set(keys[1:]) == {keys[1]}
 
 
-def test_a_limit_sends_requests_to_who_has_room() -> None:
+def test_requests_avoid_a_backend_at_its_limit() -> None:
     go = threading.Event()
 
     def holding(connection: Connection, number: int) -> None:
@@ -347,9 +347,9 @@ def test_a_limit_sends_requests_to_who_has_room() -> None:
         held.close()
 
 
-def test_the_end_tells_of_each_try() -> None:
+def test_on_finish_reports_every_attempt() -> None:
     def resetting(connection: Connection, number: int) -> None:
-        connection.request()  # Before that it would be a connection that was refused.
+        connection.request()  # An earlier reset would count as a refused connection.
         connection.reset()
 
     hooks = """

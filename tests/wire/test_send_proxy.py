@@ -1,4 +1,4 @@
-"""PROXY headers that backends get: whose connection it is, and that it stays theirs."""
+"""PROXY protocol headers sent to backends, and their effect on connection reuse."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ VERSIONS = pytest.mark.parametrize("version", ["v1", "v2"])
 
 
 class Told(Origin):
-    """A backend that wants a PROXY header first, and keeps what each connection said."""
+    """A backend that requires a PROXY header and records it for each connection."""
 
     def __init__(self, then: Callable[[Connection], None] | None = None) -> None:
         self.told: list[Ends | None] = []
@@ -42,7 +42,7 @@ class Told(Origin):
 
     def _listen(self, connection: Connection, number: int) -> None:
         while (header := read_proxy_header(connection._buffer)) is None:
-            more = connection.sock.recv(1)  # Not an octet of a TLS hello.
+            more = connection.sock.recv(1)  # Do not read into the TLS ClientHello.
             if not more:
                 return
             connection._buffer += more
@@ -63,7 +63,7 @@ def ask(sock: socket.socket) -> None:
 
 
 @VERSIONS
-def test_a_connection_is_its_clients_alone(version: str) -> None:
+def test_backend_connection_is_reused_only_for_the_same_client(version: str) -> None:
     with (
         Told() as origin,
         Proxy([origin], upstream=Upstream("app", proxy_protocol=version)) as proxy,
@@ -97,7 +97,7 @@ def test_over_tls_the_header_comes_first(version: str) -> None:
         assert origin.told == [ends_of(sock)]
 
 
-def test_what_a_header_said_is_said_on() -> None:
+def test_addresses_from_an_incoming_proxy_header_are_forwarded() -> None:
     listener = replace(LISTENER, proxy_protocol=True, trusted_proxies=("127.0.0.0/8",))
     said = Ends(("2001:db8::7", 99), ("2001:db8::1", 443))
     policy = Upstream("app", proxy_protocol="v2")
@@ -106,7 +106,7 @@ def test_what_a_header_said_is_said_on() -> None:
         assert origin.told == [said]
 
 
-def test_whom_a_trusted_proxy_names_is_the_source() -> None:
+def test_x_forwarded_for_from_a_trusted_proxy_sets_the_source() -> None:
     listener = replace(LISTENER, trusted_proxies=("127.0.0.0/8",))
     request = b"GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: %b\r\n\r\n"
     policy = Upstream("app", proxy_protocol="v1")
@@ -122,21 +122,21 @@ def test_whom_a_trusted_proxy_names_is_the_source() -> None:
         assert sources == [("192.0.2.1", 0), ("192.0.2.2", 0), ("2001:db8::5", 0)]
 
 
-def test_a_stale_connection_is_replaced_by_one_that_says_the_same() -> None:
+def test_stale_connection_is_replaced_with_the_same_header() -> None:
     with (
         Told() as origin,
         Proxy([origin], upstream=Upstream("app", proxy_protocol="v1")) as proxy,
         proxy.connect() as sock,
     ):
         ask(sock)
-        # Its thread closes it: else that may go on reading at the next one's descriptor.
+        # Let its own thread close it, or that thread might read from a reused descriptor.
         origin.connections[0].sock.shutdown(socket.SHUT_RDWR)
         ask(sock)
         assert origin.told == [ends_of(sock)] * 2
 
 
-def test_kept_connections_of_clients_that_went_make_room() -> None:
-    """Else clients that are gone would hold every place, and nobody's would be kept."""
+def test_idle_connections_of_disconnected_clients_are_evicted() -> None:
+    """Otherwise they would fill the pool, and no active client's connection would be reused."""
     policy = Upstream("app", proxy_protocol="v1")
     policy = replace(policy, keepalive=replace(policy.keepalive, idle_max=2))
     with Told() as origin, Proxy([origin], upstream=policy) as proxy:
@@ -149,8 +149,8 @@ def test_kept_connections_of_clients_that_went_make_room() -> None:
         assert proxy.idle == 2
 
 
-def test_turning_it_on_and_off_uses_no_connection_again() -> None:
-    """A connection that says nothing would pass for the next client's, or ours for another's."""
+def test_changing_proxy_protocol_prevents_connection_reuse() -> None:
+    """A connection opened under the old setting would misidentify the next client."""
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         proxy.talk(CLOSE)
         until(lambda: proxy.idle == 1, "a connection kept")
@@ -166,7 +166,7 @@ def test_turning_it_on_and_off_uses_no_connection_again() -> None:
 
 
 async def no_sockets_left() -> None:
-    """Wait until what was closed has ended: TLS says goodbye first, and waits for an answer."""
+    """Wait for closed sockets to finish. TLS first exchanges close_notify with the peer."""
     selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
     async with asyncio.timeout(5):
         while len(selector.get_map()) > 1:  # noqa: ASYNC110 - one is the loop's own
@@ -175,8 +175,8 @@ async def no_sockets_left() -> None:
 
 @VERSIONS
 @pytest.mark.parametrize("kind", ["http", "https", "tcp"])
-def test_a_check_speaks_for_itself(version: str, kind: str) -> None:
-    """A backend that wants a header answers nobody without one, the check included."""
+def test_health_check_sends_its_own_proxy_header(version: str, kind: str) -> None:
+    """A backend that requires the header also requires it from health checks."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     BACKEND.configure_cert(context)
 
@@ -206,7 +206,7 @@ def test_a_check_speaks_for_itself(version: str, kind: str) -> None:
         [told] = origin.told
         if version == "v2":
             assert told is None
-        else:  # There is a word for it there too, UNKNOWN, and gunicorn refuses it.
+        else:  # Version 1 has UNKNOWN for this, but gunicorn rejects it.
             assert told is not None
             assert told.source[0] == "127.0.0.1"
             assert "{}:{}".format(*told.target) == origin.address

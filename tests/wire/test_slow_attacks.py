@@ -1,4 +1,4 @@
-"""slowhttptest in its four modes against a whole daemon: others are served all the same."""
+"""A running daemon keeps serving other clients during all four modes of slowhttptest."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ATTACKERS: Final = 300
 SECONDS: Final = 6
 REQUESTS: Final = 400
 WARM_UP: Final = 50
-FASTER_IS_NOISE_S: Final = 0.010  # what a busy machine does to one request in a hundred
+FASTER_IS_NOISE_S: Final = 0.010  # p99 latency noise on a busy machine
 MODES: Final = {
     "slow headers": ["-H", "-i", "1", "-x", "24"],
     "slow body": ["-B", "-i", "1", "-s", "8192", "-x", "10"],
@@ -50,7 +50,7 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
 
 
 def p99(daemon: Daemon) -> float:
-    """Ask one by one over a kept connection; all is to be answered, and 99 % within this."""
+    """Return the p99 latency in seconds of sequential requests, all of which must succeed."""
     connection = http.client.HTTPConnection("127.0.0.1", daemon.port, timeout=60)
     took = []
     try:
@@ -71,14 +71,14 @@ def open_connections(daemon: Daemon) -> float:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_others_are_served(daemon: Daemon, mode: str) -> None:
+def test_other_clients_are_served_during_an_attack(daemon: Daemon, mode: str) -> None:
     before = p99(daemon)
     url = f"http://127.0.0.1:{daemon.port}/bytes"
     command = ["slowhttptest", *MODES[mode], "-c", str(ATTACKERS), "-r", str(ATTACKERS), "-u", url,
                "-l", str(SECONDS), "-p", "3"]  # fmt: skip
     attack = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     try:
-        if mode != "range":  # Its clients are answered at once, and go.
+        if mode != "range":  # Range clients get a response immediately and disconnect.
             until(lambda: open_connections(daemon) > ATTACKERS / 2, "the attack under way")
         during = min(p99(daemon) for _ in range(3))
         out, _ = attack.communicate(timeout=SECONDS * 5)
@@ -87,9 +87,9 @@ def test_others_are_served(daemon: Daemon, mode: str) -> None:
         attack.communicate()
     assert b"service available:" in out
     assert b"NO" not in out.rpartition(b"service available:")[2][:40], out[-2000:]
-    # Nobody is kept for longer than the listener's timeouts, and nobody is left.
+    # The listener's timeouts eventually close all attacking connections.
     until(lambda: open_connections(daemon) == 0, "every attacker gone")
-    # The machine may have been busier than before it: then it still is.
+    # Measure the baseline again, in case the machine has become busier.
     without = max(before, p99(daemon), FASTER_IS_NOISE_S)
     assert during < 2 * without, (before, during, without)
     assert "Traceback" not in daemon.log()

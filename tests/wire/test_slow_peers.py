@@ -1,4 +1,4 @@
-"""Who reads or writes slowly: it costs them time, and nobody else anything."""
+"""Slow clients and backends delay only themselves."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def on_response(self, req, res):
 
 @pytest.fixture
 def _quick_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let deadlines be looked at often, so that small timeouts are enough."""
+    """Check deadlines often, so that the tests can use short timeouts."""
     monkeypatch.setattr(deadlines, "TICK_S", 0.02)
 
 
@@ -61,7 +61,7 @@ def listener(header: float = 60.0, stall: float = 60.0, idle: float = 60.0) -> L
 
 
 def readable(sock: socket.socket, seconds: float) -> bool:
-    """Whether anything comes within that time."""
+    """Return whether data arrives within `seconds`."""
     poll = select.poll()
     poll.register(sock, select.POLLIN)
     return bool(poll.poll(seconds * 1000))
@@ -71,9 +71,9 @@ def readable(sock: socket.socket, seconds: float) -> bool:
 
 
 def test_connection_paused_for_a_slow_client_serves_the_next() -> None:
-    """A client got a 504 from a healthy backend, since another client had read slowly before."""
+    """Regression: a slow reader caused a 504 for the next user of its backend connection."""
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.5))
-    big = response(b"x" * 200_000)  # Mostly one read: head, end, and more than the client takes.
+    big = response(b"x" * 200_000)  # Usually one read, but more than the client accepts.
     with Origin(answering(big)) as origin, Proxy([origin], upstream=upstream, narrow=True) as proxy:
         for _ in range(3):
             with proxy.connect_slowly() as sock:
@@ -87,8 +87,8 @@ def test_connection_paused_for_a_slow_client_serves_the_next() -> None:
     assert len(origin.connections) == 1
 
 
-def test_plugin_that_waited_lets_no_response_pile_up() -> None:
-    """Once it was done its backend was read on: 60 MB were held for a client that read nothing."""
+def test_backpressure_holds_after_an_async_response_hook() -> None:
+    """Regression: reading resumed after the hook, buffering 60 MB for a stalled client."""
     with (
         Origin(answering(response(b"x" * 4_000_000))) as origin,
         Proxy([origin], narrow=True) as proxy,
@@ -101,8 +101,8 @@ def test_plugin_that_waited_lets_no_response_pile_up() -> None:
         assert proxy.busy == 1, "what it has not read is with the backend"
 
 
-def test_connection_of_a_response_that_waited_serves_the_next() -> None:
-    """All of it had come by then, and the connection was paused for the client as it was lent."""
+def test_connection_is_reusable_after_an_async_response_hook() -> None:
+    """Regression: the response was complete, and the connection was paused as it was reused."""
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.5))
     with (
         Origin(answering(response(b"x" * 20_000))) as origin,
@@ -116,9 +116,9 @@ def test_connection_of_a_response_that_waited_serves_the_next() -> None:
         assert len(origin.connections) == 1
 
 
-@pytest.mark.parametrize("size", [60_000, 1_000_000])  # It clogs between responses, or within.
-def test_client_that_sends_ahead_and_never_reads_is_given_up(size: int) -> None:
-    """Clients that read nothing held a connection and a backend's slot for ever."""
+@pytest.mark.parametrize("size", [60_000, 1_000_000])  # Blocks between or within responses.
+def test_pipelining_client_that_never_reads_times_out(size: int) -> None:
+    """Regression: such clients held a connection and a backend slot forever."""
     upstream = Upstream("app", timeouts=UpstreamTimeouts(response_header=0.2, stall=0.2))
     impatient = listener(header=0.2, stall=0.2, idle=0.2)
     with (
@@ -132,7 +132,7 @@ def test_client_that_sends_ahead_and_never_reads_is_given_up(size: int) -> None:
         assert proxy.running == 0
 
 
-def test_client_that_never_reads_is_given_up_though_its_request_ends_meanwhile() -> None:
+def test_client_that_never_reads_times_out_after_its_upload_ends() -> None:
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
         connection.send(response(b"x" * 3_000_000))
@@ -148,8 +148,8 @@ def test_client_that_never_reads_is_given_up_though_its_request_ends_meanwhile()
         until(lambda: proxy.clients == 0, "the client given up")
 
 
-def test_requests_sent_ahead_wait_until_the_answers_are_read() -> None:
-    """One client that asked much and read little made a worker hold every answer in memory."""
+def test_pipelined_requests_wait_until_responses_are_read() -> None:
+    """Regression: a worker buffered every response for a client that read slowly."""
     size, count = 100_000, 20
     with (
         Origin(answering(response(b"x" * size))) as origin,
@@ -168,8 +168,10 @@ def test_requests_sent_ahead_wait_until_the_answers_are_read() -> None:
         assert all(len(read_response(sock, buffer)[1]) == size for _ in range(count))
 
 
-def test_last_answer_leaves_however_slowly_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A download broke off near its end, for a client that had sent more than its request."""
+def test_last_response_is_delivered_however_slowly_it_is_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Regression: a download was truncated if the client had sent data after its request."""
     monkeypatch.setattr(client_http1, "LINGER_S", 0.05)
     size = 200_000
     with (
@@ -182,13 +184,13 @@ def test_last_answer_leaves_however_slowly_it_is_read(monkeypatch: pytest.Monkey
         got = 0
         while proxy.running:
             got += len(sock.recv(4096))
-        proxy.await_ticks(10)  # Far longer than it lingers.
+        proxy.await_ticks(10)  # Much longer than the lingering close.
         got += len(read_all(sock))
     assert got > size, "head and body"
 
 
-def test_who_reads_steadily_is_not_cut_whatever_the_kernel_holds() -> None:
-    """Readers of 20 kB/s were cut off: the kernel held megabytes for them, and took no more."""
+def test_steady_reader_does_not_time_out_behind_a_full_kernel_buffer() -> None:
+    """Regression: 20 kB/s readers timed out while megabytes in the kernel blocked all writes."""
     with (
         Origin(answering(response(bytes(20_000_000)))) as origin,
         Proxy([origin], listener=listener(stall=0.3)) as proxy,
@@ -202,7 +204,7 @@ def test_who_reads_steadily_is_not_cut_whatever_the_kernel_holds() -> None:
         assert proxy.running == 1
 
 
-def test_a_backend_that_takes_an_upload_steadily_is_not_given_up() -> None:
+def test_backend_that_reads_an_upload_steadily_does_not_time_out() -> None:
     size, go_on = 20_000_000, threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -221,11 +223,11 @@ def test_a_backend_that_takes_an_upload_steadily_is_not_given_up() -> None:
             proxy.await_ticks(75)
             assert proxy.running == 1
         go_on.set()
-        proxy.await_ticks(1)  # The script waits for one, and ends.
+        proxy.await_ticks(1)  # The script needs one more tick to finish.
 
 
-def test_a_backend_has_its_time_once_it_has_all_of_an_upload() -> None:
-    """Also of one that came with its head, and was written in one go."""
+def test_response_timeout_starts_once_the_backend_has_the_upload() -> None:
+    """This also holds for a body that arrived with its headers and was written in one call."""
 
     def script(connection: Connection, number: int) -> None:
         left = len(upload)
@@ -241,30 +243,30 @@ def test_a_backend_has_its_time_once_it_has_all_of_an_upload() -> None:
         proxy._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024 * 1024)
         with proxy.connect() as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1024 * 1024)
-            proxy.call(lambda: sock.sendall(upload))  # While the loop is here: it is read at once.
+            proxy.call(lambda: sock.sendall(upload))  # Blocks the loop, so it is one read.
             assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
 
 
 # --- Clients that write slowly --------------------------------------------------------------------
 
 
-def test_stall_counts_from_the_end_of_the_head() -> None:
-    """An upload was refused as stalled at its first octet, since its head had come slowly."""
+def test_stall_timeout_starts_at_the_end_of_the_headers() -> None:
+    """Regression: an upload timed out at its first byte because its headers had been slow."""
     with (
         Origin(answering(response())) as origin,
         Proxy([origin], listener=listener(stall=0.3)) as proxy,
         proxy.connect() as sock,
     ):
         sock.sendall(POST_HEAD[:-2])
-        assert proxy.talk(POST_HEAD).startswith(b"HTTP/1.1 408 ")  # So long is a stall.
+        assert proxy.talk(POST_HEAD).startswith(b"HTTP/1.1 408 ")  # Waits one stall timeout.
         sock.sendall(b"\r\n")
         proxy.await_ticks(2)
         sock.sendall(b"body")
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200")
 
 
-def test_waiting_for_an_expectations_answer_is_no_stall(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that expects 100-continue got a 408 for waiting on a backend that was thinking."""
+def test_waiting_for_100_continue_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a client got a 408 while waiting for a slow backend's 100 Continue."""
     monkeypatch.setattr(client, "SILENCE_S", DEADLINE_S)
     go = threading.Event()
 
@@ -281,14 +283,14 @@ def test_waiting_for_an_expectations_answer_is_no_stall(monkeypatch: pytest.Monk
         proxy.connect() as sock,
     ):
         sock.sendall(POST_HEAD[:-2] + b"Expect: 100-continue\r\n\r\n")
-        assert proxy.talk(POST_HEAD).startswith(b"HTTP/1.1 408 ")  # So long is a stall.
+        assert proxy.talk(POST_HEAD).startswith(b"HTTP/1.1 408 ")  # Waits one stall timeout.
         proxy.await_ticks(3)
         go.set()
         assert read_response(sock)[0].startswith(b"HTTP/1.1 401")
 
 
 def test_slow_upload_is_not_the_backends_fault() -> None:
-    """An upload longer than timeouts.response_header ended in a 504 that blamed the backend."""
+    """Regression: an upload longer than timeouts.response_header caused a 504."""
 
     def script(connection: Connection, number: int) -> None:
         request = connection.request() or b""
@@ -305,16 +307,16 @@ def test_slow_upload_is_not_the_backends_fault() -> None:
     ):
         sock.sendall(POST_HEAD + b"bo")
         until(lambda: origin.connections, "the upload at its backend")
-        assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 504 ")  # So long it may take.
+        assert proxy.talk(GET_CLOSE).startswith(b"HTTP/1.1 504 ")  # Waits one response timeout.
         proxy.await_ticks(3)
         sock.sendall(b"dy")
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200")
 
 
-def test_body_slower_than_its_rate_is_given_up(
+def test_body_slower_than_body_rate_gets_408(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """An octet now and then kept a connection and a backend's slot for ever: no stall, no end."""
+    """Regression: an occasional byte held a connection and a backend slot forever."""
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.3)
     slow = replace(listener(), limits=ListenerLimits(body_rate=1000))
     log = tmp_path / "access.log"
@@ -339,7 +341,7 @@ def test_body_slower_than_its_rate_is_given_up(
 
 
 @pytest.mark.parametrize("chunked", [False, True])
-def test_body_that_keeps_its_rate_may_take_long(
+def test_body_faster_than_body_rate_may_take_long(
     monkeypatch: pytest.MonkeyPatch, chunked: bool
 ) -> None:
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.3)
@@ -352,7 +354,7 @@ def test_body_that_keeps_its_rate_may_take_long(
         proxy.connect() as sock,
     ):
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\n" + framing + b"\r\n\r\n")
-        for _ in range(20):  # For three times as long as the grace, and faster than it must.
+        for _ in range(20):  # Three times the grace period, above the minimum rate.
             assert not readable(sock, 0.05)
             sock.sendall(piece)
         sock.sendall(b"0\r\n\r\n" if chunked else b"")
@@ -360,7 +362,7 @@ def test_body_that_keeps_its_rate_may_take_long(
 
 
 def test_waiting_for_the_backend_is_not_a_slow_body(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While we don't read, or nobody has invited the body, its clock stands still."""
+    """The body_rate clock stops while reading is paused or 100 Continue is pending."""
     monkeypatch.setattr(client, "RATE_GRACE_S", 0.2)
     monkeypatch.setattr(client, "SILENCE_S", DEADLINE_S)
     slow = replace(listener(), limits=ListenerLimits(body_rate=1000))
@@ -380,18 +382,18 @@ def test_waiting_for_the_backend_is_not_a_slow_body(monkeypatch: pytest.MonkeyPa
     ):
         sock.sendall(POST_HEAD[:-2] + b"Expect: 100-continue\r\n\r\n")
         until(lambda: origin.connections, "the request at its backend")
-        proxy.await_ticks(20)  # Twice the grace.
+        proxy.await_ticks(20)  # Twice the grace period.
         go.set()
         assert sock.recv(100).startswith(b"HTTP/1.1 100 ")
         sock.sendall(b"body")
         assert read_response(sock)[0].startswith(b"HTTP/1.1 200 ")
 
 
-def test_client_may_write_on_when_two_deadlines_pass_at_once(
+def test_lingering_close_works_if_two_timeouts_expire_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A client that wrote on behind an upload that stalled met a broken pipe, not its answer."""
-    monkeypatch.setattr(deadlines, "TICK_S", 0.25)  # Both pass in one.
+    """Regression: a client that resumed a stalled upload got EPIPE instead of its response."""
+    monkeypatch.setattr(deadlines, "TICK_S", 0.25)  # Both expire in one tick.
     routes = [Route("up", path="/", upstream="app", timeout=0.3)]
     with (
         Origin(answering(response())) as origin,
@@ -403,7 +405,7 @@ def test_client_may_write_on_when_two_deadlines_pass_at_once(
         until(lambda: len(origin.connections) == 12, "every upload at its backend")
         until(lambda: proxy.running == 0, "every answer")
         proxy.await_ticks(1)
-        for octets in (b"d", b"y"):  # The first is answered by a RST if nobody reads on.
+        for octets in (b"d", b"y"):  # The first would get a RST if the proxy had stopped reading.
             for sock in socks:
                 sock.sendall(octets)
         for sock in socks:
@@ -411,8 +413,8 @@ def test_client_may_write_on_when_two_deadlines_pass_at_once(
                 assert read_all(sock)[9:12] in {b"408", b"504"}
 
 
-def test_deadline_moved_by_another_of_the_same_tick() -> None:
-    """What was given more time at the last moment was ended all the same."""
+def test_deadline_extended_during_the_same_tick_does_not_fire() -> None:
+    """Regression: a deadline fired although another callback had just extended it."""
     ended: list[Waiting] = []
 
     class Waiting:
@@ -439,8 +441,8 @@ def test_deadline_moved_by_another_of_the_same_tick() -> None:
     assert {id(each) for each in ended} in ({id(one)}, {id(two)})
 
 
-def test_a_deadline_that_fails_keeps_no_other_waiting() -> None:
-    """Whoever stood behind it was never given up."""
+def test_failing_deadline_callback_does_not_block_the_others() -> None:
+    """Regression: deadlines after the failing one never fired."""
     ended: list[int] = []
 
     class Waiting:
@@ -465,15 +467,15 @@ def test_a_deadline_that_fails_keeps_no_other_waiting() -> None:
         proxy.errors.clear()
 
 
-def test_what_came_before_a_reset_may_be_out_of_reach() -> None:
-    """Without a descriptor its exchange has to end all the same."""
+def test_unread_returns_nothing_for_a_closed_socket() -> None:
+    """The request must still end if the descriptor is gone."""
     transport = asyncio.Transport({"socket": socket.socket()})
     transport.get_extra_info("socket").close()
     assert unread(transport) == []
 
 
 def apart(sock: socket.socket, octets: bytes) -> None:
-    """Send a head, then its body, which by Nagle's algorithm waits for its acknowledgement."""
+    """Send headers and body separately, so that Nagle's algorithm waits for an ACK in between."""
     head, end, body = octets.partition(b"\r\n\r\n")
     sock.sendall(head + end)
     if body:
@@ -481,11 +483,11 @@ def apart(sock: socket.socket, octets: bytes) -> None:
 
 
 @pytest.mark.parametrize("who", ["client", "backend"])
-def test_a_body_may_wait_until_its_head_is_acknowledged(who: str) -> None:
+def test_headers_are_acknowledged_without_a_delayed_ack(who: str) -> None:
     """
-    A kernel that is left to itself takes 40 ms, but for the first ones of a connection.
+    By default the kernel delays ACKs by 40 ms, except early in a connection.
 
-    One that is quick is enough: the machine may be busy.
+    One fast round trip is enough to pass, because the machine may be busy.
     """
 
     def answer(connection: Connection, _: int) -> None:
@@ -506,8 +508,8 @@ def test_a_body_may_wait_until_its_head_is_acknowledged(who: str) -> None:
     assert min(times[20:]) < 0.02
 
 
-def test_a_socket_may_refuse_to_acknowledge_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of MPTCP do."""
+def test_unsupported_tcp_quickack_is_tolerated(monkeypatch: pytest.MonkeyPatch) -> None:
+    """MPTCP sockets do not support it."""
     monkeypatch.setattr(socket, "TCP_QUICKACK", 9999)
 
     def answer(connection: Connection, _: int) -> None:

@@ -29,7 +29,7 @@ from wire.kit import Origin, Proxy, answering, response
 ROOT: Final = Path(__file__).parents[2]
 LISTENER: Final = Listener("web", ("127.0.0.1:0",), upstream="app")
 ADMIN: Final = Route("admin", path="/admin", respond=Respond(403, body="nobody's"))
-# What honest applications have in their paths: each goes on as it is spelt.
+# Paths that legitimate applications use. Each is forwarded unchanged.
 HONEST: Final = (
     "/files/a%2Fb", "/projects/group%2Fname/x", "/@scope%2fname", "/list;sort=name;down/2",
     "/shop;jsessionid=1A2B", "/a%20b%25c", "/100%2525", "/C:%5Cnotes", "/v1.0/x", "/a./b", "/...",
@@ -38,7 +38,7 @@ HONEST: Final = (
 
 
 def table() -> dict[str, str]:
-    """Return spelling: how the route of the page answers it."""
+    """Return {spelling: expected status} from the documentation."""
     text = (ROOT / "docs/reference/http-conformance.md").read_text().partition("## Paths")[2]
     rows = re.findall(r"(?m)^\| `(/\S+)` \| [^|]+ \| (\d+) \|$", text)
     assert len(rows) > 20
@@ -48,7 +48,7 @@ def table() -> dict[str, str]:
 SPELLINGS: Final = table()
 
 
-def test_a_route() -> None:
+def test_no_spelling_bypasses_a_route() -> None:
     with (
         Origin(answering(response())) as origin,
         Proxy([origin], listener=LISTENER, routes=[ADMIN]) as proxy,
@@ -67,7 +67,7 @@ def test_a_route() -> None:
             assert lines == [f"GET {path} HTTP/1.1"] * 2
 
 
-def test_explain_says_so() -> None:
+def test_explain_reports_the_documented_status() -> None:
     plans = WorkerConfig(
         "n", "v", listeners=(LISTENER,), routes=(ADMIN,), upstreams=(Upstream("app"),)
     )
@@ -79,17 +79,17 @@ def test_explain_says_so() -> None:
 
 
 class Guard(Plugin[None]):
-    """As people write one."""
+    """A typical user-written access check."""
 
     name = "guard"
 
     def on_request(self, req: Request) -> Reply | None:
-        """Forbid a folder."""
+        """Deny a path prefix."""
         return reply(403) if req.path.startswith("/admin/") else None
 
 
 async def judged(allowed: Callable[[str], bool], path: str) -> Outcome:
-    """Send a request past somebody who judges by the path that he is told."""
+    """Send a request through forward_auth, with a service that decides by the path."""
 
     async def judge(request: web.Request) -> web.StreamResponse:
         return web.Response(status=200 if allowed(request.headers["X-Forwarded-Uri"]) else 403)
@@ -123,17 +123,17 @@ GUARDS: Final[dict[str, Callable[[str], Awaitable[Outcome]]]] = {
 
 @pytest.mark.parametrize("guard", GUARDS)
 @pytest.mark.parametrize("path", SPELLINGS)
-async def test_who_looks_at_paths(path: str, guard: str) -> None:
-    """Routes set aside: on a listener where all goes one way only these look."""
+async def test_no_spelling_bypasses_a_plugin(path: str, guard: str) -> None:
+    """On a listener without routes, plugins are the only path checks."""
     try:
         outcome = await GUARDS[guard](path)
     except ClientError:
-        return  # Answered by 400 before anybody is asked.
+        return  # Rejected with 400 before any plugin runs.
     assert outcome.reply is not None
 
 
 @pytest.mark.parametrize("path", SPELLINGS)
-async def test_rewriting(path: str) -> None:
+async def test_no_spelling_bypasses_a_rewrite(path: str) -> None:
     rewrite = with_plugin(plugin("rewrite"), match="^/admin/.*", to="/nobody")
     try:
         outcome = await rewrite(path)
@@ -151,16 +151,17 @@ def to(name: str, path: str, *plugins: str) -> Route:
 @pytest.mark.parametrize(
     ("path", "name"),
     [
-        ("/shop;jsessionid=1", "shop"),  # As nginx's `location /shop` takes it.
+        ("/shop;jsessionid=1", "shop"),  # Like nginx's `location /shop`.
         ("/shop;jsessionid=1/cart;x", "shop"),
-        ("/public;x/account", None),  # Some take `public;x` for a name, which asks for a login.
-        ("/a;b", "odd"),  # Written so: meant.
+        # Read as a name, `public;x` matches a route that needs a login.
+        ("/public;x/account", None),
+        ("/a;b", "odd"),  # The route contains the semicolon.
         ("/a;c", "rest"),
         ("/x%2Fy/z", "encoded"),
         ("/x/y", "rest"),
     ],
 )
-def test_whose_parameters_are(path: str, name: str | None) -> None:
+def test_routing_of_paths_with_parameters(path: str, name: str | None) -> None:
     routes = [
         to("shop", "/shop", "jwt", "limit"), to("public", "/public"), to("odd", "/a;b"),
         to("encoded", "/x%2Fy"), to("rest", "/", "jwt"),
@@ -195,5 +196,5 @@ def test_whose_parameters_are(path: str, name: str | None) -> None:
         ("/a.%20./b%20c%20", "/a/b%20c"),
     ],
 )
-def test_the_plainest_form(path: str, plain: str) -> None:
+def test_most_decoded_form_of_a_path(path: str, plain: str) -> None:
     assert plainest(normalise(path)) == plain

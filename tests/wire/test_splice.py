@@ -1,4 +1,4 @@
-"""Large bodies that go from the backend to the client within the kernel, and how that ends."""
+"""Large response bodies forwarded with splice(), and the ways in which a splice ends."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ RESET = struct.pack("ii", 1, 0)
 
 
 def begun(proxy: Proxy) -> int:
-    """Wait until the kernel passes a body on; return how many there are."""
+    """Wait until a splice is running, and return the number of splices."""
     return int(until(lambda: proxy.call(lambda: Splice.running), "a splice"))
 
 
 def over(proxy: Proxy) -> None:
-    """Wait until nothing is left of it."""
+    """Wait until no splice or request is running."""
     until(lambda: proxy.call(lambda: not Splice.running), "the splice's end")
     until(lambda: not proxy.running, "the exchange's end")
 
 
-def test_bodies_come_whole_and_connections_go_on() -> None:
+def test_bodies_arrive_intact_and_connections_are_reused() -> None:
     with Origin(answering(response(BODY))) as origin, Proxy([origin]) as proxy:
         with proxy.connect_slowly() as sock:
             buffer = bytearray()
@@ -61,10 +61,10 @@ def test_bodies_come_whole_and_connections_go_on() -> None:
         until(lambda: proxy.reading.refresh().total(sent) > 3 * len(BODY), "all octets counted")
 
 
-def test_others_have_their_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_splice_moves_a_limited_amount_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     pieces = 256
     piece = bytes(1024 * 1024)
-    moved = [0]  # in each turn of the loop
+    moved = [0]  # bytes per loop iteration
     pull = Splice._pull
 
     def count(splice: Splice) -> None:
@@ -95,11 +95,11 @@ def test_others_have_their_turns(monkeypatch: pytest.MonkeyPatch) -> None:
             left -= len(more)
         sock.close()
         over(proxy)
-    # What was put off, and what the loop finds in the same turn.
+    # One iteration can run both a deferred pull and a new readiness event.
     assert 0 < max(moved) <= 2 * ROUNDS_MAX * PIPE_BYTES
 
 
-def test_what_follows_a_body_is_not_passed_on() -> None:
+def test_bytes_after_the_body_are_not_forwarded() -> None:
     with Origin(answering(response(BODY) + b"HTTP/1.1 200")) as origin, Proxy([origin]) as proxy:
         with proxy.connect_slowly() as sock:
             for _ in range(2):
@@ -111,7 +111,7 @@ def test_what_follows_a_body_is_not_passed_on() -> None:
         assert len(origin.connections) == 2
 
 
-def test_nothing_stays_open_where_no_descriptor_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_descriptor_exhaustion_during_setup_leaks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     copies = iter([os.dup(0)])
 
     def dup(_: int) -> int:
@@ -129,7 +129,7 @@ def test_nothing_stays_open_where_no_descriptor_is_left(monkeypatch: pytest.Monk
     assert len(os.listdir("/proc/self/fd")) < len(before)
 
 
-def test_none_is_left_to_splice_where_many_are() -> None:
+def test_body_is_copied_when_the_splice_limit_is_reached() -> None:
     with Origin(answering(response(BODY))) as origin, Proxy([origin]) as proxy:
         proxy.call(lambda: setattr(Splice, "running", SPLICES_MAX))
         try:
@@ -141,7 +141,7 @@ def test_none_is_left_to_splice_where_many_are() -> None:
 
 
 @pytest.mark.parametrize("reset", [False, True])
-def test_a_client_leaves(reset: bool) -> None:
+def test_client_disconnect_ends_the_splice(reset: bool) -> None:
     with Origin(answering(response(BODY))) as origin, Proxy([origin]) as proxy:
         with proxy.connect_slowly() as sock:
             sock.sendall(GET)
@@ -154,8 +154,8 @@ def test_a_client_leaves(reset: bool) -> None:
 
 
 @pytest.mark.parametrize("reset", [False, True])
-def test_a_backend_leaves(reset: bool) -> None:
-    """Its client must not take a part for the whole."""
+def test_backend_disconnect_aborts_the_response(reset: bool) -> None:
+    """The truncated body must not look complete to the client."""
 
     go = threading.Event()
 
@@ -176,7 +176,7 @@ def test_a_backend_leaves(reset: bool) -> None:
         assert not proxy.busy
 
 
-def test_a_backend_that_stalls_is_given_up() -> None:
+def test_stalled_backend_times_out() -> None:
     def stall(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(HEAD + BODY[:-1])
@@ -191,8 +191,8 @@ def test_a_backend_that_stalls_is_given_up() -> None:
         over(proxy)
 
 
-def test_only_clients_that_read_nothing_are_cut() -> None:
-    """What the kernel holds for a slow one stays as much, since the pipe fills it up again."""
+def test_stalled_client_times_out_but_a_slow_one_does_not() -> None:
+    """A slow client's send queue does not shrink, because the pipe keeps refilling it."""
     listener = replace(LISTENER, timeouts=replace(LISTENER.timeouts, stall=0.5))
     with (
         Origin(answering(response(BODY))) as origin,
@@ -202,7 +202,7 @@ def test_only_clients_that_read_nothing_are_cut() -> None:
             slow.sendall(GET)
             silent.sendall(GET)
             buffer = bytearray()
-            while proxy.call(lambda: Splice.running) < 2:  # What we have for them comes first.
+            while proxy.call(lambda: Splice.running) < 2:  # Already buffered data is sent first.
                 buffer += slow.recv(65536)
                 silent.recv(65536)
             for _ in range(8):

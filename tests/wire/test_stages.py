@@ -1,4 +1,4 @@
-"""What a response passes on its way, and what is let go once nobody needs it."""
+"""Response stages and retry buffers are released once they are no longer needed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LATER = """
 
 
 @pytest.mark.parametrize("hooks", [AT_ONCE, LATER])
-def test_a_plugin_that_looks_at_heads_leaves_bodies_to_the_kernel(hooks: str) -> None:
+def test_header_only_plugin_does_not_prevent_splicing(hooks: str) -> None:
     with (
         Origin(answering(response(BODY))) as origin,
         hooked([origin], {"one": hooks, "two": hooks}) as proxy,
@@ -41,11 +41,11 @@ def test_a_plugin_that_looks_at_heads_leaves_bodies_to_the_kernel(hooks: str) ->
             assert b"X-Seen: yes" in head
 
 
-def test_a_request_is_held_no_longer_than_another_try_may_need_it() -> None:
+def test_retry_buffer_is_released_once_the_response_starts() -> None:
     done = threading.Event()
 
     def answer(connection: Connection, number: int) -> None:
-        connection._until(b"\r\n\r\n")  # Who speaks before is no backend.
+        connection._until(b"\r\n\r\n")  # A response before the request would be rejected.
         connection.send(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nab")
         done.wait(30)
         connection.send(b"cd")

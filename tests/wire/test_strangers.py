@@ -1,7 +1,7 @@
 """
-By which fields applications know who somebody is: from strangers none arrives.
+Identity headers from untrusted clients never reach a backend.
 
-By HTTP/1.1 or 2 on either side, as a field or a trailer, in any spelling that some take for it.
+This covers HTTP/1.1 and HTTP/2 on both sides, headers and trailers, and look-alike spellings.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SPELLINGS: Final = [
     for name in STRANGE
     for spelt in (name, name.lower(), name.replace("-", "_"), name.replace("-", ".", 1))
 ]
-# Of honest clients: a token, a page of one's own, what object stores sign, another's user.
+# Headers of legitimate clients, such as tokens and signed object store metadata.
 HONEST: Final = (
     "x-requested-with", "x-auth-token", "x-user-id", "x-auth-user", "x-client-data", "x-api-key",
     "x-amz-meta-my_key", "x-odd.name", "x-remotely", "x-csrf-token",
@@ -43,7 +43,7 @@ LISTENER: Final = Listener("web", ("127.0.0.1:0",), upstream="app")
 
 
 def reading(seen: list[tuple[bytes, bytes]]) -> Origin:
-    """Return a backend of HTTP/2 that notes all fields, trailers too."""
+    """Return an HTTP/2 backend that records all headers and trailers."""
 
     def script(connection: Connection, number: int) -> None:
         asked: RequestReceived | None = None
@@ -68,7 +68,7 @@ def reading(seen: list[tuple[bytes, bytes]]) -> Origin:
 
 
 def with_trailers(connection: Connection, number: int) -> None:
-    """Answer requests in chunks that have trailers."""
+    """Respond to chunked requests that have trailers, and record them."""
     while (head := connection._until(b"\r\n\r\n")) is not None:
         body, trailers = connection._until(b"\r\n0\r\n"), connection._until(b"\r\n\r\n")
         connection._requests.append(head + (body or b"") + (trailers or b""))
@@ -76,7 +76,7 @@ def with_trailers(connection: Connection, number: int) -> None:
 
 
 def arrived(names: list[str], *, client: int, backend: int, listener: Listener = LISTENER) -> str:
-    """Send fields and trailers of these names; return all that arrives, in lower case."""
+    """Send the names as headers and trailers; return what the backend got, in lower case."""
     seen: list[tuple[bytes, bytes]] = []
     upstream = Upstream("app")
     if backend == 2:
@@ -110,20 +110,20 @@ SIDES: Final = pytest.mark.parametrize(("client", "backend"), [(1, 1), (1, 2), (
 
 
 @SIDES
-def test_nobody_says_who_he_is(client: int, backend: int) -> None:
+def test_identity_headers_from_clients_are_removed(client: int, backend: int) -> None:
     got = arrived(SPELLINGS, client=client, backend=backend)
     assert [line for line in got.splitlines() if "made-up" in line] == []
     assert "x-trailed: 1" in got
 
 
 @SIDES
-def test_honest_fields_pass(client: int, backend: int) -> None:
+def test_legitimate_headers_are_forwarded(client: int, backend: int) -> None:
     got = arrived(list(HONEST), client=client, backend=backend)
     assert [name for name in HONEST if f"{name}: made-up" not in got] == []
 
 
 @SIDES
-def test_a_trusted_proxy_is_believed(client: int, backend: int) -> None:
+def test_identity_headers_from_a_trusted_proxy_are_forwarded(client: int, backend: int) -> None:
     listener = replace(LISTENER, trusted_proxies=("127.0.0.1",))
     got = arrived(list(FAMILIAR), client=client, backend=backend, listener=listener)
     for name in ("x-forwarded-user", "x-forwarded-prefix", "x-forwarded-port", "remote-user"):
@@ -137,7 +137,7 @@ def on_request(self, req):
 """
 
 
-def test_the_cookie_of_a_plugin_is_not_for_other_routes() -> None:
+def test_private_plugin_cookie_is_removed_on_other_routes() -> None:
     ask = "GET {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nCookie: {}\r\n\r\n"
     routes = [Route("own", path="/own", upstream="app")]
     with (
@@ -162,8 +162,8 @@ def on_request(self, req):
 """
 
 
-def test_what_a_plugin_tells_nobody_else_does() -> None:
-    """Not beside the plugin, and not by another route to the same backends."""
+def test_clients_cannot_spoof_a_plugin_identity_header() -> None:
+    """This holds even on paths for which the plugin does not set the header."""
     routes = [Route("open", path="/open", upstream="app")]
     ask = (
         "POST {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nTrailer: x\r\n"

@@ -1,4 +1,4 @@
-"""TLS on the wire: who is let in, what goes on, and what a handshake that fails leaves behind."""
+"""TLS listeners: certificate selection, client authentication and failed handshakes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ from wire.tls_kit import (
 # Serving
 
 
-def test_a_request_and_its_answer(tmp_path: Path) -> None:
+def test_request_and_response_over_tls(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with serving(log=str(log)) as (proxy, origin), connected(proxy) as sock:
         assert sock.version() == "TLSv1.3"
@@ -82,7 +82,7 @@ def test_a_request_and_its_answer(tmp_path: Path) -> None:
         (None, "a.example"),
     ],
 )
-def test_the_name_decides_on_the_certificate(name: str | None, expected: str) -> None:
+def test_sni_selects_the_certificate(name: str | None, expected: str) -> None:
     with serving() as (proxy, _), connected(proxy, name) as sock:
         assert shown(sock) == {expected}
         assert ask(sock)[1] == b"ok"
@@ -104,7 +104,7 @@ def test_an_old_version_is_refused_with_an_alert(name: str | None) -> None:
         assert ask(sock)[1] == b"ok"
 
 
-def test_who_comes_again_has_a_short_handshake() -> None:
+def test_returning_client_resumes_its_session() -> None:
     with serving() as (proxy, _):
         context = trusting()
         with connected(proxy, context=context) as sock:
@@ -116,13 +116,13 @@ def test_who_comes_again_has_a_short_handshake() -> None:
         assert handshakes(proxy, "resumed") == 1
 
 
-# Clients' certificates
+# Client certificates
 
 
 @pytest.mark.parametrize("name", ["a.example", "x.wild.example", "unknown.example", None])
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @pytest.mark.parametrize("cert", [None, STRANGER], ids=["none", "stranger"])
-def test_no_name_gets_around_a_required_certificate(
+def test_no_sni_name_bypasses_a_required_client_certificate(
     name: str | None, version: ssl.TLSVersion, cert: trustme.LeafCert | None
 ) -> None:
     context = trusting(cert)
@@ -141,7 +141,7 @@ def test_no_name_gets_around_a_required_certificate(
     ("cert", "why"),
     [(None, "the client sent no certificate"), (STRANGER, "certificate verification failed: ")],
 )
-def test_the_log_says_whose_certificate_would_not_do(
+def test_rejected_client_certificate_is_logged_once(
     cert: trustme.LeafCert | None, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with serving(REQUIRE) as (proxy, _):
@@ -153,7 +153,7 @@ def test_the_log_says_whose_certificate_would_not_do(
 
 
 @pytest.mark.parametrize("auth", ["request", "require"])
-def test_the_subject_goes_on_and_cannot_be_made_up(auth: str) -> None:
+def test_client_subject_is_forwarded_and_cannot_be_spoofed(auth: str) -> None:
     forged = GET[:-2] + b"X-Client-Cert-Subject: CN=boss\r\nX_Client_Cert_Subject: CN=boss\r\n\r\n"
     with (
         serving(replace(REQUIRE, client_auth=auth)) as (proxy, origin),
@@ -166,7 +166,7 @@ def test_the_subject_goes_on_and_cannot_be_made_up(auth: str) -> None:
         assert b"boss" not in request
 
 
-def test_a_certificate_that_is_asked_for_may_be_missing() -> None:
+def test_requested_client_certificate_is_optional() -> None:
     forged = GET[:-2] + b"X-Client-Cert-Subject: CN=boss\r\n\r\n"
     with serving(replace(REQUIRE, client_auth="request")) as (proxy, origin):
         with connected(proxy) as sock:
@@ -174,7 +174,7 @@ def test_a_certificate_that_is_asked_for_may_be_missing() -> None:
         assert b"boss" not in origin.requests[0]
 
 
-def test_names_are_written_by_rfc_4514() -> None:
+def test_distinguished_names_follow_rfc_4514() -> None:
     subject = ((("countryName", "DE"),), (("organizationName", "#a;b "), ("commonName", "x\r\ny")))
 
     assert distinguished_name(subject) == rb"O=\#a\;b\ +CN=x\0D\0Ay,C=DE"
@@ -197,9 +197,7 @@ def stall(sock: socket.socket) -> None:
         (b"", "timeout", b""),
     ],
 )
-def test_what_is_no_handshake_is_ended_and_counted(
-    octets: bytes, result: str, answer: bytes
-) -> None:
+def test_invalid_handshake_is_closed_and_counted(octets: bytes, result: str, answer: bytes) -> None:
     listener = replace(LISTENER, timeouts=ListenerTimeouts(header=0.3))
     with serving(listener=listener) as (proxy, _):
         with proxy.connect() as sock:
@@ -211,7 +209,7 @@ def test_what_is_no_handshake_is_ended_and_counted(
             assert ask(good)[1] == b"ok"
 
 
-def test_who_leaves_during_a_handshake_is_forgotten() -> None:
+def test_disconnect_during_a_handshake_leaks_nothing() -> None:
     with serving() as (proxy, _):
         for _ in range(20):
             with proxy.connect() as sock:
@@ -220,7 +218,7 @@ def test_who_leaves_during_a_handshake_is_forgotten() -> None:
         until(lambda: proxy.clients == 0, "no client")
 
 
-# Swapping
+# Reloads
 
 
 def changed(proxy: Proxy, tls: ListenerTls) -> WorkerConfig:
@@ -228,7 +226,7 @@ def changed(proxy: Proxy, tls: ListenerTls) -> WorkerConfig:
     return replace(plans, listeners=(replace(proxy.listener, tls=tls),))
 
 
-def test_a_new_certificate_is_shown_at_once_and_tickets_stay_good() -> None:
+def test_new_certificate_applies_immediately_and_tickets_stay_valid() -> None:
     new = replace(TLS, certificates=(CertificateRef("new", ("a.example",)),))
     with serving() as (proxy, _):
         context = trusting()
@@ -243,7 +241,7 @@ def test_a_new_certificate_is_shown_at_once_and_tickets_stay_good() -> None:
             assert sock.session_reused
 
 
-def test_a_new_demand_holds_for_the_next_connection_and_ends_tickets() -> None:
+def test_requiring_client_certificates_invalidates_tickets() -> None:
     with serving() as (proxy, origin):
         context = trusting()
         with connected(proxy, context=context) as old:
@@ -259,7 +257,7 @@ def test_a_new_demand_holds_for_the_next_connection_and_ends_tickets() -> None:
         assert len(origin.requests) == 2
 
 
-# Bodies, and ends
+# Bodies and closing
 
 
 def test_bodies_pass_both_ways() -> None:
@@ -279,7 +277,7 @@ def test_bodies_pass_both_ways() -> None:
         assert ask(sock, head + body)[1] == body
 
 
-def test_a_refused_upload_is_told_so_before_the_end() -> None:
+def test_upload_is_rejected_before_it_completes() -> None:
     route = Route("small", upstream="app", body_max=1000)
     with serving(routes=[route]) as (proxy, _), connected(proxy) as sock:
         sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 900000\r\n\r\n")
@@ -308,7 +306,7 @@ def test_a_client_that_does_not_read_is_paused() -> None:
         assert len(read_response(sock)[1]) == size
 
 
-def test_curl_and_openssl_speak_to_it(tmp_path: Path) -> None:
+def test_curl_and_openssl_can_connect(tmp_path: Path) -> None:
     ca = tmp_path / "ca.pem"
     ca.write_bytes(MATERIAL["ca"])
     with serving() as (proxy, _):
@@ -328,11 +326,11 @@ def test_curl_and_openssl_speak_to_it(tmp_path: Path) -> None:
         assert client.stdout.endswith(b"ok"), client.stderr
 
 
-# What else comes by
+# Other cases
 
 
 def client_hello(name: str) -> bytes:
-    """Return the first octets that a client sends."""
+    """Return a ClientHello record."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = trusting().wrap_bio(incoming, outgoing, server_hostname=name)
     with suppress(ssl.SSLWantReadError):
@@ -340,7 +338,7 @@ def client_hello(name: str) -> bytes:
     return outgoing.read()
 
 
-def test_a_name_in_odd_octets_ends_without_a_traceback(capfd: pytest.CaptureFixture[str]) -> None:
+def test_non_ascii_sni_fails_without_a_traceback(capfd: pytest.CaptureFixture[str]) -> None:
     before = sys.unraisablehook
     try:
         quiet_names()
@@ -355,7 +353,7 @@ def test_a_name_in_odd_octets_ends_without_a_traceback(capfd: pytest.CaptureFixt
     assert capfd.readouterr().err == ""
 
 
-def test_a_hello_that_comes_octet_by_octet() -> None:
+def test_handshake_may_arrive_byte_by_byte() -> None:
     with serving() as (proxy, _), proxy.connect() as raw:
         raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -417,7 +415,7 @@ def test_a_tunnel_from_tls_to_tls() -> None:
         until(lambda: proxy.busy == 0, "its end")
 
 
-def test_a_handshake_that_never_ends_makes_room_for_others() -> None:
+def test_stalled_handshakes_are_evicted_for_new_clients() -> None:
     limited = replace(LISTENER, tls=TLS, limits=ListenerLimits(connections=20))
     with (
         Origin(answering(response(b"ok"))) as origin,

@@ -1,4 +1,4 @@
-"""TLS with backends: who is believed, and what is sent to nobody else."""
+"""TLS to backends: certificate verification, SNI, pooling and session resumption."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from wire.tls_kit import (
 )
 
 
-def test_a_backend_over_tls_is_pooled_as_others() -> None:
+def test_tls_backend_connections_are_pooled() -> None:
     with (
         tls_origin(answering(response())) as origin,
         Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
@@ -52,7 +52,7 @@ def test_a_backend_over_tls_is_pooled_as_others() -> None:
         (BACKEND, "127.0.0.1", {"ca": ""}, "unable to get local issuer certificate"),
     ],
 )
-def test_who_cannot_prove_its_name_gets_no_request(
+def test_backend_that_fails_verification_gets_no_request(
     cert: trustme.LeafCert, host: str, tls: dict[str, object], words: str
 ) -> None:
     with (
@@ -70,7 +70,7 @@ def test_who_cannot_prove_its_name_gets_no_request(
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "backend.example"])
 @pytest.mark.parametrize("name", ["", "backend.example"])
-def test_the_name_to_expect_is_the_addresses_or_the_files(host: str, name: str) -> None:
+def test_expected_name_comes_from_the_address_or_the_config(host: str, name: str) -> None:
     with (
         tls_origin(answering(response())) as origin,
         Proxy([secure(origin, host)], upstream=upstream(name=name), material=MATERIAL) as proxy,
@@ -80,7 +80,7 @@ def test_the_name_to_expect_is_the_addresses_or_the_files(host: str, name: str) 
         assert read_response(sock)[1] == b"ok"
 
 
-def test_a_post_goes_elsewhere_since_nothing_was_sent() -> None:
+def test_post_is_retried_after_a_failed_handshake() -> None:
     post = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
     with (
         tls_origin(answering(response()), STRANGER) as bad,
@@ -95,7 +95,7 @@ def test_a_post_goes_elsewhere_since_nothing_was_sent() -> None:
         assert not bad.requests
 
 
-def test_a_backend_in_plain_text_is_never_spoken_to_so() -> None:
+def test_no_fallback_to_plain_text() -> None:
     heard = []
 
     def plain(connection: Connection, number: int) -> None:
@@ -113,7 +113,7 @@ def test_a_backend_in_plain_text_is_never_spoken_to_so() -> None:
     assert not any(b"HTTP" in each for each in heard)
 
 
-def test_without_verification_anyone_will_do() -> None:
+def test_verify_false_accepts_any_certificate() -> None:
     with (
         tls_origin(answering(response()), STRANGER) as origin,
         Proxy([secure(origin)], upstream=upstream(verify=False, ca=""), material=MATERIAL) as proxy,
@@ -124,7 +124,7 @@ def test_without_verification_anyone_will_do() -> None:
 
 
 @pytest.mark.parametrize("certificate", ["client", ""])
-def test_a_backend_may_want_our_certificate(certificate: str) -> None:
+def test_backend_can_require_a_client_certificate(certificate: str) -> None:
     with (
         tls_origin(answering(response()), asks=True) as origin,
         Proxy(
@@ -137,7 +137,7 @@ def test_a_backend_may_want_our_certificate(certificate: str) -> None:
         assert head.startswith(b"HTTP/1.1 200 " if certificate else b"HTTP/1.1 502 ")
 
 
-def test_a_body_cut_off_without_a_word_of_tls_is_no_whole_one() -> None:
+def test_close_delimited_body_without_close_notify_is_truncated() -> None:
     def cut(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 200 OK\r\n\r\nhalf a bo")
@@ -152,7 +152,7 @@ def test_a_body_cut_off_without_a_word_of_tls_is_no_whole_one() -> None:
         assert not answer.endswith(b"0\r\n\r\n")
 
 
-def test_a_body_that_ends_with_the_connection_is_whole_after_close_notify() -> None:
+def test_close_delimited_body_with_close_notify_is_complete() -> None:
     def end(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(b"HTTP/1.1 200 OK\r\n\r\nwhole")
@@ -166,13 +166,13 @@ def test_a_body_that_ends_with_the_connection_is_whole_after_close_notify() -> N
         assert proxy.talk(GET[:-2] + b"Connection: close\r\n\r\n").endswith(b"0\r\n\r\n")
 
 
-def test_tickets_that_come_late_leave_a_connection_fresh() -> None:
-    """TLS 1.3 sends them after the handshake: octets that are no answer to anything."""
+def test_late_session_tickets_do_not_close_an_idle_connection() -> None:
+    """TLS 1.3 sends tickets after the handshake. They must not count as stray response bytes."""
     with (
         tls_origin(answering(response())) as origin,
         Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
     ):
-        # Whoever asked is gone before the connection stands: so it is pooled before it was used.
+        # The client disconnects first, so the connection is pooled without being used.
         proxy.lose_client_while_connecting(GET)
         until(lambda: proxy.idle == 1, "a pooled connection")
         with proxy.connect() as sock:
@@ -181,7 +181,7 @@ def test_tickets_that_come_late_leave_a_connection_fresh() -> None:
         assert len(origin.connections) == 1
 
 
-def test_other_terms_are_for_new_connections_at_once() -> None:
+def test_changed_tls_settings_close_idle_connections() -> None:
     with (
         tls_origin(answering(response())) as origin,
         Proxy([secure(origin)], upstream=upstream(), material=MATERIAL) as proxy,
@@ -196,8 +196,8 @@ def test_other_terms_are_for_new_connections_at_once() -> None:
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_new_connection_resumes_the_session_of_the_one_before(version: ssl.TLSVersion) -> None:
-    """A full handshake costs both sides ten times as much; who cannot resume makes one."""
+def test_new_connection_resumes_the_previous_session(version: ssl.TLSVersion) -> None:
+    """A full handshake costs both sides ten times as much as a resumed one."""
     reused: list[bool | None] = []
 
     def script(connection: Connection, number: int) -> None:
@@ -205,7 +205,7 @@ def test_a_new_connection_resumes_the_session_of_the_one_before(version: ssl.TLS
         reused.append(connection.sock.session_reused)
         if connection.request() is not None:
             connection.send(response())
-            connection.request()  # Kept until the proxy lets go.
+            connection.request()  # Keep the connection open.
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = context.maximum_version = version
@@ -228,7 +228,7 @@ def test_a_new_connection_resumes_the_session_of_the_one_before(version: ssl.TLS
             origin.connections[-1].close()
             until(lambda: proxy.idle == 0, "the connection gone")
         assert reused == [False, True, True]
-        # Other terms: what was agreed on by the old ones is not taken up again.
+        # A session from the old TLS settings is not resumed.
         policy = upstream(name="backend.example")
         proxy.install(replace(proxy._plans, upstreams=(policy,)))
         sock.sendall(GET)
@@ -237,7 +237,7 @@ def test_a_new_connection_resumes_the_session_of_the_one_before(version: ssl.TLS
 
 
 class Sites(Origin):
-    """A server of several sites, each with a certificate; keeps which ones TLS asked for."""
+    """A backend with one certificate per site, which records the SNI names it receives."""
 
     def __init__(self, *names: str) -> None:
         self.asked: list[str | None] = []
@@ -264,7 +264,7 @@ def asking(host: str) -> bytes:
     return b"GET / HTTP/1.1\r\nHost: %s\r\n\r\n" % host.encode()
 
 
-def test_each_site_of_a_server_is_asked_for_by_its_own_name() -> None:
+def test_sni_can_follow_the_request_host() -> None:
     with (
         Sites("a.example", "b.example") as origin,
         Proxy([secure(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,
@@ -277,7 +277,7 @@ def test_each_site_of_a_server_is_asked_for_by_its_own_name() -> None:
         assert proxy.idle == 3
 
 
-def test_a_name_that_a_client_made_up_is_not_held_against_the_server() -> None:
+def test_bogus_client_host_does_not_count_against_the_backend() -> None:
     with (
         Sites("a.example") as origin,
         Proxy([secure(origin)], upstream=upstream(name="host"), material=MATERIAL) as proxy,

@@ -1,4 +1,4 @@
-"""Upgrades: what may become a tunnel, what passes through it, and how it ends."""
+"""Protocol upgrades: which requests become tunnels, and how tunnels carry data and close."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HELLO = b"\x81\x05hello"
 
 
 def echoing(connection: Connection, number: int) -> None:
-    """Switch, then send back whatever comes."""
+    """Accept the upgrade, then echo all data."""
     if connection.request() is None:
         return
     connection.send(SWITCHING + HELLO)
@@ -54,13 +54,13 @@ def open_tunnel(proxy: Proxy, more: bytes = b"", *, slowly: bool = False) -> soc
 
 
 def first_line(proxy: Proxy, octets: bytes) -> bytes:
-    """Send a request on a new connection; return the beginning of what comes back."""
+    """Send a request on a new connection and return the status line."""
     with proxy.connect() as sock:
         sock.sendall(octets)
         return sock.recv(1000).partition(b"\r\n")[0]
 
 
-def test_octets_pass_both_ways_after_an_upgrade() -> None:
+def test_bytes_flow_both_ways_after_an_upgrade() -> None:
     with Origin(echoing) as origin, Proxy([origin]) as proxy:
         with open_tunnel(proxy, more=b"sent ahead") as sock:
             assert read_exactly(sock, 17) == HELLO + b"sent ahead"
@@ -84,7 +84,7 @@ def test_octets_pass_both_ways_after_an_upgrade() -> None:
         ASK.replace(b"HTTP/1.1", b"HTTP/1.0"),
     ],
 )
-def test_what_may_not_be_asked_is_taken_off_and_an_unasked_101_is_refused(asked: bytes) -> None:
+def test_invalid_upgrade_is_removed_and_its_101_rejected(asked: bytes) -> None:
     def script(connection: Connection, number: int) -> None:
         request = connection.request()
         assert request is not None
@@ -102,7 +102,7 @@ def test_what_may_not_be_asked_is_taken_off_and_an_unasked_101_is_refused(asked:
 @pytest.mark.parametrize("early", [False, True])
 @pytest.mark.parametrize("chunked", [False, True])
 def test_a_request_with_a_body_may_become_a_tunnel(early: bool, chunked: bool) -> None:
-    """As `docker exec` asks. A backend that switches early gets the body, and then the rest."""
+    """`docker exec` does this. A backend that upgrades early gets the body, then tunnel data."""
 
     def script(connection: Connection, number: int) -> None:
         if early:
@@ -132,7 +132,7 @@ def test_a_request_with_a_body_may_become_a_tunnel(early: bool, chunked: bool) -
         assert read_all(sock).endswith(sent + b"more")
 
 
-def test_what_the_loop_reads_on_does_not_overtake_what_was_sent_ahead() -> None:
+def test_second_read_does_not_overtake_early_tunnel_data() -> None:
     """A read that fills its buffer is followed by another in the same turn of the loop."""
 
     def script(connection: Connection, number: int) -> None:
@@ -165,7 +165,7 @@ def test_a_101_for_another_protocol_is_refused() -> None:
         assert first_line(proxy, ASK).startswith(b"HTTP/1.1 502 ")
 
 
-def test_a_refused_upgrade_is_a_plain_answer() -> None:
+def test_refused_upgrade_is_an_ordinary_response() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(response(b"no", status=b"403 Forbidden"))
@@ -182,7 +182,7 @@ def test_a_route_may_allow_other_protocols_or_none() -> None:
     assert b"upgrade: " not in origin.requests[0].lower()
 
 
-def test_silence_ends_a_tunnel_with_a_goodbye_to_its_backend() -> None:
+def test_idle_tunnel_ends_with_a_close_frame_to_the_backend() -> None:
     heard: list[bytes] = []
 
     def script(connection: Connection, number: int) -> None:
@@ -223,7 +223,7 @@ def test_a_drain_ends_tunnels(said: bytes, goodbye: bytes) -> None:
         until(lambda: b"".join(heard) == said + goodbye + b"the end")
 
 
-def test_tunnels_outlive_editions() -> None:
+def test_tunnels_survive_a_reload() -> None:
     with (
         Origin(echoing) as origin,
         Origin(echoing) as other,
@@ -236,7 +236,7 @@ def test_tunnels_outlive_editions() -> None:
         assert read_exactly(sock, 10) == b"still here"
 
 
-def test_a_backend_that_goes_ends_the_tunnel() -> None:
+def test_backend_close_ends_the_tunnel() -> None:
     def script(connection: Connection, number: int) -> None:
         connection.request()
         connection.send(SWITCHING + HELLO)
@@ -247,8 +247,10 @@ def test_a_backend_that_goes_ends_the_tunnel() -> None:
         until(lambda: proxy.clients == 0)
 
 
-def test_who_only_speaks_learns_that_the_tunnel_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And loses no more than that: for an answer's sake we would read on for half a minute."""
+def test_write_only_client_learns_that_the_tunnel_has_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The long lingering close used for responses would discard its data for 30 seconds."""
     monkeypatch.setattr(client_http1, "LINGER_S", 1.0)
     monkeypatch.setattr(client_http1, "LINGER_MAX_S", 1e6)
 
@@ -267,7 +269,9 @@ def test_who_only_speaks_learns_that_the_tunnel_has_ended(monkeypatch: pytest.Mo
         until(lambda: is_refused(sock), "a word")
 
 
-def test_who_speaks_has_time_to_read_what_a_tunnel_brought(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sending_client_can_still_read_the_rest_of_a_closed_tunnel(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(client_http1, "LINGER_S", 0.1)
     big = bytes(50_000)
 
@@ -287,8 +291,8 @@ def test_who_speaks_has_time_to_read_what_a_tunnel_brought(monkeypatch: pytest.M
         assert read_all(sock) == big
 
 
-def test_who_has_said_all_is_heard_to_the_end_by_a_slow_backend() -> None:
-    """As `docker run -i < file`: its end is there long before the backend has read the rest."""
+def test_slow_backend_gets_all_data_from_a_half_closed_client() -> None:
+    """As with `docker run -i < file`, the EOF arrives long before the backend has read it all."""
     go = threading.Event()
 
     def script(connection: Connection, number: int) -> None:
@@ -301,7 +305,7 @@ def test_who_has_said_all_is_heard_to_the_end_by_a_slow_backend() -> None:
         connection.send(b"%d" % read)
 
     with Origin(script) as origin, Proxy([origin]) as proxy, open_tunnel(proxy) as sock:
-        piece, sent = b"\x82\xfe\xff\xffmask" + bytes(65535), 0  # A frame.
+        piece, sent = b"\x82\xfe\xff\xffmask" + bytes(65535), 0  # One WebSocket frame.
 
         def is_held() -> bool:
             nonlocal sent

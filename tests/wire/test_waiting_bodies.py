@@ -1,4 +1,4 @@
-"""Bodies that are waited for: by a backend, by us, and by a client that wants to be asked."""
+"""Request bodies that arrive late: `100 Continue`, dechunking and trailers."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ EXPECTS = (
     [
         (b"800\r\n" + bytes(2048) + b"\r\n", 413),
         (b"no\r\n", 400),
-        (b"2\r\nab\r\n", 408),  # and then nothing
+        (b"2\r\nab\r\n", 408),  # then stalls
         (b"2\r\nab\r\n0\r\n\r\n", 504),
     ],
 )
-def test_an_error_is_told_after_an_interim_answer(body: bytes, status: int) -> None:
+def test_error_response_can_follow_100_continue(body: bytes, status: int) -> None:
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
         connection.send(CONTINUE)
@@ -48,8 +48,8 @@ def test_an_error_is_told_after_an_interim_answer(body: bytes, status: int) -> N
 
 
 @pytest.mark.parametrize("expects", [False, True])
-def test_a_small_body_in_chunks_goes_on_with_its_length(expects: bool) -> None:
-    """An application that reads CONTENT_LENGTH octets read nothing, and answered 200."""
+def test_small_chunked_body_is_forwarded_with_content_length(expects: bool) -> None:
+    """Regression: an application that relies on CONTENT_LENGTH read nothing and returned 200."""
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         sock.sendall(EXPECTS if expects else CHUNKED)
         if expects:
@@ -65,8 +65,8 @@ def test_a_small_body_in_chunks_goes_on_with_its_length(expects: bool) -> None:
 
 
 @pytest.mark.parametrize("size", [5, 100_000])
-def test_a_body_that_pauses_or_grows_goes_on_in_chunks(size: int) -> None:
-    """Who answers each piece must get each piece."""
+def test_paused_or_large_body_stays_chunked(size: int) -> None:
+    """A backend that responds to each chunk must receive each one promptly."""
     first = b"x" * size
 
     def script(connection: Connection, number: int) -> None:
@@ -81,7 +81,7 @@ def test_a_body_that_pauses_or_grows_goes_on_in_chunks(size: int) -> None:
         assert read_response(sock)[1] == b"seen"
 
 
-def test_trailers_of_a_request_pass_where_they_are_announced() -> None:
+def test_announced_request_trailers_are_forwarded() -> None:
     chunks = b"2\r\nhi\r\n0\r\nX-Sum: 7\r\nX-Forwarded-For: me\r\nHost: b\r\nX_Sum: 8\r\n\r\n"
 
     def script(connection: Connection, number: int) -> None:
@@ -95,8 +95,8 @@ def test_trailers_of_a_request_pass_where_they_are_announced() -> None:
         assert read_response(sock)[1] == b"ok"
 
 
-def test_what_comes_of_a_body_with_its_head_leaves_with_it() -> None:
-    """A write to a socket costs more than the octets in it."""
+def test_body_received_with_the_headers_is_sent_in_the_same_write() -> None:
+    """A write call costs more than the bytes that it carries."""
     body = bytes(range(250)) * 80
     segments: list[int] = []
 
@@ -107,14 +107,14 @@ def test_what_comes_of_a_body_with_its_head_leaves_with_it() -> None:
             connection.send(response())
 
     with Origin(script) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
-        for _ in range(2):  # The second on a connection that is there.
+        for _ in range(2):  # The second request reuses the connection.
             sock.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 20000\r\n\r\n" + body)
             assert read_response(sock)[1] == b"ok"
     assert origin.requests[0].endswith(b"\r\n\r\n" + body)
     assert segments == [1, 2]
 
 
-def test_whom_the_backend_leaves_waiting_we_invite_once() -> None:
+def test_proxy_sends_one_100_continue_if_the_backend_does_not() -> None:
     def script(connection: Connection, number: int) -> None:
         connection._until(b"\r\n\r\n")
         assert connection.sock.recv(4) == b"body", "it came without a word of ours"
@@ -130,7 +130,7 @@ def test_whom_the_backend_leaves_waiting_we_invite_once() -> None:
         assert (head[:12], body) == (b"HTTP/1.1 200", b"thanks")
 
 
-def test_an_invitation_of_ours_does_not_keep_a_request_from_another_backend() -> None:
+def test_100_continue_from_the_proxy_does_not_prevent_a_retry() -> None:
     gone = Endpoint("gone", refused_address())
     with Origin(answering(response())) as origin, Proxy([gone, origin]) as proxy:
         for _ in range(2):

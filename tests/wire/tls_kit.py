@@ -1,4 +1,4 @@
-"""Certificates, and both ends of TLS, for the wire tests of it."""
+"""Certificates, TLS clients and TLS backends for the wire tests."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Served(NamedTuple):
 def serving(
     tls: ListenerTls = TLS, listener: Listener = LISTENER, **more: object
 ) -> Iterator[Served]:
-    """Serve TLS in front of an origin that answers `ok`."""
+    """Run a TLS listener in front of a backend that returns `ok`."""
     with (
         Origin(answering(response())) as origin,
         Proxy([origin], listener=replace(listener, tls=tls), material=MATERIAL, **more) as proxy,  # type: ignore[arg-type]
@@ -73,7 +73,7 @@ def serving(
 
 
 def trusting(cert: trustme.LeafCert | None = None) -> ssl.SSLContext:
-    """Make a client's context that trusts our authority, and may have a certificate."""
+    """Return a client context that trusts the test CA, with an optional client certificate."""
     context = ssl.create_default_context(cadata=MATERIAL["ca"].decode())
     if cert is not None:
         cert.configure_cert(context)
@@ -97,7 +97,7 @@ def connected(
 
 
 def shown(sock: ssl.SSLSocket) -> set[str]:
-    """Return the names in the certificate that the other side showed."""
+    """Return the DNS names in the peer's certificate."""
     der = sock.getpeercert(binary_form=True)
     assert der is not None
     names = x509.load_der_x509_certificate(der).extensions.get_extension_for_class(
@@ -123,7 +123,7 @@ def tls_origin(
     asks: bool = False,
     alpn: Iterable[str] = (),
 ) -> Origin:
-    """Make a backend that speaks TLS, and wants our certificate if it `asks`."""
+    """Make a TLS backend. With `asks`, it requires a client certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     cert.configure_cert(context)
     if alpn:
