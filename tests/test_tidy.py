@@ -33,6 +33,7 @@ CIRCLE_MAX = 6
 NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
 
 LONG_FILES: dict[str, str] = {
+    "lb/config/schema.py": "most of it is the descriptions of config keys",
     "lb/proxy/clients/client_http1.py": "HTTP/1.1 with clients, both ways",
     "lb/proxy/clients/client_http2.py": "its memory, flood and shutdown rules share stream state",
     "lb/proxy/exchange.py": "the life of one request is read in one place",

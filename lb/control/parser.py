@@ -107,7 +107,7 @@ class Parser:
             raise _died(_last_words(process)) from None
         if plain["build"] != BUILD:
             raise OperatorError(
-                "the installed version of lb differs from the running version",
+                "the installed version of Accord differs from the running version",
                 "run `lb upgrade` to switch to the installed version",
             )
         if "died" in plain:

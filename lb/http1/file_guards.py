@@ -192,7 +192,8 @@ def _asks_more(other: Route, route: Route) -> bool:
 def _redirects(route: Route, path: str) -> bool:
     """Whether the `redirect` plugin answers for `path`, as it does to remove ".html" from URLs."""
     uses = [json.loads(use.settings) for use in route.plugins if use.plugin == "redirect"]
-    return any(each.get("to") and re.search(each.get("match") or "", path) for each in uses)
+    patterns = [each.get("match") or "" for each in uses if each.get("to")]
+    return any(re.search(pattern, path) for pattern in patterns)
 
 
 def _aliases(url: str) -> list[str]:

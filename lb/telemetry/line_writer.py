@@ -247,11 +247,11 @@ def why_closed(path: str) -> str:
                 raise OSError(errno.EROFS, os.strerror(errno.EROFS)) from None
             if not os.access(folder, os.W_OK | os.X_OK):
                 return (
-                    f"the user that runs lb cannot write to the directory {folder}; grant write "
-                    "access"
+                    f"the user that runs Accord cannot write to the directory {folder}; grant "
+                    "write access"
                 )
     except PermissionError as error:
-        return f"{error.strerror}; give the user that runs lb write access"
+        return f"{error.strerror}; give the user that runs Accord write access"
     except OSError as error:
         return f"{error.strerror}; fix this error"
     return ""

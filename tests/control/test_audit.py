@@ -162,9 +162,8 @@ def test_every_kind_of_write_has_its_words() -> None:
     for kind, start in starts.items():
         assert lines[kind].startswith(f"audit: app: {start}")
     assert lines["apply-file"].endswith("by file on a")
-    assert lines["expire-leases"].startswith(
-        "audit: lease expired: app c:1 is suspect (kept after a mass expiry); "
-    )
+    expired = "audit: lease expired: app c:1 is suspect (kept after a mass expiry); "
+    assert lines["expire-leases"].startswith(expired)
     assert lines["expire-leases"].endswith("by lease")
     assert lines["move-member"].startswith("audit: member c changed its address to 10.0.0.4:9901; ")
     assert lines["restore"].startswith("audit: restored from a backup: app ")

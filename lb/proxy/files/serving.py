@@ -132,7 +132,9 @@ class ServedFiles:
                 self._answer(
                     exchange,
                     Reply(
-                        403, "denied", "the user that runs lb has no permission to read the file"
+                        403,
+                        "denied",
+                        "the user that runs Accord has no permission to read the file",
                     ),
                 )
             case FileNotFoundError() if exchange.goes_out:

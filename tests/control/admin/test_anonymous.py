@@ -90,7 +90,7 @@ def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
     for name in known.names("plugin"):
         section = section_for(class_of(known.code("plugin", name) or {}, name))
         for key, field in section.model_fields.items():
-            if re.search(r"^(A|The) (file|directory|folder)\b", field.description or ""):
+            if re.search(r"^(Absolute path|Path) of\b", field.description or ""):
                 checked.append(key)
                 assert any(privileged_settings({"plugins": {"use": {key: "/a"}}})), (name, key)
     assert "jwks_file" in checked

@@ -244,7 +244,8 @@ async def test_secrets_change_while_members_are_connected() -> None:
     async with instances(a, b):
         a.meet(b)
         b.meet(a)
-        await until(lambda: a.reaches(b) and b.reaches(a))
+        # One connection is enough to reach a peer, so wait for both directions.
+        await until(lambda: len(links(a)) == len(links(b)) == 2 and a.reaches(b) and b.reaches(a))
         for secrets in ((OLD, NEW), (NEW, OLD)):
             for each in (a, b):
                 before = links(each)
