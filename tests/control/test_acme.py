@@ -1,4 +1,4 @@
-"""When certificates are ordered, and what members make of one secret."""
+"""ACME order scheduling, and the account that members derive from their secret."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ SECRET = "a-secret-of-the-tests-0123456789"
 
 
 def ordered(folder: Path) -> dict[str, object]:
-    """Return what a listener says to have a certificate ordered."""
+    """Return the listener settings that request a certificate."""
     return {"acme": ["a.example"], "*folder": str(folder)}
 
 
 def lasts(left: float, whole: float = 90.0) -> Pair:
-    """Return a certificate with so many days left."""
+    """Return a certificate with the given number of days left."""
     return Pair("", (), NOW - (whole - left) * DAY, NOW + left * DAY, b"")
 
 
@@ -59,26 +59,26 @@ def lasts(left: float, whole: float = 90.0) -> Pair:
         (lasts(1, whole=6), True),
     ],
 )
-def test_a_third_of_its_life_is_for_renewing(pair: Pair | None, due: bool) -> None:
+def test_renewal_starts_with_a_third_of_the_lifetime_left(pair: Pair | None, due: bool) -> None:
     assert is_due(pair, NOW) is due
 
 
-def test_what_is_missing_comes_first_then_what_ends_first() -> None:
+def test_missing_certificates_come_first_then_the_earliest_expiry() -> None:
     pairs = {"new.example": lasts(90), "a.example": lasts(20), "b.example": lasts(10)}
     assert most_urgent(pairs, {}, NOW) == "b.example"
     assert most_urgent({**pairs, "none.example": None}, {}, NOW) == "none.example"
     assert most_urgent({"new.example": lasts(90)}, {}, NOW) is None
 
 
-def test_who_has_failed_lets_the_others_go_first() -> None:
+def test_failed_name_is_ordered_after_the_others() -> None:
     pairs = {"a.example": None, "b.example": lasts(10)}
     failures = {"a.example": Failure("", 1, NOW - 59, "", refused=True)}
     assert most_urgent(pairs, failures, NOW) == "b.example"
     assert most_urgent({"a.example": None}, failures, NOW) == "a.example", "others may have it"
 
 
-def test_hundreds_of_dead_names_hold_up_no_good_one() -> None:
-    """Though a day has passed, and each of them may be asked for again."""
+def test_hundreds_of_failing_names_do_not_delay_a_good_one() -> None:
+    """This holds even after a day, when all of them are due for a retry."""
     dead = {f"{number}.example": None for number in range(300)}
     failures = {name: Failure("", 9, NOW - 2 * DAY, "", refused=True) for name in dead}
     failures["0.example"] = Failure("", 1, NOW - 2 * DAY, "", refused=True)
@@ -89,7 +89,7 @@ def test_hundreds_of_dead_names_hold_up_no_good_one() -> None:
 
 
 def tries(seconds: float) -> Sequence[float]:
-    """Return when a name is tried that always fails."""
+    """Return the attempt times for a name that always fails."""
     at, times = [0.0], 1
     while (then := at[-1] + Failure("", times, 0.0, "", refused=True).pause()) < seconds:
         at.append(then)
@@ -97,8 +97,8 @@ def tries(seconds: float) -> Sequence[float]:
     return at
 
 
-def test_an_authority_that_refuses_is_not_hammered() -> None:
-    """Let's Encrypt stops listening after five failures within an hour."""
+def test_rejected_orders_back_off() -> None:
+    """Let's Encrypt rate limits after five failures within an hour."""
     day = tries(DAY)
     for first in day:
         assert len([at for at in day if first <= at < first + 3600]) < 5
@@ -107,8 +107,8 @@ def test_an_authority_that_refuses_is_not_hammered() -> None:
     assert month[-1] >= 29 * DAY, "nor is it given up"
 
 
-async def test_only_what_an_authority_refuses_keeps_the_others_from_asking(tmp_path: Path) -> None:
-    """A member without a way to it, or a full disk, is no reason for them to wait."""
+async def test_only_a_ca_rejection_makes_other_members_back_off(tmp_path: Path) -> None:
+    """One member's network failure or full disk must not delay the others."""
     directory, listener = "https://127.0.0.1:1/dir", {"address": ":1", "tls": ordered(tmp_path)}
     config = Config.model_validate(
         {"listener": {"web": listener}, "acme": {"directory": directory}}
@@ -142,7 +142,7 @@ async def test_only_what_an_authority_refuses_keeps_the_others_from_asking(tmp_p
         (None, 0.0, 5.0, True),  # There are too many locks already.
     ],
 )
-async def test_a_lock_that_no_member_holds_keeps_nobody_from_ordering(
+async def test_lock_held_by_a_non_member_does_not_block_orders(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     holder: str | None,
@@ -150,7 +150,7 @@ async def test_a_lock_that_no_member_holds_keeps_nobody_from_ordering(
     left: float,
     ordered: bool,
 ) -> None:
-    """Members before this one let anybody take it who may write; there is no hurry at first."""
+    """Earlier versions let any writer take the lock. It is ignored only after a delay."""
     name, asked = "a.example", list[str]()
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="https://x/dir"), cluster=True)
     lock = Lock(Asker("x", 30.0, "k", By(source=holder)), 7, NOW - held_for) if holder else None
@@ -176,7 +176,7 @@ async def test_a_lock_that_no_member_holds_keeps_nobody_from_ordering(
     assert asked == [name] * ordered
 
 
-async def test_a_reload_has_what_failed_often_asked_for_within_the_hour() -> None:
+async def test_reload_retries_repeatedly_failed_names_within_an_hour() -> None:
     certificates: Any = SimpleNamespace(is_lost=lambda _: True)
     config: Any = SimpleNamespace(acme=SimpleNamespace(directory="d"))
     one = Acme(cast(Any, None), certificates, lambda: config, lambda: True, lambda: NOW)
@@ -187,15 +187,15 @@ async def test_a_reload_has_what_failed_often_asked_for_within_the_hour() -> Non
     assert not one._is_paused("a.example")
 
 
-def test_what_is_no_answer_of_acme_is_told_in_words() -> None:
-    """As in the hours in which an authority is being mended."""
+def test_non_acme_response_gives_a_readable_error() -> None:
+    """As during CA maintenance."""
     answer = Response()
     answer.status_code, answer.reason = 503, "Service Unavailable"
     assert in_words(errors.ClientError(answer)) == "the CA returned 503 Service Unavailable"
 
 
-def test_members_make_the_same_account_of_their_secret() -> None:
-    """After an upgrade too, or members would give wrong answers."""
+def test_members_derive_the_same_account_from_their_secret() -> None:
+    """This must hold across upgrades, or members would give wrong challenge responses."""
     ours, theirs = Account(SECRET.encode()), Account(SECRET.encode())
     assert ours.thumbprint == theirs.thumbprint == "ASQ6KZWoa5HW7ew-Ek9XRoIA_e77NoHdG3sLMvEPcqA"
     assert theirs.decrypt(ours.encrypt(b"key", "a.example"), "a.example") == b"key"
@@ -219,7 +219,7 @@ def test_an_instance_alone_keeps_a_secret_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("life", [1, 6, 90])
-def test_no_pause_outlasts_the_certificate(life: int) -> None:
+def test_backoff_never_outlasts_the_certificate(life: int) -> None:
     pair = lasts(life / 3, whole=life)
     at, times = [NOW], 1
     while at[-1] < pair.ends + 30 * DAY:

@@ -1,4 +1,4 @@
-"""An authority that lies, or that somebody speaks for: nothing is kept, and nobody else asked."""
+"""A malicious or impersonated CA cannot install bad certificates or reach other services."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Said = tuple[int, dict[str, str], bytes]
 
 
 class Liar(ThreadingHTTPServer):
-    """Says yes to everybody; `lies` are answers in place of its own, by path."""
+    """A CA that accepts every request; `lies` overrides its responses by path."""
 
     daemon_threads = True
 
@@ -44,11 +44,11 @@ class Liar(ThreadingHTTPServer):
         self.authority.issue_cert("127.0.0.1").configure_cert(context)
         self.socket = context.wrap_socket(self.socket, server_side=True)
         self.names = [NAME]
-        self.key: Any = None  # Another than that of the order.
+        self.key: Any = None  # A key that differs from the order's.
         self.chain = b""
 
     def handle_error(self, *_: object) -> None:
-        """Clients that have had enough go in the middle of an answer."""
+        """Ignore clients that disconnect during a response."""
 
     def say(self, path: str, body: bytes) -> Said:
         if path in self.lies:
@@ -78,7 +78,7 @@ class Liar(ThreadingHTTPServer):
         return known.get(path, (200, {}, b""))
 
     def signed(self, csr: x509.CertificateSigningRequest) -> bytes:
-        """Return a certificate for the names and the key that we say."""
+        """Return a certificate for the names and key that the test chose."""
         issued = self.authority.issue_cert(*self.names)
         found = x509.load_pem_x509_certificate(issued.cert_chain_pems[0].bytes())
         builder = x509.CertificateBuilder(
@@ -114,7 +114,7 @@ class Handler(BaseHTTPRequestHandler):
     do_POST = do_HEAD = do_GET  # noqa: N815 - their names
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress logging."""
 
 
 def answer(plain: object, status: int = 200, **fields: str) -> Said:
@@ -147,14 +147,14 @@ def ordered(liar: Liar) -> str:
     return order(question_for(liar))["pem"]
 
 
-def test_what_was_ordered_is_kept(liar: Liar) -> None:
+def test_ordered_certificate_is_stored(liar: Liar) -> None:
     pem = ordered(liar)
 
     assert pem.count("BEGIN CERTIFICATE") == pem.count("PRIVATE KEY") / 2 == 1
 
 
-def test_a_certificate_for_somebody_else_is_none(liar: Liar) -> None:
-    """It would take the place of one that is good."""
+def test_certificate_that_does_not_match_the_order_is_rejected(liar: Liar) -> None:
+    """It would replace a valid certificate."""
     liar.names = ["other.example"]
     with pytest.raises(Exception, match="for a different hostname"):
         ordered(liar)
@@ -168,8 +168,8 @@ def test_a_certificate_for_somebody_else_is_none(liar: Liar) -> None:
 
 
 @pytest.mark.parametrize("how", ["a redirect", "an address"])
-def test_nobody_is_asked_who_does_not_prove_its_name(liar: Liar, how: str) -> None:
-    """As the services of a cloud, or an admin, that only we can reach."""
+def test_no_request_is_sent_to_an_unauthenticated_server(liar: Liar, how: str) -> None:
+    """For example, a cloud service or an admin API that only this machine can reach."""
     with ThreadingHTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as inside:
         inside.timeout = 0.2
         place = f"http://127.0.0.1:{inside.server_port}/latest/meta-data"
@@ -182,7 +182,7 @@ def test_nobody_is_asked_who_does_not_prove_its_name(liar: Liar, how: str) -> No
             ordered(liar)
 
 
-def test_redirects_end(liar: Liar) -> None:
+def test_redirects_are_limited(liar: Liar) -> None:
     liar.lies["/order"] = lambda: (307, {"Location": "/order"}, b"")
 
     with pytest.raises(Exception, match="30 redirects"):
@@ -190,15 +190,15 @@ def test_redirects_end(liar: Liar) -> None:
 
 
 @pytest.mark.parametrize("path", ["/dir", "/order", "/cert"])
-def test_an_answer_without_end_is_not_read(liar: Liar, path: str) -> None:
+def test_endless_response_is_not_read(liar: Liar, path: str) -> None:
     liar.lies[path] = lambda: (200, {}, b" " * (ANSWER_BYTES_MAX + 1))
 
     with pytest.raises(Exception, match="larger than 1048576 bytes"):
         ordered(liar)
 
 
-def test_nobody_is_waited_for_without_end(liar: Liar) -> None:
-    """An authority may say when to ask again: in a year."""
+def test_waiting_for_the_ca_is_limited(liar: Liar) -> None:
+    """A CA may ask for a retry in a year."""
     order_of = liar.say
     says = json.loads(order_of("/order", b"")[2]) | {"status": "processing"}
     place = {"Location": f"{liar.url}/order", "Retry-After": "31536000"}

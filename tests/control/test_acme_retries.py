@@ -79,7 +79,7 @@ def test_a_fault_at_every_step_costs_no_order(liar: Liar, fault: str) -> None:
     assert "pem" in outcome(question_for(liar))
 
 
-def test_many_bad_nonces_in_a_row(liar: Liar) -> None:
+def test_order_survives_many_bad_nonces_in_a_row(liar: Liar) -> None:
     require_a_challenge(liar)
     for path in STEPS[2:]:
         fail_first(liar, path, *[partial(answer, problem("badNonce"), 400)] * 5)
@@ -133,7 +133,9 @@ def test_a_huge_retry_after_does_not_stop_the_polling(
         (400, "rejectedIdentifier", "refused", 1),
     ],
 )
-def test_an_error_that_lasts(liar: Liar, status: int, code: str, kind: str, requests: int) -> None:
+def test_persistent_error_is_classified_and_retries_are_limited(
+    liar: Liar, status: int, code: str, kind: str, requests: int
+) -> None:
     liar.lies["/order"] = lambda: answer(problem(code), status)
 
     assert outcome(question_for(liar)) == {kind: f"because ({code})"}
@@ -143,7 +145,7 @@ def test_an_error_that_lasts(liar: Liar, status: int, code: str, kind: str, requ
 @pytest.mark.parametrize(
     ("code", "kind"), [("connection", "refused"), ("serverInternal", "transient")]
 )
-def test_a_failed_validation(liar: Liar, code: str, kind: str) -> None:
+def test_failed_validation_is_classified(liar: Liar, code: str, kind: str) -> None:
     require_a_challenge(liar, code)
 
     assert outcome(question_for(liar)) == {kind: f"because ({code})"}

@@ -1,4 +1,4 @@
-"""The audit log: what a line says, and that there is one for each thing that can be written."""
+"""The audit log has a line for every kind of write."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ FILE = By(member="a", source="file")
 
 
 class Log:
-    """A log whose entries are applied as a member does it."""
+    """A log whose entries are applied as on a member."""
 
     def __init__(self, *, knows_app: bool = True) -> None:
         self.machine = StateMachine(Registry(id="0" * 32))
@@ -86,7 +86,7 @@ def common(**more: Any) -> dict[str, Any]:
     return {"upstream": "app", "by": OPS, "at": AT, **more}
 
 
-def test_a_line_says_what_at_which_revision_by_whom_and_why() -> None:
+def test_line_has_the_change_revision_author_and_reason() -> None:
     log = Log()
 
     assert log.write(PutBackend(**common(key="a:1"))) == (
@@ -98,13 +98,13 @@ def test_a_line_says_what_at_which_revision_by_whom_and_why() -> None:
 
 
 def _over(log: Log) -> EndIntents:
-    """End a drain for a while."""
+    """End a temporary drain."""
     log.write(PatchBackend(**common(key="c:1", fields=Fields(state=State.DRAINING), lasts=9.0)))
     return EndIntents(by=OPS, at=AT + 9, due=intents_due(log.machine.registry, AT + 9))
 
 
 def _without_backends(log: Log) -> dict[str, str]:
-    """Write what is about locks and routes."""
+    """Apply the writes that concern locks and routes."""
     own: dict[str, Any] = {"lock": "nightly", "by": OPS, "at": AT}
     lines = {"take-lock": log.write(TakeLock(owner="db1", ttl=30, idempotency_key="k", **own))}
     token = log.machine.registry.locks["nightly"].token
@@ -119,7 +119,7 @@ def _without_backends(log: Log) -> dict[str, str]:
     return lines
 
 
-def test_every_kind_of_write_has_its_words() -> None:
+def test_every_kind_of_write_has_a_message() -> None:
     log = Log(knows_app=False)
     said = (Said("a:1", None, 1, False),)
     lines = {
@@ -184,7 +184,7 @@ def test_every_kind_of_write_has_its_words() -> None:
 OF_ROLLOUTS = {"offer-rollout", "vote-on-rollout", "end-rollout", "expire-rollout"}
 
 
-def test_rollouts_have_their_words() -> None:
+def test_rollouts_are_logged() -> None:
     log, lines = Log(), dict[str, str]()
     offer = OfferRollout(name="x.toml", config="x = 1", voters=("a",), by=By(member="a"), at=AT)
     lines["offer-rollout"] = log.write(offer)
@@ -198,7 +198,7 @@ def test_rollouts_have_their_words() -> None:
     assert lines["end-rollout"].startswith(f"{rollout} reverted: rolled back by an operator; ")
 
 
-def test_members_come_and_go_by_somebody() -> None:
+def test_membership_changes_are_logged_with_their_author() -> None:
     log = Log(knows_app=False)
     context = encode_member("c", "10.0.0.3:9901", OPS, AT)
 
@@ -211,13 +211,13 @@ def test_members_come_and_go_by_somebody() -> None:
     ]
 
 
-def test_somebody_on_this_machine_is_called_that() -> None:
+def test_local_caller_is_logged_as_local() -> None:
     line = Log().write(PutBackend(upstream="app", by=By(member="a"), at=AT, key="a:1"))
 
     assert line.endswith("by local operator on a (api)")
 
 
-def test_a_level_is_raised() -> None:
+def test_feature_level_change_is_logged() -> None:
     registry = Registry(id="0" * 32)
     command = RaiseLevel(by=By(source="group"), at=0.0, level=1)
 
@@ -233,7 +233,7 @@ def _reply() -> Any:
     return applied.reply
 
 
-def test_a_line_is_bounded() -> None:
+def test_line_length_is_limited() -> None:
     log = Log()
     said = tuple(Said(f"a:{number}", None, 1, False) for number in range(1, 101))
     labels = {f"{index:02}" + "k" * 60: "v" * 250 for index in range(8)}
@@ -274,7 +274,7 @@ def test_many_new_upstreams_of_a_file_share_a_line(caplog: pytest.LogCaptureFixt
     )
 
 
-def test_whoever_brought_many_upstreams_has_a_line_of_their_own(
+def test_many_upstreams_are_logged_separately_for_each_author(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     log = Log(knows_app=False)
@@ -289,7 +289,7 @@ def test_whoever_brought_many_upstreams_has_a_line_of_their_own(
     assert ": u0, u2, " in lines[0]
 
 
-def test_it_is_written_whatever_the_level_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_audit_lines_ignore_the_log_level(caplog: pytest.LogCaptureFixture) -> None:
     log = Log()
     before = logging.getLogger().level
     logging.getLogger().setLevel(logging.ERROR)
@@ -302,5 +302,5 @@ def test_it_is_written_whatever_the_level_of_the_log(caplog: pytest.LogCaptureFi
     [record] = [each for each in caplog.records if each.name == "lb.audit"]
     assert record.getMessage() == f"audit: app: a:1 added; revision 2 {END}"
     assert isinstance(record.msg, Lines)
-    [(_, about)] = record.msg  # What a log in JSON has as fields.
+    [(_, about)] = record.msg  # The fields of a JSON log line.
     assert [about[name] for name in FIELDS] == ["app", "a:1", common()["by"].token, 2]

@@ -1,4 +1,4 @@
-"""Certificates as the controller keeps them, and what it says of files that cannot be used."""
+"""The controller's certificate store, and its errors for unusable files."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def locked(files: Files) -> None:
     )
 
 
-def test_a_pair_says_whom_it_is_for(files: Files) -> None:
+def test_key_pair_reports_its_names(files: Files) -> None:
     assert files.read() == ("a.example", "*.b.example")
 
 
@@ -98,7 +98,7 @@ def test_a_pair_says_whom_it_is_for(files: Files) -> None:
         (locked, "is encrypted with a passphrase"),
     ],
 )
-def test_what_cannot_be_used_is_said_in_words(
+def test_unusable_files_give_a_readable_error(
     files: Files, spoil: Callable[[Files], Any], words: str
 ) -> None:
     spoil(files)
@@ -106,7 +106,7 @@ def test_what_cannot_be_used_is_said_in_words(
         files.read()
 
 
-def test_a_key_of_another_kind_is_no_match(files: Files) -> None:
+def test_key_of_another_type_is_a_mismatch(files: Files) -> None:
     """As with a chain before its certificate, or while an RSA pair is replaced by an ECDSA one."""
     files.put(CA.issue_cert("a.example", key_type=trustme.KeyType.RSA))
     files.key.write_bytes(CERT.private_key_pem.bytes())
@@ -116,7 +116,7 @@ def test_a_key_of_another_kind_is_no_match(files: Files) -> None:
     assert not caught.value.match
 
 
-def test_certificates_that_were_glued_together(files: Files) -> None:
+def test_certificates_joined_without_a_newline_are_rejected(files: Files) -> None:
     files.cert.write_bytes(files.cert.read_bytes().rstrip() + CA.cert_pem.bytes())
 
     with pytest.raises(BadCertificateError) as caught:
@@ -139,7 +139,7 @@ async def store_of(files: Files, changes: list[int], patience: float = 0.0) -> C
     return store
 
 
-async def test_material_is_in_its_parts_and_nowhere_else(files: Files) -> None:
+async def test_key_material_appears_only_in_tls_parts(files: Files) -> None:
     store = await store_of(files, [])
     sources = Sources(files.config, Registry("id"), certificates=store.current)
     edition = Composer("n", "lb-0").compose(sources, 1, {"control/certificates": store.to_part()})
@@ -154,7 +154,7 @@ async def test_material_is_in_its_parts_and_nowhere_else(files: Files) -> None:
     assert f"tls/{tls.certificates[0].digest}" in edition.parts
 
 
-async def test_a_new_pair_is_taken_up(files: Files) -> None:
+async def test_new_key_pair_is_loaded(files: Files) -> None:
     changes: list[int] = []
     store = await store_of(files, changes)
     before = store.current
@@ -166,7 +166,7 @@ async def test_a_new_pair_is_taken_up(files: Files) -> None:
     assert store.standing()[0]["names"] == ["other.example"]
 
 
-async def test_what_a_reload_only_looked_at_is_no_newer_than_what_came_since(files: Files) -> None:
+async def test_files_read_by_a_reload_do_not_override_newer_ones(files: Files) -> None:
     store = await store_of(files, [])
     await store.prepare(files.config)
     files.put(OTHER)
@@ -175,8 +175,8 @@ async def test_what_a_reload_only_looked_at_is_no_newer_than_what_came_since(fil
     assert store.standing()[0]["names"] == ["other.example"]
 
 
-async def test_one_thread_looks_at_all_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread for each would take a seventh of a core with a thousand names."""
+async def test_one_thread_polls_all_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a thousand names, one thread per file would use a seventh of a core."""
     store = CertificateStore(lambda: NOW, lambda: None)
     await store.prepare(files.config)
     store.follow(files.config)
@@ -191,7 +191,7 @@ async def test_one_thread_looks_at_all_files(files: Files, monkeypatch: pytest.M
     assert len(threads) == 1
 
 
-async def test_a_bad_one_keeps_the_old_and_is_told_when_patience_ends(
+async def test_bad_pair_keeps_the_old_one_and_is_logged_after_a_delay(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     changes: list[int] = []
@@ -211,8 +211,8 @@ async def test_a_bad_one_keeps_the_old_and_is_told_when_patience_ends(
     assert store.standing()[0]["names"] == ["other.example"]
 
 
-async def test_a_new_reason_is_told_though_no_file_has_come(files: Files) -> None:
-    """As where certbot writes into a folder that the user of lb may not look into."""
+async def test_new_failure_reason_is_logged_without_a_file_change(files: Files) -> None:
+    """As when certbot writes to a directory that the lb user cannot read."""
     store = await store_of(files, [], patience=0.0)
     files.cert.unlink()
     await store.look()
@@ -224,7 +224,7 @@ async def test_a_new_reason_is_told_though_no_file_has_come(files: Files) -> Non
     assert "cannot be read" in store.standing()[0]["error"]
 
 
-async def test_the_next_controller_goes_on_from_the_edition(files: Files) -> None:
+async def test_next_controller_resumes_from_the_worker_snapshot(files: Files) -> None:
     store = await store_of(files, [])
     kept = {**store.current.parts, "control/certificates": store.to_part()}
     files.cert.unlink()
@@ -237,7 +237,7 @@ async def test_the_next_controller_goes_on_from_the_edition(files: Files) -> Non
     assert "no such file" in fresh.standing()[0]["error"]
 
 
-async def test_what_a_start_cannot_read_is_done_without_until_it_is_there(files: Files) -> None:
+async def test_file_unreadable_at_startup_is_loaded_once_available(files: Files) -> None:
     cert, ca = files.cert.read_bytes(), files.ca.read_bytes()
     files.cert.unlink()
     files.ca.unlink()
@@ -249,7 +249,7 @@ async def test_what_a_start_cannot_read_is_done_without_until_it_is_there(files:
     store.follow(files.config)
     plans = plan(files.config, "a", "lb-0", store.current)
     assert plans.listeners[0].tls == ListenerTls(())
-    # Nobody's certificate is accepted in its stead, least of all by the system's authorities.
+    # No certificate is accepted in the meantime, not even one from a system CA.
     assert plans.upstreams[0].tls.ca not in {"", *store.current.parts}
     assert store.context(files.config, "app").cert_store_stats()["x509"] == 0
     assert store.context(files.config, "app").verify_mode is ssl.CERT_REQUIRED
@@ -262,7 +262,7 @@ async def test_what_a_start_cannot_read_is_done_without_until_it_is_there(files:
     assert [each["error"] for each in store.standing()] == [None, None]
 
 
-async def test_an_expired_one_takes_the_place_of_none_that_is_good(files: Files) -> None:
+async def test_expired_certificate_does_not_replace_a_valid_one(files: Files) -> None:
     store = await store_of(files, [], patience=0.0)
     before = store.current
     files.put(CA.issue_cert("a.example", not_after=datetime(2001, 1, 1, tzinfo=UTC)))
@@ -271,14 +271,14 @@ async def test_an_expired_one_takes_the_place_of_none_that_is_good(files: Files)
     assert store.current is before
     assert "expired at 2001-01-01" in store.standing()[0]["error"]
     assert "the previous version stays in use until 3000" in store.standing()[0]["trouble"]
-    await store.prepare(files.config)  # But no reload is refused for it,
+    await store.prepare(files.config)  # It does not make a reload fail.
     store.follow(files.config)
     assert store.current == before
-    alone = await store_of(files, [])  # and where there is no other it is served.
+    alone = await store_of(files, [])  # It is served if there is no other.
     assert len(alone.current.pairs) == 1
 
 
-async def test_one_that_is_not_valid_yet_waits_for_its_day(files: Files) -> None:
+async def test_not_yet_valid_certificate_waits_for_its_start_date(files: Files) -> None:
     now, day = [NOW], 86_400
     store = CertificateStore(lambda: now[0], lambda: None, patience=0.0)
     await store.prepare(files.config)
@@ -298,7 +298,7 @@ async def test_one_that_is_not_valid_yet_waits_for_its_day(files: Files) -> None
     assert store.standing()[0]["trouble"] is None
 
 
-def test_of_two_for_one_name_the_good_one_is_shown() -> None:
+def test_valid_one_of_two_certificates_for_a_name_is_served() -> None:
     config = Config.model_validate(
         {
             "listener": {
@@ -321,7 +321,7 @@ def test_of_two_for_one_name_the_good_one_is_shown() -> None:
     assert [each.digest for each in tls.certificates] == ["good", "alone"]
 
 
-async def test_an_expired_one_is_spoken_of_though_a_reload_saw_it_first(
+async def test_expired_certificate_is_logged_even_if_a_reload_saw_it_first(
     files: Files, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = await store_of(files, [], patience=0.0)
@@ -335,9 +335,7 @@ async def test_an_expired_one_is_spoken_of_though_a_reload_saw_it_first(
     )
 
 
-async def test_the_end_of_a_certificate_is_foretold(
-    files: Files, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_upcoming_expiry_is_reported(files: Files, caplog: pytest.LogCaptureFixture) -> None:
     ends = read_pair(str(files.cert), str(files.key)).ends
     now = ends - 5 * 86_400
     store = CertificateStore(lambda: now, lambda: None)
@@ -348,7 +346,7 @@ async def test_the_end_of_a_certificate_is_foretold(
     assert caplog.text.count("expires in 5.0 days") == 1
 
 
-# What the file may say
+# Config validation
 
 
 @pytest.mark.parametrize(
@@ -368,7 +366,7 @@ async def test_the_end_of_a_certificate_is_foretold(
         ("", 'tls = { server_name = "a b" }', "is not a host"),
     ],
 )
-def test_what_makes_no_sense_is_an_error(
+def test_invalid_tls_config_is_an_error(
     files: Files, tmp_path: Path, listener: str, upstream: str, words: str
 ) -> None:
     listener = listener.replace("TLS", 'tls = { cert = "a.pem", key = "a.key" }')
@@ -408,7 +406,7 @@ async def probe(origin_cert: trustme.LeafCert, name: str, **fields: Any) -> Prob
         await server.wait_closed()
 
 
-async def test_a_probe_speaks_tls() -> None:
+async def test_probe_uses_tls() -> None:
     assert await probe(CERT, "a.example") == ProbeResult(True, "status 200")
 
 
@@ -416,14 +414,14 @@ async def test_a_probe_speaks_tls() -> None:
     ("cert", "cure"),
     [(OTHER, "tls.server_name"), (trustme.CA().issue_cert("a.example"), "tls.ca")],
 )
-async def test_a_probe_believes_no_stranger(cert: trustme.LeafCert, cure: str) -> None:
+async def test_probe_rejects_an_untrusted_certificate(cert: trustme.LeafCert, cure: str) -> None:
     answer = await probe(cert, "a.example")
     assert not answer.ok
     assert "certificate verification failed: " in answer.reason
     assert f"; set the upstream's {cure} to " in answer.reason
 
 
-async def test_a_probe_of_a_plain_port_says_so() -> None:
+async def test_tls_probe_of_a_plain_port_reports_the_mismatch() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(100)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -440,8 +438,8 @@ async def test_a_probe_of_a_plain_port_says_so() -> None:
     assert reason.endswith("remove https:// or set health.tls = false")
 
 
-async def test_the_last_config_can_come_back(files: Files) -> None:
-    """A reload fails after what it names was taken up, and names no certificate any more."""
+async def test_previous_config_can_be_restored(files: Files) -> None:
+    """A reload that drops a certificate fails after its files were loaded."""
     store = await store_of(files, [])
     before = store.current
     await store.prepare(Config())

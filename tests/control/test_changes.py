@@ -1,4 +1,4 @@
-"""What changed, and when: told in words, kept over restarts, and undone by one request."""
+"""The change history: readable, kept across restarts, and undone with one request."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PATH = f"/v1/upstreams/app/backends/{KEY}"
 
 
 class Group:
-    """A registry, and a history that hears of it."""
+    """A registry and a history that subscribes to it."""
 
     def __init__(self, folder: Path) -> None:
         self.now = AT
@@ -62,7 +62,7 @@ def add(key: str = KEY, at: float = AT) -> PutBackend:
     return PutBackend(upstream="app", key=key, fields=Fields(weight=3), by=OPS, at=at)
 
 
-def test_a_change_is_told_with_who_did_it_and_what_undoes_it(group: Group) -> None:
+def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> None:
     group.do(add())
     group.do(
         PatchBackend(
@@ -86,14 +86,14 @@ def test_a_change_is_told_with_who_did_it_and_what_undoes_it(group: Group) -> No
     assert undo[4][2]["weight"] == 3
 
 
-def test_what_came_before_is_what_an_undo_brings_back(group: Group) -> None:
+def test_undo_restores_the_previous_value(group: Group) -> None:
     group.do(add())
     group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=Fields(weight=7)))
 
     assert group.told()[-1]["undo"] == ["PATCH", PATH, {"weight": 3}]
 
 
-def test_a_reload_is_told_and_only_the_last_one_undone(group: Group) -> None:
+def test_reload_is_recorded_and_only_the_last_can_be_undone(group: Group) -> None:
     group.history.reloaded(["route.api removed"], OPS, undo=False)
     group.history.reloaded([], OPS, undo=False)
     group.history.reloaded(["route.b added"], OPS, undo=False)
@@ -103,16 +103,16 @@ def test_a_reload_is_told_and_only_the_last_one_undone(group: Group) -> None:
     assert (first["undo"], second["undo"][0]) == (None, "POST")
 
 
-def test_what_was_undone_is_not_undone_again(group: Group) -> None:
-    """Once more, it would bring the wrong file back."""
+def test_undone_reload_cannot_be_undone_again(group: Group) -> None:
+    """A second undo would restore the wrong config."""
     group.history.reloaded(["route.api removed"], OPS, undo=False)
     group.history.reloaded(["route.api added"], OPS, undo=True)
 
     assert [each["undo"] for each in group.told()] == [None, None]
 
 
-def test_a_later_change_without_an_undo_stays_as_well(group: Group) -> None:
-    """The API's change of a backend, and then a file's, or one of several at once."""
+def test_later_change_without_an_undo_disables_earlier_undos(group: Group) -> None:
+    """An API change to a backend is followed by a config change or a bulk change."""
     other = "10.0.0.2:80"
     group.do(add())
     group.do(add(other))
@@ -128,7 +128,7 @@ def test_a_later_change_without_an_undo_stays_as_well(group: Group) -> None:
     assert "touched" not in group.told()[-1]
 
 
-def test_those_of_a_kind_are_found_among_many(group: Group) -> None:
+def test_changes_can_be_filtered_by_kind(group: Group) -> None:
     group.history.note("rollout", "rollout 7 is committed", at=AT)
     for number in range(9):
         group.history.note("note", f"number {number}", at=AT)
@@ -136,7 +136,7 @@ def test_those_of_a_kind_are_found_among_many(group: Group) -> None:
     assert [each["kind"] for each in group.history.newest(0.0, 2, "rollout")] == ["rollout"]
 
 
-def test_what_a_member_missed_hides_nothing_of_what_it_saw(group: Group) -> None:
+def test_missed_changes_do_not_hide_recorded_ones(group: Group) -> None:
     group.history.note("start", "started", at=AT - 60)
     group.do(add(at=AT - 7200))
     group.do(add("10.0.0.2:80", at=AT - 30))
@@ -144,7 +144,9 @@ def test_what_a_member_missed_hides_nothing_of_what_it_saw(group: Group) -> None
     assert [each["text"] for each in group.told(AT - 3600)] == ["started", "app: 10.0.0.2:80 added"]
 
 
-def test_it_outlives_a_restart_but_not_a_month(group: Group, tmp_path: Path) -> None:
+def test_history_survives_a_restart_and_drops_month_old_changes(
+    group: Group, tmp_path: Path
+) -> None:
     group.do(add(at=AT - 40 * 86_400))
     group.do(add("10.0.0.2:80"))
     group.history.write()
@@ -159,10 +161,10 @@ def test_it_outlives_a_restart_but_not_a_month(group: Group, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("torn", ['{"at":1,"text":"cut o', "7", '{"at":1}'])
-def test_a_line_that_a_full_disk_has_cut_short_is_in_nobodys_way(
+def test_line_truncated_by_a_full_disk_does_not_affect_others(
     group: Group, tmp_path: Path, torn: str
 ) -> None:
-    """By versions before this one the next line was put behind it, into the same."""
+    """Earlier versions appended the next record to the same line."""
     (tmp_path / CHANGES_FILE).write_text(f'{torn}{{"at":{AT},"text":"next","undo":null}}\n{torn}')
     after = ChangeHistory(tmp_path, group.registry, lambda: AT)
     after.read()
@@ -175,7 +177,7 @@ def test_a_line_that_a_full_disk_has_cut_short_is_in_nobodys_way(
     assert [each["text"] for each in again.newest(0.0, 9)] == ["first", "second"]
 
 
-def test_what_found_no_room_leaves_the_next_line_whole(
+def test_failed_write_leaves_the_next_line_intact(
     group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Full(io.BytesIO):
@@ -195,10 +197,8 @@ def test_what_found_no_room_leaves_the_next_line_whole(
     assert [each["text"] for each in after.newest(0.0, 9)] == ["kept"]
 
 
-def test_a_line_that_comes_while_others_are_written_is_written_next(
-    group: Group, tmp_path: Path
-) -> None:
-    """That is a thread's work; the loop may have the list in its hands already."""
+def test_line_added_during_a_write_is_written_next(group: Group, tmp_path: Path) -> None:
+    """A thread writes while the event loop may already hold the list."""
     unwritten = group.history._unwritten
     group.history.note("note", "first")
     group.history.write()
@@ -208,7 +208,7 @@ def test_a_line_that_comes_while_others_are_written_is_written_next(
     assert (tmp_path / CHANGES_FILE).read_text().count("\n") == 2
 
 
-def test_the_file_stays_within_its_bound(
+def test_file_size_is_limited(
     group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "KEPT_BYTES_MAX", 2_000)
@@ -222,12 +222,12 @@ def test_the_file_stays_within_its_bound(
     assert json.loads(lines[-1])["text"] == "number 99"
 
 
-def test_what_a_restart_reads_again_is_not_told_again(group: Group) -> None:
+def test_log_replay_does_not_duplicate_changes(group: Group) -> None:
     group.do(add(), replayed=True)
     assert group.told() == []
 
 
-def test_what_changes_by_itself_is_told() -> None:
+def test_changes_in_instance_state_are_recorded() -> None:
     before = WatchedFacts("a", "", {"a.example": 1.0}, {})
     now = replace_in(before, leader="b", unready="stopping", certificates={"a.example": 2.0})
     assert [text for _, text in differences(before, now)] == [

@@ -1,4 +1,4 @@
-"""What holds a controller's parts together, without its processes and sockets."""
+"""How the controller's components work together, without processes or sockets."""
 
 from __future__ import annotations
 
@@ -25,9 +25,11 @@ from lb.telemetry.metrics import create_memory
 CONFIG = '[upstream.app]\nbackends = []\nhealth = { type = "tcp" }\n'
 
 
-async def test_who_is_routed_to_is_probed_though_nobody_has_told_of_it_yet(tmp_path: Path) -> None:
-    """The registry is newer for a moment than what we heard of it, and an edition may fall there:
-    a backend of which workers knew, and that was never checked, stayed out for good."""
+async def test_routed_backend_is_probed_before_its_notification_arrives(tmp_path: Path) -> None:
+    """
+    The registry can be briefly ahead of its notifications. Regression: a worker snapshot built then
+    had a backend that was never checked and so never got traffic.
+    """
     (tmp_path / "lb.toml").write_text(CONFIG)
     loaded = load(str(tmp_path / "lb.toml"), {})
     probed: list[str] = []
@@ -55,8 +57,8 @@ async def test_who_is_routed_to_is_probed_though_nobody_has_told_of_it_yet(tmp_p
     assert probed == ["10.0.0.1:80"]
 
 
-async def test_a_reload_that_fails_by_our_mistake_is_over_all_the_same() -> None:
-    """Else systemd would take the service for reloading from then on."""
+async def test_reload_ends_even_after_an_internal_error() -> None:
+    """Otherwise systemd would show the service as reloading forever."""
     told: list[str] = []
 
     async def reload(*_: Any, **__: Any) -> None:
@@ -71,10 +73,10 @@ async def test_a_reload_that_fails_by_our_mistake_is_over_all_the_same() -> None
     assert told == ["internal error; see the log for details"]
 
 
-async def test_how_long_it_runs_is_known_though_the_clock_was_set(
+async def test_uptime_is_correct_after_the_clock_is_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As at the start of a machine whose clock has no battery: it was up for fifty years."""
+    """Regression: a machine without a clock battery reported fifty years of uptime."""
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
     controller._loop, controller._began = SimpleNamespace(time=lambda: 50.0), 20.0
     for now in (1_000.0, 1_764_000_000.0):
@@ -82,8 +84,8 @@ async def test_how_long_it_runs_is_known_though_the_clock_was_set(
         assert controller._started_at() == now - 30.0
 
 
-async def test_threads_that_read_counters_leave_what_editions_are_made_of_alone() -> None:
-    """After an upgrade each of them took new verdicts in, and the loop's own could be lost."""
+async def test_counter_threads_do_not_modify_snapshot_sources() -> None:
+    """Regression: after an upgrade, each thread imported health results and could lose others."""
     controller: Any = Controller("lb.toml", SimpleNamespace())  # type: ignore[arg-type]
     controller._in_force = SimpleNamespace(loaded=SimpleNamespace(config=Config()))
     controller._group = SimpleNamespace(registry=Registry("x"))
@@ -101,8 +103,8 @@ async def test_threads_that_read_counters_leave_what_editions_are_made_of_alone(
     assert found == [0.0]
 
 
-async def test_a_controller_that_has_closed_makes_no_edition() -> None:
-    """Its process may go on with another one: an edition would probe and resolve for nobody."""
+async def test_closed_controller_builds_no_worker_snapshot() -> None:
+    """The process may run another controller; a snapshot would start useless probes and lookups."""
     asked: list[str] = []
 
     async def late() -> None:
@@ -119,7 +121,7 @@ async def test_a_controller_that_has_closed_makes_no_edition() -> None:
     controller._closers = [late]
     controller._links = controller._supervisor = SimpleNamespace(close=list)
     await controller._close()
-    for _ in range(5):  # An edition would be made in the loop's next turn.
+    for _ in range(5):  # A snapshot would be built in the next loop iteration.
         await asyncio.sleep(0)
 
     assert asked == []

@@ -1,4 +1,4 @@
-"""The file's memory: an edit acts once, whenever the machine stops."""
+"""The last-applied config makes each edit apply once, whenever the machine crashes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ TIMES = itertools.count(1_000)
 
 
 def says(version: int = 0, active_min: float = 0.0, **upstreams: str | None) -> FileSays:
-    """`app="a=1 b=3"` is a file whose upstream `app` has these; None where it says nothing."""
+    """Build a config: `app="a=1 b=3"` sets the backends of `app`, and None omits them."""
     return FileSays(
         {name: None if text is None else said(text) for name, text in upstreams.items()},
         version,
@@ -65,7 +65,7 @@ def said(text: str) -> tuple[Said, ...]:
 
 
 class Group:
-    """A store in memory that two instances share; fails as told."""
+    """An in-memory store shared by two instances, with fault injection."""
 
     def __init__(self) -> None:
         self.registry = NEW
@@ -96,7 +96,7 @@ class Group:
 
 
 class Box:
-    """One instance with its data_dir, which reloads."""
+    """One instance with its data_dir."""
 
     def __init__(self, group: Group, data_dir: Path, member: str = "a") -> None:
         self.group = group
@@ -105,7 +105,7 @@ class Box:
         data_dir.mkdir(exist_ok=True)
 
     def reload(self, file: FileSays, *, force: bool = False) -> FileOutcome:
-        """Reload, each time as after a restart."""
+        """Reload as if after a restart."""
         memory = FileMemory.open(self.data_dir)
         assert not memory.warning
         by, at = By(member=self.member, source="file"), float(next(TIMES))
@@ -123,7 +123,7 @@ def box(group: Group, tmp_path: Path) -> Box:
     return Box(group, tmp_path / "a")
 
 
-# --- What is proposed -------------------------------------------------------------------------
+# --- Proposals --------------------------------------------------------------------------------
 
 
 def test_a_file_that_has_not_changed_proposes_nothing(group: Group, box: Box) -> None:
@@ -132,10 +132,10 @@ def test_a_file_that_has_not_changed_proposes_nothing(group: Group, box: Box) ->
 
     assert box.reload(says(app="b a", web="x")).replies == {}
     assert box.reload(says(app="b a", web="y")).replies.keys() == {"web"}
-    assert group.holds() == "a=9 b=1"  # What was set through the API survived restarts.
+    assert group.holds() == "a=9 b=1"  # The API change survived restarts.
 
 
-def test_a_config_says_what_the_registry_is_told() -> None:
+def test_config_is_converted_to_registry_input() -> None:
     config = Config.model_validate(
         {
             "listener": {"web": {"address": "127.0.0.1:8080", "upstream": "app"}},
@@ -165,7 +165,7 @@ def test_a_config_says_what_the_registry_is_told() -> None:
     assert file.active_min["app"] == 0.2
 
 
-def test_an_upstream_without_backends_key_is_made_known_once(group: Group, box: Box) -> None:
+def test_upstream_without_a_backends_key_is_registered_once(group: Group, box: Box) -> None:
     assert box.reload(says(app=None)).replies["app"].outcome is Outcome.CREATED
     assert box.reload(says(app=None)).replies == {}
 
@@ -184,7 +184,7 @@ def test_memory_is_kept_when_an_upstream_leaves_the_file(group: Group, box: Box)
     assert group.holds() == "a=9 b=2"
 
 
-def test_changes_of_long_ago_are_told_when_an_upstream_is_back(group: Group, box: Box) -> None:
+def test_earlier_changes_are_reported_when_an_upstream_returns(group: Group, box: Box) -> None:
     file = says(app="a b", new="a")
     box.reload(file)
     assert not [*left_behind((), file, group.registry)]
@@ -202,7 +202,7 @@ def test_changes_of_long_ago_are_told_when_an_upstream_is_back(group: Group, box
     assert not [*left_behind({"app"}, file, group.registry)]
 
 
-def test_a_refused_upstream_does_not_move_the_memory(group: Group, box: Box) -> None:
+def test_rejected_upstream_keeps_its_last_applied_config(group: Group, box: Box) -> None:
     box.reload(says(app="a b", web="x"))
 
     outcome = box.reload(says(app="", web="x=2"))
@@ -210,19 +210,19 @@ def test_a_refused_upstream_does_not_move_the_memory(group: Group, box: Box) -> 
     refused = outcome.refused()
     assert [each["upstream"] for each in refused] == ["app"]
     assert refused[0]["reason"] == Code.WOULD_EMPTY
-    assert group.holds("web") == "x=2"  # The rest of the reload stands.
+    assert group.holds("web") == "x=2"  # The rest of the reload is applied.
     assert box.reload(says(app="", web="x=2")).refused() == refused
     assert box.reload(says(app="", web="x=2"), force=True).refused() == []
     assert group.holds() == ""
 
 
-def test_active_min_goes_with_the_proposal(group: Group, box: Box) -> None:
+def test_active_min_is_enforced_on_the_proposal(group: Group, box: Box) -> None:
     box.reload(says(app="a b c d"))
 
     assert box.reload(says(app="a", active_min=0.5)).refused()
 
 
-def test_a_dry_run_says_the_same_and_does_nothing(group: Group, box: Box) -> None:
+def test_dry_run_gives_the_same_result_and_changes_nothing(group: Group, box: Box) -> None:
     box.reload(says(app="a b", web="x"))
     before = group.registry
     memory = FileMemory.open(box.data_dir)
@@ -243,7 +243,7 @@ def test_a_dry_run_after_an_upgrade_refuses_nothing_that_is_new() -> None:
     assert not outcome.refused()
 
 
-def test_sync(group: Group, box: Box) -> None:
+def test_sync_makes_the_registry_match_the_file(group: Group, box: Box) -> None:
     box.reload(says(app="a b", silent=None))
     memory = FileMemory.open(box.data_dir)
     plans = plan_sync(says(app="a=2 c", silent=None), by=BY, at=float(next(TIMES)))
@@ -258,7 +258,7 @@ def test_sync(group: Group, box: Box) -> None:
 # --- Several instances ------------------------------------------------------------------------
 
 
-def test_two_boxes_one_edit(group: Group, tmp_path: Path) -> None:
+def test_same_edit_on_two_instances_is_applied_once(group: Group, tmp_path: Path) -> None:
     first, second = Box(group, tmp_path / "a", "a"), Box(group, tmp_path / "b", "b")
     for box in (first, second):
         box.reload(says(app="a b"))
@@ -275,7 +275,7 @@ def test_two_boxes_one_edit(group: Group, tmp_path: Path) -> None:
     assert group.holds() == "a=6 b=1"
 
 
-def test_a_new_box_warns_and_then_its_edits_act(group: Group, tmp_path: Path) -> None:
+def test_new_instance_warns_and_its_later_edits_apply(group: Group, tmp_path: Path) -> None:
     Box(group, tmp_path / "a").reload(says(app="a b"))
     new = Box(group, tmp_path / "b", "b")
 
@@ -286,7 +286,7 @@ def test_a_new_box_warns_and_then_its_edits_act(group: Group, tmp_path: Path) ->
     assert group.holds() == "a=1 b=4"
 
 
-def test_a_new_box_with_a_higher_version_is_believed(group: Group, tmp_path: Path) -> None:
+def test_new_instance_with_a_higher_version_is_trusted(group: Group, tmp_path: Path) -> None:
     Box(group, tmp_path / "a").reload(says(app="a b", version=3))
 
     Box(group, tmp_path / "b", "b").reload(says(app="a=2 b", version=4))
@@ -294,10 +294,10 @@ def test_a_new_box_with_a_higher_version_is_believed(group: Group, tmp_path: Pat
     assert group.holds() == "a=2 b=1"
 
 
-def test_a_try_that_was_refused_is_not_taken_for_anothers_success(
+def test_rejected_attempt_is_not_confused_with_a_forced_one_elsewhere(
     group: Group, tmp_path: Path
 ) -> None:
-    """We tried, were refused and took the edit back; another then had it passed by force."""
+    """This instance's edit was rejected and reverted; another instance then forced it."""
     first, second = Box(group, tmp_path / "a", "a"), Box(group, tmp_path / "b", "b")
     for box in (first, second):
         box.reload(says(app="a b"))
@@ -309,10 +309,10 @@ def test_a_try_that_was_refused_is_not_taken_for_anothers_success(
     assert group.holds() == ""
 
 
-# --- Without quorum, and with answers lost ----------------------------------------------------
+# --- No quorum and lost responses -------------------------------------------------------------
 
 
-def test_without_quorum_it_is_proposed_later(group: Group, box: Box) -> None:
+def test_edit_without_a_quorum_is_proposed_later(group: Group, box: Box) -> None:
     box.reload(says(app="a b"))
     group.error = NoQuorum("no leader is known")
 
@@ -325,7 +325,7 @@ def test_without_quorum_it_is_proposed_later(group: Group, box: Box) -> None:
     assert group.holds() == "a=2 b=1"
 
 
-def test_a_lost_answer_does_not_make_an_edit_act_twice(group: Group, box: Box) -> None:
+def test_lost_response_does_not_apply_an_edit_twice(group: Group, box: Box) -> None:
     box.reload(says(app="a b"))
     group.lose_answers = True
     assert box.reload(says(app="a=2 b")).pending == ["app"]
@@ -338,7 +338,7 @@ def test_a_lost_answer_does_not_make_an_edit_act_twice(group: Group, box: Box) -
     assert group.holds() == "a=9 b=1"
 
 
-def test_an_edit_after_a_lost_answer_is_not_stale(group: Group, box: Box) -> None:
+def test_edit_after_a_lost_response_is_not_stale(group: Group, box: Box) -> None:
     box.reload(says(app="a b"))
     group.lose_answers = True
     box.reload(says(app="a=2 b"))
@@ -356,7 +356,7 @@ def test_an_edit_after_a_lost_answer_is_not_stale(group: Group, box: Box) -> Non
 @pytest.mark.parametrize(
     "data", [b"", b"{", seal(1, [1]), seal(1, {"app": {"said": 1}}), seal(9, {})]
 )
-def test_a_damaged_memory_is_none_and_said(tmp_path: Path, data: bytes) -> None:
+def test_damaged_last_applied_config_is_ignored_and_reported(tmp_path: Path, data: bytes) -> None:
     (tmp_path / MEMORY_FILE).write_bytes(data)
 
     memory = FileMemory.open(tmp_path)
@@ -366,14 +366,14 @@ def test_a_damaged_memory_is_none_and_said(tmp_path: Path, data: bytes) -> None:
     assert memory.last_said("app", NEW, "a") is None
 
 
-def test_a_memory_that_cannot_be_read_ends_the_start(tmp_path: Path) -> None:
+def test_unreadable_last_applied_config_fails_startup(tmp_path: Path) -> None:
     (tmp_path / MEMORY_FILE).mkdir()
 
     with pytest.raises(StartError, match=MEMORY_FILE):
         FileMemory.open(tmp_path)
 
 
-def test_a_full_disk_costs_the_memory_and_no_edit(group: Group, tmp_path: Path) -> None:
+def test_edit_is_applied_even_if_the_disk_is_full(group: Group, tmp_path: Path) -> None:
     class Full(Disk):
         def sync(self, descriptor: int) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -388,14 +388,14 @@ def test_a_full_disk_costs_the_memory_and_no_edit(group: Group, tmp_path: Path) 
     assert Box(group, tmp_path).reload(says(app="a b")).changed() == []
 
 
-def test_the_memory_is_bounded(tmp_path: Path) -> None:
+def test_last_applied_config_size_is_limited(tmp_path: Path) -> None:
     memory = FileMemory.open(tmp_path)
     memory.note_said({f"u{n}": said("a") for n in range(UPSTREAMS_MAX)})
     memory.note_said({"u0": said("b"), "new": said("a")})
 
     again = FileMemory.open(tmp_path)
 
-    assert again.last_said("u1", NEW, "a") is None  # The one longest unheard of.
+    assert again.last_said("u1", NEW, "a") is None  # The least recently seen upstream.
     assert again.last_said("u0", NEW, "a") == said("b")
     assert again.last_said("new", NEW, "a") == said("a")
 
@@ -404,11 +404,11 @@ def test_the_memory_is_bounded(tmp_path: Path) -> None:
 
 
 class PowerCutError(Exception):
-    """The machine stops; nothing is tidied up after it."""
+    """The machine stops without any cleanup."""
 
 
 class CutDisk(Disk):
-    """Stops at its step number `last`; what was written and not yet synced is torn."""
+    """A disk that stops at step `last` and tears unsynced writes."""
 
     def __init__(self, last: int) -> None:
         self.left = last
@@ -434,7 +434,7 @@ class CutDisk(Disk):
 
 
 async def live(data_dir: Path, disk: Disk, files: Sequence[str], answered: list[str]) -> None:
-    """Start, read one file after the other, and after each let the API set a weight."""
+    """Start, then load each config in turn and set a weight through the API after each."""
     store = FileStore(data_dir, disk)
     memory = FileMemory.open(data_dir, disk)
     for number, file in enumerate(files):
@@ -451,7 +451,7 @@ async def live(data_dir: Path, disk: Disk, files: Sequence[str], answered: list[
 
 
 def life(data_dir: Path, disk: Disk, files: Sequence[str], answered: list[str]) -> bool:
-    """Return whether it came to its end; a power cut is no news to the loop."""
+    """Return whether the run finished. A power cut is not reported to the loop."""
 
     async def main() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _loop, _context: None)
@@ -479,7 +479,7 @@ def test_a_crash_at_any_step_is_harmless(tmp_path: Path, then: str) -> None:
         assert not memory.warning
         known = store.registry
         told = sum(each.startswith("file") for each in answered)
-        assert known.revision >= len(answered)  # All that was answered is there.
+        assert known.revision >= len(answered)  # Every acknowledged write is present.
         plans = plan_proposals(memory, says(app=then), known, by=BY, at=float(next(TIMES)))
         outcome = asyncio.run(propose_all(store, memory, plans))
 

@@ -1,4 +1,4 @@
-"""A split that was set live ends once the file says something new of its route, and not before."""
+"""A live split ends when the config file changes its route, and not before."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
         (NEW, OLD.replace("route.r", "route.s"), 200.0, False, "uses the config file again"),
     ],
 )
-async def test_what_a_reload_does_to_a_split(
+async def test_reload_ends_a_split_only_if_its_route_changed(
     folder: Folder, before: str, after: str, written: float, stays: bool, says: str
 ) -> None:
     store = MemoryStore()
@@ -56,7 +56,7 @@ async def test_what_a_reload_does_to_a_split(
     assert bool(told) is bool(says)
 
 
-def test_when_a_file_was_written(tmp_path: Path) -> None:
+def test_modification_time_ignores_missing_files(tmp_path: Path) -> None:
     (tmp_path / "a").touch()
     os.utime(tmp_path / "a", (7.0, 7.0))
     assert written_at([str(tmp_path / "a"), str(tmp_path / "gone")]) == 7.0

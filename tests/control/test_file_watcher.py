@@ -1,4 +1,4 @@
-"""The watcher: what counts as a change on disk, and what it calls it."""
+"""How the config watcher detects and classifies changes on disk."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def loaded_of(path: Path, text: str) -> Loaded:
 
 
 class Scene:
-    """One file, a watcher of it, and what was said and done."""
+    """One file, its watcher, and the recorded notifications and actions."""
 
     def __init__(self, path: Path, interval: float = INTERVAL) -> None:
         self.path = path
@@ -60,7 +60,7 @@ class Scene:
         self.watcher.follow(loaded_of(self.path, text))
 
     async def rest(self) -> str:
-        """Look until nothing is new: once to see it, once to see that it rests."""
+        """Poll until stable: once to see the change, and once to see that it has settled."""
         await self.watcher.look()
         await self.watcher.look()
         return self.watcher.on_disk
@@ -75,14 +75,14 @@ def scene(tmp_path: Path) -> Scene:
     return scene
 
 
-async def test_files_that_stay_are_the_same_and_judged_once(scene: Scene) -> None:
+async def test_unchanged_files_are_validated_once(scene: Scene) -> None:
     for _ in range(3):
         assert await scene.rest() == "same"
     assert scene.judged == 1
     assert scene.told == []
 
 
-async def test_what_was_read_to_go_in_force_is_not_judged_again(scene: Scene) -> None:
+async def test_applied_config_is_not_validated_again(scene: Scene) -> None:
     scene.path.write_text("two!")
     read = await scene.watcher.read()
     scene.watcher.follow(read)
@@ -95,21 +95,21 @@ async def test_what_was_read_to_go_in_force_is_not_judged_again(scene: Scene) ->
     assert await scene.rest() == "changed"
 
 
-async def test_what_was_read_and_did_not_go_in_force_says_nothing_of_what_is(scene: Scene) -> None:
+async def test_config_read_but_not_applied_counts_as_changed(scene: Scene) -> None:
     scene.path.write_text("two!")
     await scene.watcher.read()
     scene.follow_text("one")
     assert await scene.rest() == "changed"
 
 
-async def test_a_changed_file_is_told_once(scene: Scene) -> None:
+async def test_changed_file_is_reported_once(scene: Scene) -> None:
     scene.path.write_text("two!")
     assert await scene.rest() == "changed"
     assert await scene.rest() == "changed"
     assert scene.told == ["changed"]
 
 
-async def test_what_somebody_went_back_from_shows_and_does_not_come_again(scene: Scene) -> None:
+async def test_undone_config_shows_as_changed_but_is_not_reapplied(scene: Scene) -> None:
     scene.path.write_text("a mistake")
     read = await scene.watcher.read()
     scene.watcher.follow(loaded_of(scene.path, "one"), undone=read.digest)
@@ -129,15 +129,15 @@ async def test_a_file_still_being_written_is_left_alone(scene: Scene) -> None:
     assert await scene.rest() == "changed"
 
 
-async def test_an_invalid_file_says_why(scene: Scene) -> None:
+async def test_invalid_file_reports_the_reason(scene: Scene) -> None:
     scene.path.write_text("wrong")
     assert await scene.rest() == "invalid: lb.toml: this is wrong"
     scene.path.write_text("one")
     assert await scene.rest() == "same"
 
 
-async def test_a_certificate_that_comes_later_makes_the_file_good(scene: Scene) -> None:
-    """Else "invalid" stays until somebody touches the config, and so does the alert."""
+async def test_certificate_added_later_makes_the_config_valid(scene: Scene) -> None:
+    """Otherwise the "invalid" state and its alert persist until the config is touched."""
     scene.lacks = "example.pem"
     scene.path.write_text("two!")
     assert await scene.rest() == "invalid: lb.toml: example.pem: no such file"
@@ -148,7 +148,7 @@ async def test_a_certificate_that_comes_later_makes_the_file_good(scene: Scene) 
     assert scene.judged == 2
 
 
-async def test_a_machine_that_stood_still_says_nothing_of_the_file(scene: Scene) -> None:
+async def test_machine_pause_does_not_affect_the_file_state(scene: Scene) -> None:
     scene.path.write_text("two!")
     scene.stands_still = True
     assert await scene.rest() == "unknown: lb.toml was not parsed within 30 s"
@@ -160,7 +160,7 @@ async def test_a_machine_that_stood_still_says_nothing_of_the_file(scene: Scene)
     assert scene.told == ["changed"]
 
 
-async def test_what_could_not_go_live_is_tried_again(scene: Scene) -> None:
+async def test_config_that_failed_to_apply_is_retried(scene: Scene) -> None:
     scene.path.write_text("two!")
     scene.port_in_use = True
     assert await scene.rest() == "changed"
@@ -180,8 +180,8 @@ async def test_a_rename_over_the_file_is_seen(scene: Scene) -> None:
     assert await scene.rest() == "changed"
 
 
-async def test_another_token_is_another_config(tmp_path: Path) -> None:
-    """Else who has the old one is let in until somebody touches the config."""
+async def test_changed_token_is_a_config_change(tmp_path: Path) -> None:
+    """Otherwise the old token stays valid until the config is touched."""
     path, token = tmp_path / "lb.toml", tmp_path / "secrets" / "ops.token"
     token.parent.mkdir()
     token.write_text("a" * 32)
@@ -203,7 +203,7 @@ async def test_another_token_is_another_config(tmp_path: Path) -> None:
 
 
 async def test_an_upgrade_alone_changes_no_config(tmp_path: Path) -> None:
-    """In 1.0.0rc1 secrets were no part of the digest that is in force from then on."""
+    """In 1.0.0rc1 the config digest did not include secrets."""
     path = tmp_path / "lb.toml"
     (tmp_path / "ops.token").write_text("a" * 32)
     path.write_text(
@@ -245,7 +245,7 @@ async def test_the_same_text_written_again_is_no_change(scene: Scene) -> None:
     assert scene.told == []
 
 
-async def test_what_was_reloaded_is_the_same_again(scene: Scene) -> None:
+async def test_reloaded_file_counts_as_unchanged(scene: Scene) -> None:
     scene.path.write_text("two")
     assert await scene.rest() == "changed"
     scene.follow()
@@ -253,14 +253,14 @@ async def test_what_was_reloaded_is_the_same_again(scene: Scene) -> None:
     assert await scene.rest() == "same"
 
 
-async def test_a_change_between_reading_and_following_is_found(scene: Scene) -> None:
+async def test_change_between_reading_and_watching_is_detected(scene: Scene) -> None:
     read = scene.read()
     scene.path.write_text("two")
     scene.watcher.follow(read)
     assert await scene.rest() == "changed"
 
 
-async def test_a_file_that_is_gone_is_judged(scene: Scene) -> None:
+async def test_deleted_file_is_validated(scene: Scene) -> None:
     async def gone() -> Loaded:
         raise ConfigErrors([Problem("lb.toml", 0, 0, "no such file")])
 
@@ -278,7 +278,7 @@ async def test_a_file_that_is_being_written_is_waited_for(tmp_path: Path) -> Non
     resting = asyncio.create_task(scene.watcher.rest())
     for piece in range(1, 8):
         if (await asyncio.wait({resting}, timeout=0.1))[0]:
-            break  # Where the machine stood still, so did whoever writes.
+            break  # If the machine paused, the writer paused too.
         path.write_text(str(piece))
     await resting
     assert wall_time() - path.stat().st_ctime > 0.49

@@ -1,4 +1,4 @@
-"""An instance that is cut off from its backends steps aside, and never do all at once."""
+"""An instance that cannot reach its backends becomes unready, but never all instances at once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from wire.kit import GET_CLOSE, LISTENER, Origin, Proxy, answering, response
 
 
 class Member(Isolation):
-    """One of a group whose members hear of each other at once; `up`: it reaches a backend."""
+    """A member that gets its peers' status instantly; `up` is whether it reaches a backend."""
 
     def __init__(self, instance: FakeInstance, news: dict[str, dict[str, Any]]) -> None:
         self.up = True
@@ -53,7 +53,7 @@ def member(
     return made
 
 
-def test_who_alone_reaches_nothing_steps_aside_after_a_while(member: Member) -> None:
+def test_only_isolated_instance_becomes_unready_after_a_delay(member: Member) -> None:
     member.up = False
     member.look(100.0)
     assert member.told() == {"reaches": False}
@@ -70,10 +70,12 @@ def test_who_alone_reaches_nothing_steps_aside_after_a_while(member: Member) -> 
     assert member.changes == 2, "workers are told each time"
 
 
-def test_where_nobody_reaches_any_all_stay(member: Member, news: dict[str, dict[str, Any]]) -> None:
+def test_all_stay_ready_if_none_reaches_a_backend(
+    member: Member, news: dict[str, dict[str, Any]]
+) -> None:
     member.up = False
     for at in range(100):
-        news["b"] = {"reaches": at < 5}  # It has lost them, too, and said so a little later.
+        news["b"] = {"reaches": at < 5}  # Member b lost them too, and reports it later.
         member.look(float(at))
         assert not why(member)
     news.clear()
@@ -81,7 +83,7 @@ def test_where_nobody_reaches_any_all_stay(member: Member, news: dict[str, dict[
     assert not why(member)
 
 
-def test_a_key_asks_for_it_whatever_others_reach(
+def test_needs_backends_applies_regardless_of_other_members(
     member: Member, news: dict[str, dict[str, Any]]
 ) -> None:
     news.clear()
@@ -94,7 +96,7 @@ def test_a_key_asks_for_it_whatever_others_reach(
     assert why(member) == "this instance cannot reach any usable backend"
 
 
-def test_what_counts_as_reached(instance: FakeInstance) -> None:
+def test_backend_state_decides_whether_it_counts_as_reachable(instance: FakeInstance) -> None:
     known = [(name, key) for name in instance.config.upstream
              for key in entry_of(instance, name).backends]  # fmt: skip
     assert isolation.reaches_any(instance)
@@ -103,7 +105,7 @@ def test_what_counts_as_reached(instance: FakeInstance) -> None:
     assert isolation.reaches_any(instance) is not bool(known), "without any there is none to reach"
 
 
-def test_workers_say_so_at_the_ready_path() -> None:
+def test_workers_report_isolation_on_the_ready_path() -> None:
     listener = replace(LISTENER, ready_path="/-/ready")
     ask = b"GET /-/ready HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
     with Origin(answering(response())) as origin, Proxy([origin], listener=listener) as proxy:

@@ -1,4 +1,4 @@
-"""Last addresses outlive a restart, and what cannot be read is as if it were not there."""
+"""Resolved addresses survive a restart, and unreadable saved data is ignored."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lb.control.backends.resolver import Resolver
 from lb.control.kept_names import NAMES_FILE, KeptNames
 
 
-def test_what_is_written_is_read_by_the_next(tmp_path: Path) -> None:
+def test_saved_addresses_are_read_after_a_restart(tmp_path: Path) -> None:
     assert KeptNames(tmp_path).read() == {}
     KeptNames(tmp_path).write({"app": ["10.0.0.1"]})
     assert KeptNames(tmp_path).read() == {"app": ["10.0.0.1"]}
@@ -22,7 +22,7 @@ def test_what_is_written_is_read_by_the_next(tmp_path: Path) -> None:
     assert KeptNames(tmp_path).read() == {}
 
 
-async def test_who_never_had_an_address_keeps_a_start_waiting_for_a_while(
+async def test_never_resolved_name_delays_startup_temporarily(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     names = Names(known=["10.0.0.1"])

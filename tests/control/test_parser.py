@@ -1,4 +1,4 @@
-"""Who reads configurations for the controller: one process for all of them, replaced if it dies."""
+"""The controller parses configs in one child process, which is replaced if it dies."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ def kill(pid: int) -> None:
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
 
 
-def test_the_result_is_that_of_load(folder: Folder) -> None:
+def test_result_equals_that_of_load(folder: Folder) -> None:
     folder.write(SMALLEST + "[upstream.b]\nhealth = { path = '/h', interval = '250ms' }\n")
     assert parse_once() == load("lb.toml", os.environ)
 
 
-def test_what_says_the_same_is_the_same_object(folder: Folder) -> None:
+def test_identical_config_returns_the_same_object(folder: Folder) -> None:
     async def thrice() -> None:
         async with parsing() as parser:
             folder.write(SMALLEST)
@@ -83,7 +83,7 @@ def test_what_says_the_same_is_the_same_object(folder: Folder) -> None:
     asyncio.run(thrice())
 
 
-def test_errors_come_back_whole(folder: Folder) -> None:
+def test_errors_are_returned_intact(folder: Folder) -> None:
     folder.write("x = 1\n" * 1 + "[listener.a]\n" + "".join(f"k{n} = 1\n" for n in range(200)))
     with pytest.raises(ConfigErrors) as there:
         load("lb.toml", {})
@@ -95,7 +95,7 @@ def test_errors_come_back_whole(folder: Folder) -> None:
     assert str(here.value) == str(there.value)
 
 
-async def test_one_process_reads_them_all(folder: Folder) -> None:
+async def test_one_process_parses_all_configs(folder: Folder) -> None:
     async with parsing() as parser:
         folder.write(SMALLEST)
         await parser.parse()
@@ -110,7 +110,7 @@ async def test_one_process_reads_them_all(folder: Folder) -> None:
         assert pid_of(parser) == first
 
 
-async def test_one_that_was_killed_is_replaced(folder: Folder) -> None:
+async def test_killed_parser_is_replaced(folder: Folder) -> None:
     folder.write(SMALLEST)
     async with parsing() as parser:
         await parser.parse()
@@ -120,7 +120,7 @@ async def test_one_that_was_killed_is_replaced(folder: Folder) -> None:
         assert pid_of(parser) != first
 
 
-async def test_one_that_is_killed_at_work_is_an_error_once(folder: Folder) -> None:
+async def test_parser_killed_while_parsing_fails_once(folder: Folder) -> None:
     folder.write(SMALLEST)
     async with parsing() as parser:
         await parser.parse()
@@ -133,7 +133,9 @@ async def test_one_that_is_killed_at_work_is_an_error_once(folder: Folder) -> No
         await parser.parse()
 
 
-def test_one_that_cannot_start(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parser_startup_failure_is_reported(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder.write(SMALLEST)
     folder.write("raise SystemExit('no lb here')", "lb/__init__.py")
     monkeypatch.setenv("PYTHONPATH", str(folder.path))
@@ -142,7 +144,7 @@ def test_one_that_cannot_start(folder: Folder, monkeypatch: pytest.MonkeyPatch) 
         parse_once()
 
 
-def test_code_that_ends_its_reader(folder: Folder) -> None:
+def test_plugin_that_exits_the_parser_is_reported(folder: Folder) -> None:
     code = "from lb.plugin import Plugin\nimport os\nprint('bye', flush=True)\nos._exit(1)\n"
     (folder.path / "plugins").mkdir()
     folder.write(code + "class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
@@ -152,7 +154,7 @@ def test_code_that_ends_its_reader(folder: Folder) -> None:
         parse_once()
 
 
-def test_the_last_words_are_the_last(folder: Folder) -> None:
+def test_error_includes_the_end_of_the_parser_output(folder: Folder) -> None:
     code = "print('x' * 100_000, flush=True)\nprint('bye', flush=True)\nimport os\nos._exit(1)\n"
     (folder.path / "plugins").mkdir()
     folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
@@ -162,7 +164,7 @@ def test_the_last_words_are_the_last(folder: Folder) -> None:
         parse_once()
 
 
-def test_code_that_waits_ends_with_its_parser(folder: Folder) -> None:
+def test_blocking_plugin_code_ends_with_its_parser(folder: Folder) -> None:
     code = "import os, signal\nprint(os.getpid(), file=open('pid', 'w'), flush=True)\n"
     code += "assert not os.read(0, 1)\nsignal.pause()\n"
     (folder.path / "plugins").mkdir()
@@ -180,7 +182,7 @@ def test_code_that_waits_ends_with_its_parser(folder: Folder) -> None:
     until(lambda: not alive(pid), "its end")
 
 
-def test_a_parser_that_cannot_be_started(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parser_spawn_failure_is_reported(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write(SMALLEST)
     monkeypatch.setattr(sys, "executable", "/no/python")
 
@@ -188,7 +190,9 @@ def test_a_parser_that_cannot_be_started(folder: Folder, monkeypatch: pytest.Mon
         parse_once()
 
 
-def test_another_build(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parser_from_another_build_is_rejected(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder.write(SMALLEST)
     monkeypatch.setattr(module, "BUILD", "another")
 
@@ -196,7 +200,7 @@ def test_another_build(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
         parse_once()
 
 
-def test_one_that_does_not_end(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_parser_times_out(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
     folder.write("import signal; signal.pause()", "lb/__init__.py")
     monkeypatch.setenv("PYTHONPATH", str(folder.path))
     monkeypatch.setattr(module, "PARSE_SECONDS_MAX", 0.2)
@@ -205,7 +209,7 @@ def test_one_that_does_not_end(folder: Folder, monkeypatch: pytest.MonkeyPatch) 
         parse_once()
 
 
-async def test_workers_go_first(folder: Folder) -> None:
+async def test_parser_runs_at_a_lower_priority(folder: Folder) -> None:
     folder.write(SMALLEST)
     ours = os.getpriority(os.PRIO_PROCESS, 0)
     async with parsing() as parser:
@@ -214,7 +218,7 @@ async def test_workers_go_first(folder: Folder) -> None:
         assert theirs == min(ours + module.NICER, 19)
 
 
-async def test_the_loop_turns_meanwhile(folder: Folder) -> None:
+async def test_event_loop_runs_during_parsing(folder: Folder) -> None:
     folder.write("import signal; signal.pause()", "lb/__init__.py")
     async with parsing() as parser:
         task = asyncio.ensure_future(parser.parse())
@@ -226,13 +230,13 @@ async def test_the_loop_turns_meanwhile(folder: Folder) -> None:
 
 
 def forked_and_asked(path: str = "lb.toml") -> ForkedParser:
-    """As a controller begins: see lb.control.__main__."""
+    """Start a parser as the controller does; see lb.control.__main__."""
     first = forked()
     ask(first.stdin, path)
     return first
 
 
-async def test_the_first_one_is_a_fork_that_was_asked_before(folder: Folder) -> None:
+async def test_first_parser_is_a_fork_that_parses_in_advance(folder: Folder) -> None:
     folder.write(SMALLEST)
     first = forked_and_asked()
     assert select.select([first.stdout], [], [], 10)[0]  # It has read the file by now.
@@ -243,7 +247,7 @@ async def test_the_first_one_is_a_fork_that_was_asked_before(folder: Folder) -> 
         assert pid_of(parser) == first.pid
 
 
-async def test_what_was_asked_before_is_passed_over_by_who_wants_to_know_now(
+async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(
     folder: Folder,
 ) -> None:
     folder.write("oops")
@@ -255,7 +259,7 @@ async def test_what_was_asked_before_is_passed_over_by_who_wants_to_know_now(
         assert set((await parser.parse(at_start=True)).config.upstream) == {"app"}
 
 
-async def test_a_fork_that_dies_is_followed_by_a_process(folder: Folder) -> None:
+async def test_dead_fork_is_replaced_by_a_new_process(folder: Folder) -> None:
     folder.write(SMALLEST)
     first = forked_and_asked()
     async with parsing(first=first) as parser:
@@ -265,15 +269,15 @@ async def test_a_fork_that_dies_is_followed_by_a_process(folder: Folder) -> None
         assert pid_of(parser) != first.pid
 
 
-def test_a_fork_keeps_nothing_of_ours_and_ends_with_us(folder: Folder) -> None:
+def test_fork_inherits_no_descriptors_and_exits_with_its_parent(folder: Folder) -> None:
     ours, theirs = socket.socketpair()
     first = forked_and_asked()
     try:
         assert select.select([first.stdout], [], [], 10)[0]
         assert Path(f"/proc/{first.pid}/comm").read_text() == "lb-parser\n"
-        assert len(os.listdir(f"/proc/{first.pid}/fd")) == 5  # Questions, answers, 0 to 2.
+        assert len(os.listdir(f"/proc/{first.pid}/fd")) == 5  # Requests, responses and stdio.
         theirs.close()
-        assert ours.recv(1) == b""  # Nobody else holds the other end.
+        assert ours.recv(1) == b""  # No other process holds the other end.
         first.stdin.close()
         first.wait()
     finally:

@@ -1,4 +1,4 @@
-"""The publisher: what each worker is sent, when it is called live, and who waits for it."""
+"""How the publisher sends config snapshots to workers and waits for them to go live."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def config_of(*backends: str, **upstreams: list[str]) -> Config:
 
 
 class Worker:
-    """The other end of a way: reads frames as a worker does; says `live` if given how."""
+    """A fake worker that reads frames and can report `live`."""
 
     def __init__(self, on_live: Callable[[int], None] | None = None) -> None:
         self.on_live = on_live
@@ -56,7 +56,7 @@ class Worker:
 
 
 class House:
-    """A publisher and all that it asks and tells."""
+    """A publisher and its collaborators."""
 
     def __init__(self, config: Config, last: Edition | None = None) -> None:
         self.sources = Sources(config, Registry("r"))
@@ -83,7 +83,7 @@ class House:
         self.change(verdicts={"app": {"10.0.0.1:80": health}})
 
 
-async def test_one_mistake_is_not_the_end_of_all_editions() -> None:
+async def test_one_exception_does_not_stop_publishing() -> None:
     house = House(config_of("10.0.0.1:80"))
     sources, asked = house.sources, list[str]()
 
@@ -145,8 +145,8 @@ async def test_nothing_is_sent_where_nothing_changed() -> None:
     assert len(house.kept) == 1
 
 
-async def test_what_no_worker_notices_is_kept_for_the_next_controller() -> None:
-    """Else a token that was taken back would be good again once that has begun."""
+async def test_change_invisible_to_workers_is_saved_for_the_next_controller() -> None:
+    """Otherwise a revoked token would become valid again after a controller restart."""
     house, worker = House(config_of("10.0.0.1:80")), Worker()
     house.publisher.attach(0, worker.send)
     worker.read()
@@ -159,7 +159,7 @@ async def test_what_no_worker_notices_is_kept_for_the_next_controller() -> None:
     assert len(house.kept) == 2
 
 
-async def test_changes_close_together_are_one_edition() -> None:
+async def test_changes_close_together_share_one_snapshot() -> None:
     house = House(config_of("10.0.0.1:80"))
     worker = Worker(lambda number: house.publisher.on_live(0, number))
     house.publisher.attach(0, worker.send)
@@ -172,7 +172,7 @@ async def test_changes_close_together_are_one_edition() -> None:
     assert [change.number for change in worker.changes] == [1, 2]
 
 
-async def test_a_slow_worker_gets_the_newest_and_not_each_in_turn() -> None:
+async def test_slow_worker_gets_only_the_newest_snapshot() -> None:
     house, slow, quick = House(config_of("10.0.0.1:80")), Worker(), Worker()
     house.publisher.attach(0, slow.send)
     house.publisher.attach(1, quick.send)
@@ -188,7 +188,7 @@ async def test_a_slow_worker_gets_the_newest_and_not_each_in_turn() -> None:
     assert slow.changes[-1].verdicts == quick.changes[-1].verdicts
 
 
-async def test_a_worker_that_comes_again_gets_what_it_does_not_hold() -> None:
+async def test_reconnecting_worker_gets_only_missing_parts() -> None:
     house, before, after = House(config_of("10.0.0.1:80")), Worker(), Worker()
     house.publisher.attach(0, before.send)
     house.publisher.detach(0)
@@ -206,7 +206,7 @@ async def test_a_worker_that_comes_again_gets_what_it_does_not_hold() -> None:
     assert after.assembly.digests == {name: digest(body) for name, body in parts.items()}
 
 
-async def test_numbers_go_on_after_those_of_a_controller_before_us() -> None:
+async def test_numbering_continues_from_the_previous_controller() -> None:
     last = Edition(41, 0, {})
     house, worker = House(config_of("10.0.0.1:80"), last), Worker()
     house.publisher.attach(0, worker.send)
@@ -218,7 +218,7 @@ async def test_numbers_go_on_after_those_of_a_controller_before_us() -> None:
     assert house.kept[-1].number == 51
 
 
-async def test_waiting_for_workers() -> None:
+async def test_caller_can_wait_for_workers() -> None:
     house = House(config_of("10.0.0.1:80"))
     publisher = house.publisher
     publisher.attach(0, Worker().send)
@@ -233,7 +233,7 @@ async def test_waiting_for_workers() -> None:
     assert behind == set()
 
 
-async def test_nobody_waits_for_a_worker_that_is_gone() -> None:
+async def test_disconnected_worker_is_not_awaited() -> None:
     house = House(config_of("10.0.0.1:80"))
     publisher = house.publisher
     publisher.attach(0, Worker().send)
@@ -247,10 +247,10 @@ async def test_nobody_waits_for_a_worker_that_is_gone() -> None:
     assert behind == set()
 
 
-async def test_a_write_of_too_many_has_been_agreed_on_all_the_same(
+async def test_write_beyond_the_waiter_limit_is_still_committed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """To be told that it was not applied, its caller would do it once more."""
+    """If it were reported as not applied, the caller would repeat it."""
     monkeypatch.setattr("lb.control.publisher.WAITERS_MAX", 0)
     house = House(config_of("10.0.0.1:80"))
     house.publisher.attach(0, Worker().send)
@@ -280,7 +280,7 @@ async def test_a_revision_is_routed_once_every_worker_has_it() -> None:
     assert publisher.routed_revision() == 7
 
 
-async def test_a_closed_publisher_lets_everybody_go() -> None:
+async def test_closed_publisher_releases_all_waiters() -> None:
     house = House(config_of("10.0.0.1:80"))
     house.publisher.attach(0, Worker().send)
 

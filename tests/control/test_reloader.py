@@ -1,4 +1,4 @@
-"""Reloads: what goes live, what is refused, and that a failure leaves everything as it was."""
+"""Reloads: what is applied, what is rejected, and that a failure changes nothing."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ BY = By(member="a", source="reload")
 
 
 class Supervisor(SupervisorClient):
-    """Holds addresses, refuses those that others have, replaces workers."""
+    """A fake supervisor that binds addresses, rejects those in use and replaces workers."""
 
     def __init__(self) -> None:
         self.held: set[str] = set()
@@ -67,7 +67,7 @@ class Supervisor(SupervisorClient):
 
 
 class Worker:
-    """Takes editions up at once, unless it is silent."""
+    """A fake worker that applies snapshots immediately unless it is unresponsive."""
 
     def __init__(self, house: House, slot: int) -> None:
         self.assembly = Assembly()
@@ -96,7 +96,7 @@ class Worker:
 
 
 class House:
-    """A controller's parts around a reloader, all real but supervisor, worker and names."""
+    """A reloader with real components, except for the supervisor, worker and resolver."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "lb.toml"
@@ -107,7 +107,7 @@ class House:
         self.store = FileStore(self.data_dir)
         self.adopted: list[int] = []
         self.times = itertools.count(1_000.0)
-        self.others: dict[str, dict[str, Any]] = {}  # What other members say of themselves.
+        self.others: dict[str, dict[str, Any]] = {}  # The status reported by other members.
 
     def write(self, text: str) -> None:
         self.path.write_text(text)
@@ -153,7 +153,7 @@ class House:
             memory=FileMemory.open(self.data_dir),
             publisher=self.publisher,
             resolver=self.resolver,
-            wall=partial(next, self.times),  # No two commands carry the same time.
+            wall=partial(next, self.times),  # Every command gets a distinct timestamp.
             ask=self.ask,
             member="a",
         )
@@ -185,13 +185,13 @@ def backends(house: House, upstream: str = "app") -> dict[str, int]:
     return {key: each.weight for key, each in entry.backends.items()}
 
 
-async def test_a_start_brings_the_file_into_the_registry(tmp_path: Path) -> None:
+async def test_startup_loads_the_file_into_the_registry(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         assert backends(house) == {"10.0.0.1:80": 1, "10.0.0.2:80": 1}
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
 
 
-async def test_a_reload_is_live_in_every_worker_before_it_answers(tmp_path: Path) -> None:
+async def test_reload_is_live_in_every_worker_before_it_returns(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         house.write(FILE.replace("10.0.0.2", "10.0.0.3") + 'panic_threshold = "50%"\n')
         reply = await house.reloader.reload(BY)
@@ -223,7 +223,7 @@ async def test_a_reload_can_be_undone_whatever_the_file_says(tmp_path: Path) -> 
             await house.reloader.reload(BY, undo=True)
         house.write(FILE.replace("8080", "8081").replace("10.0.0.", "10.9.9."))
         await house.reloader.reload(BY)
-        await house.reloader.reload(BY)  # Once more, in the hope that it helps.
+        await house.reloader.reload(BY)  # A redundant second reload.
         assert set(backends(house)) == {"10.9.9.1:80", "10.9.9.2:80"}
 
         reply = await house.reloader.reload(BY, undo=True)
@@ -234,14 +234,14 @@ async def test_a_reload_can_be_undone_whatever_the_file_says(tmp_path: Path) -> 
         assert house.worker.addresses == ["127.0.0.1:8080"]
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
         with pytest.raises(RefusedError, match="has already been undone"):
-            await house.reloader.reload(BY, undo=True)  # Somebody in a hurry asks twice.
+            await house.reloader.reload(BY, undo=True)  # The undo is sent twice.
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.2:80"]}
         await house.reloader.reload(BY)
         assert house.worker.upstreams == {"app": ["10.9.9.1:80", "10.9.9.2:80"]}
 
 
-async def test_a_rollout_is_nothing_to_go_back_to(tmp_path: Path) -> None:
-    """It would be in force on this instance alone, after all had gone back."""
+async def test_undo_does_not_restore_a_rollout(tmp_path: Path) -> None:
+    """It would be active on this instance only, after the cluster had rolled back."""
     async with house_of(tmp_path) as house:
         house.write(FILE.replace("8080", "8081"))
         rolled_out = replace(await house.parse(), rollout=InPlace(7, "new.toml", ""))
@@ -281,7 +281,7 @@ async def test_a_port_in_use_changes_nothing(tmp_path: Path) -> None:
         assert house.adopted == []
 
 
-async def test_what_cannot_be_composed_is_undone(
+async def test_reload_is_undone_if_its_snapshot_cannot_be_built(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with house_of(tmp_path) as house:
@@ -303,7 +303,7 @@ async def test_what_cannot_be_composed_is_undone(
         assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
-async def test_a_silent_worker_is_replaced_and_the_rest_stands(
+async def test_unresponsive_worker_is_replaced_and_the_reload_applies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reloaders, "LIVE_SECONDS_MAX", 0.05)
@@ -318,10 +318,10 @@ async def test_a_silent_worker_is_replaced_and_the_rest_stands(
         assert house.worker.upstreams == {"app": ["10.0.0.1:80", "10.0.0.3:80"]}
 
 
-# What the registry says to it
+# Registry rejections
 
 
-async def test_an_upstream_that_would_be_emptied_keeps_its_backends_and_the_rest_stands(
+async def test_emptied_upstream_keeps_its_backends_and_the_rest_applies(
     tmp_path: Path,
 ) -> None:
     async with house_of(tmp_path) as house:
@@ -333,16 +333,16 @@ async def test_an_upstream_that_would_be_emptied_keeps_its_backends_and_the_rest
         assert reply["refused"][0]["reason"] == "would-empty"
         assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
         assert house.reloader.in_force.loaded.config.upstream["app"].panic_threshold == 0.0
-        # The memory was not moved: the next one asks again, and force passes it.
+        # The last-applied config is unchanged, so the next reload retries and force succeeds.
         assert (await house.reloader.reload(BY))["refused"]
         assert not (await house.reloader.reload(BY, force=True))["refused"]
         assert backends(house) == {}
 
 
-async def test_an_upstream_too_large_for_the_log_is_refused_and_the_rest_stands(
+async def test_oversized_upstream_is_rejected_and_the_rest_applies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the config was in force half, and the next start failed by it."""
+    """Regression: the config was half applied, and the next start failed."""
 
     async def propose(command: Command) -> Reply:
         raise RefusedError("too-large", "this takes 2 MB in the log", "write less at once")
@@ -364,7 +364,7 @@ async def test_an_upstream_too_large_for_the_log_is_refused_and_the_rest_stands(
         await house.reloader.start()
 
 
-async def test_what_was_set_by_hand_outlives_a_reload_and_a_restart(tmp_path: Path) -> None:
+async def test_manual_changes_survive_a_reload_and_a_restart(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         weight = PatchBackend(
             upstream="app", by=BY, at=1.0, key="10.0.0.1:80", fields=Fields(weight=7)
@@ -402,7 +402,7 @@ async def test_a_new_upstream_is_served_whatever_the_registry_does(
         assert set(backends(house, "api")) == {"10.0.0.9:80"}
 
 
-async def test_names_that_are_new_have_addresses_from_the_first_edition_on(tmp_path: Path) -> None:
+async def test_new_names_are_resolved_in_the_first_snapshot(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         house.names["new.example"] = ["10.0.0.7"]
         seen: list[list[str]] = []
@@ -419,7 +419,7 @@ async def test_names_that_are_new_have_addresses_from_the_first_edition_on(tmp_p
         assert [] not in seen
 
 
-async def test_what_changed_is_what_the_registry_took_up(tmp_path: Path) -> None:
+async def test_reported_changes_are_those_the_registry_accepted(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         house.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]"))
         refused = await house.reloader.reload(BY)
@@ -439,10 +439,10 @@ async def test_what_changed_is_what_the_registry_took_up(tmp_path: Path) -> None
         ]
 
 
-# Asking first, and asking often
+# Dry runs and repeated reloads
 
 
-async def test_a_dry_run_says_what_would_be_and_does_nothing(tmp_path: Path) -> None:
+async def test_dry_run_reports_changes_without_applying_them(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         house.write(FILE.replace('["10.0.0.1:80", "10.0.0.2:80"]', "[]").replace("8080", "81"))
         reply = await house.reloader.reload(BY, dry_run=True)
@@ -460,7 +460,7 @@ async def test_a_dry_run_says_what_would_be_and_does_nothing(tmp_path: Path) -> 
         assert set(backends(house)) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
-async def test_reloads_go_one_after_the_other_and_not_too_many_wait(tmp_path: Path) -> None:
+async def test_reloads_are_serialized_and_their_queue_is_limited(tmp_path: Path) -> None:
     async with house_of(tmp_path) as house:
         replies = await asyncio.gather(
             *(house.reloader.reload(BY) for _ in range(RELOADS_MAX + 2)),
@@ -472,7 +472,7 @@ async def test_reloads_go_one_after_the_other_and_not_too_many_wait(tmp_path: Pa
         assert len(refused) == 2
 
 
-async def test_keys_that_need_a_restart_are_named_until_there_was_one(tmp_path: Path) -> None:
+async def test_keys_that_need_a_restart_are_reported_until_the_restart(tmp_path: Path) -> None:
     async with house_of(tmp_path, FILE + "\n[node]\nworkers = 2\n") as house:
         house.write(FILE + '\n[node]\nworkers = 3\ndrain_timeout = "9s"\n')
         for _ in range(2):
@@ -482,8 +482,8 @@ async def test_keys_that_need_a_restart_are_named_until_there_was_one(tmp_path: 
         assert (node.workers, node.drain_timeout) == (2, 9.0)
 
 
-async def test_a_reload_that_says_the_same_leaves_the_same_config_in_force(tmp_path: Path) -> None:
-    """By the object everybody sees that there is nothing to do."""
+async def test_identical_reload_keeps_the_same_config_object(tmp_path: Path) -> None:
+    """Components use object identity to skip work."""
     async with house_of(tmp_path) as house:
         house.write(FILE + 'panic_threshold = "50%"\n[node]\nworkers = 7\n')
         loaded = await house.parse()
@@ -539,7 +539,7 @@ async def test_the_file_is_parsed_in_a_child(tmp_path: Path) -> None:
         parser.close()
 
 
-# --- Names that come and go -----------------------------------------------------------------------
+# --- Adding and removing upstreams ------------------------------------------------------------
 
 
 def preview(*names: str) -> str:
@@ -550,14 +550,14 @@ def preview(*names: str) -> str:
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have room for five upstreams."""
+    """Limit the registry to five upstreams."""
     for where in (draft, registry_room):
         monkeypatch.setattr(where, "UPSTREAMS_MAX", 5)
 
 
 @pytest.mark.usefixtures("small")
 async def test_names_that_left_the_file_make_room_for_new_ones(tmp_path: Path) -> None:
-    """After some thousand previews no new one got an upstream, until somebody removed old ones."""
+    """Regression: after thousands of previews, old upstreams had to be removed by hand."""
     async with house_of(tmp_path, preview("a0", "a1")) as house:
         for build in range(1, 6):
             house.write(preview(f"b{build}", f"c{build}"))
@@ -571,7 +571,7 @@ async def test_names_that_left_the_file_make_room_for_new_ones(tmp_path: Path) -
 
 
 @pytest.mark.usefixtures("small")
-async def test_what_others_use_makes_no_room(tmp_path: Path) -> None:
+async def test_upstreams_used_by_other_members_are_not_evicted(tmp_path: Path) -> None:
     async with house_of(tmp_path, preview("theirs", "filled", "free")) as house:
         house.others = {"b": {"upstreams": ["app", "theirs"]}}
         by = By(member="a", source="api")

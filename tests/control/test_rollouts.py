@@ -1,4 +1,4 @@
-"""An instance's part in rollouts: it says no in words, and keeps no controller from ending."""
+"""An instance gives a reason when it vetoes a rollout, and never blocks controller shutdown."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PATIENCE = 60.0
 
 
 class Group:
-    """A group of one, `a`, that decides at once."""
+    """A single-member cluster, `a`, that commits immediately."""
 
     name = "a"
 
@@ -29,7 +29,7 @@ class Group:
         return self
 
     async def confirm(self) -> None:
-        """All is known here."""
+        """Do nothing: this member is always up to date."""
 
     async def propose(self, command: Command) -> Reply:
         self.registry, reply = apply(self.registry, command)
@@ -38,7 +38,7 @@ class Group:
 
 
 class Reloader:
-    """It holds sockets; to let go of them takes as long as a test likes."""
+    """A fake reloader whose socket release takes as long as the test chooses."""
 
     def __init__(self, folder: Path) -> None:
         node = SimpleNamespace(data_dir=str(folder))
@@ -55,7 +55,7 @@ class Reloader:
 
 
 class Parser:
-    """It reads a config with so many backends."""
+    """A fake parser that returns a config with the given number of backends."""
 
     async def parse(self, _: str) -> Any:
         backend = {"name": None, "weight": 1, "backup": False}
@@ -65,7 +65,7 @@ class Parser:
         return SimpleNamespace(config=config, rollout=None)
 
 
-def test_a_vote_that_the_registry_refuses_is_a_no_and_a_stop_waits_for_nothing(
+def test_rejected_vote_is_a_veto_and_shutdown_does_not_wait(
     tmp_path: Path,
 ) -> None:
     asyncio.run(offer_too_much(tmp_path))

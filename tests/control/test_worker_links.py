@@ -1,4 +1,4 @@
-"""Streams to workers: who is replaced when one ends."""
+"""Which workers are replaced when a stream to a worker ends."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lb.ipc import link
 
 
 class NoPublisher:
-    """Knows who is attached."""
+    """A fake publisher that records the attached workers."""
 
     def __init__(self) -> None:
         self.attached = asyncio.Event()
@@ -31,7 +31,7 @@ class NoPublisher:
 async def test_only_a_worker_that_ends_its_stream_is_replaced(
     monkeypatch: pytest.MonkeyPatch, who_ends: str
 ) -> None:
-    """An upgrade whose controller took a second to end had killed workers that served."""
+    """Regression: an upgrade killed serving workers if the controller took a second to exit."""
     monkeypatch.setattr(worker_links, "SILENT_SECONDS", 0.0)
     publisher, replaced = NoPublisher(), asyncio.Queue[int]()
     links = WorkerLinks(cast("Publisher", publisher), cast("Any", None), replaced.put_nowait)

@@ -1,4 +1,4 @@
-"""What most tests of the admin API begin with."""
+"""Fixtures shared by the admin API tests."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from lb.registry import whole_plain
 
 @pytest.fixture
 def office(tmp_path: Path) -> Iterator[Office]:
-    """One whose registry is at revision 2: its file said two things."""
+    """An admin API whose registry is at revision 2 after loading the config file."""
     with office_in(tmp_path) as opened:
         yield opened
 
 
 @pytest.fixture
 def trusted(tmp_path: Path) -> Iterator[Office]:
-    """The same on a Unix socket, whose callers may see secrets."""
+    """The same on a Unix socket, whose callers may read secrets."""
     with office_in(tmp_path, unix=True) as opened:
         yield opened
 
 
-# --- One that wants tokens ------------------------------------------------------------------------
+# --- An admin API that requires tokens --------------------------------------------------------
 
 TOKENS = {role: f"{role}-0123456789abcdef" for role in ROLES}
 
@@ -59,7 +59,7 @@ def bearer(role: str) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def guarded(folder: Path) -> Iterator[Office]:
-    """Open an office where each role has its token."""
+    """Start an admin API with one token for each role."""
     with Office(folder) as opened:
         opened.instance.config = with_admin(opened.instance.config, tokens=tokens())
         yield opened
@@ -72,7 +72,7 @@ def by_of(office: Office, key: str = "127.0.0.1:9001") -> dict[str, Any]:
 def ask_head(
     office: Office, method: str, path: str, body: Any, headers: dict[str, str]
 ) -> tuple[int, str]:
-    """Return an answer's status and problem, and read no more of it: a stream has no end."""
+    """Return a response's status and error code, without reading an endless stream."""
     connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
     data = None if body is None else json.dumps(body).encode()
     named = {**headers, **({} if data is None else {"Content-Type": "application/json"})}

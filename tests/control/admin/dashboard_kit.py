@@ -1,4 +1,4 @@
-"""A real browser beside the dashboard: over a real instance, or one that a test scripts."""
+"""Drives the dashboard in a real browser, against a real or scripted admin API."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from lb.control.admin.dashboard import load_pages
 from lb.control.admin.requests import HEADERS
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
-PATIENCE_MS = 60_000.0  # For what should take a second: the machine may be busy.
-ALONE = (  # Nothing that a browser does by itself: this machine may have no way out.
+PATIENCE_MS = 60_000.0  # Generous, because the machine may be busy.
+ALONE = (  # Disable the browser's background traffic: there may be no internet access.
     *("--no-sandbox", "--disable-gpu", "--disable-background-networking"),
     *("--disable-component-update", "--disable-sync"),
 )
 
 
 class View:
-    """A page, and what it did that it should not."""
+    """A browser page and the errors recorded on it."""
 
     def __init__(self, tab: Tab, home: str) -> None:
         self.tab = tab
@@ -45,24 +45,24 @@ class View:
             self.abroad.append(request.url)
 
     def open(self, view: str = "overview") -> None:
-        """Go to a view by its address."""
+        """Navigate to a view."""
         self.tab.goto(f"{self.home}#{view}")
 
     def row(self, text: str) -> Locator:
-        """Return the line of a table that holds a text."""
+        """Return the table row that contains a text."""
         return self.tab.locator("tbody tr:visible", has_text=text)
 
     def press(self, name: str, within: Locator | None = None) -> None:
-        """Press a button."""
+        """Click a button."""
         (within or self.tab).get_by_role("button", name=name, exact=True).click(timeout=PATIENCE_MS)
 
     def shows(self, where: str | Locator, text: str | re.Pattern[str]) -> None:
-        """Wait until it does."""
+        """Wait until the element shows the text."""
         place = self.tab.locator(where) if isinstance(where, str) else where
         expect(place).to_contain_text(text, timeout=PATIENCE_MS)
 
     def is_wider_than_the_screen(self) -> bool:
-        """Whether one has to scroll sideways."""
+        """Whether the page needs horizontal scrolling."""
         root = "document.documentElement"
         return bool(self.tab.evaluate(f"{root}.scrollWidth > {root}.clientWidth"))
 
@@ -80,7 +80,7 @@ def chromium() -> Iterator[Browser]:
 def view_of(
     browser: Browser, home: str, width: int = 1280, scheme: str = "light", zone: str = "UTC"
 ) -> Iterator[View]:
-    """Open a tab of its own."""
+    """Open a new tab."""
     assert scheme in ("light", "dark")
     context = browser.new_context(
         viewport={"width": width, "height": 900},
@@ -94,10 +94,10 @@ def view_of(
 
 
 class Stage(FakeAdmin):
-    """An admin that tells the scene, unless a test has it say something else."""
+    """A fake admin API that serves the sample data unless a test overrides it."""
 
     def answer(self, asked: Asked) -> tuple[int, Any]:
-        """Answer; what each instance says has a path of its own only for tests."""
+        """Respond to a request. The per-instance view has a separate path in tests only."""
         if asked.query.get("view") == "cluster" and asked.path == "/v1/overview":
             return super().answer(Asked(asked.method, "/members", {}, asked.headers, None))
         if asked.method == "GET" and "/backends/" in asked.path:
@@ -108,7 +108,7 @@ class Stage(FakeAdmin):
 
 @contextlib.contextmanager
 def stage() -> Iterator[Stage]:
-    """Serve the dashboard over a scripted admin."""
+    """Serve the dashboard with a scripted admin API."""
     with fake_admin(kind=Stage) as fake:
         assert isinstance(fake, Stage)
         fake.headers = {"Content-Security-Policy": HEADERS["Content-Security-Policy"]}
@@ -123,5 +123,5 @@ def stage() -> Iterator[Stage]:
 
 
 def created(first: int) -> str:
-    """Return how a stream of events begins."""
+    """Return the first frame of an event stream."""
     return f'retry: 100\nevent: created\ndata: {{"revision": 31, "from": {first}}}\n\n'

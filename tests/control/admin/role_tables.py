@@ -1,7 +1,7 @@
 """
-Writes the tables of what each role can reach into the documentation, from the code that decides it.
+Generates the documentation's role permission tables from the authorization code.
 
-`make docs` runs it; a test fails where a table is out of date.
+`make docs` runs this module, and a test fails if a table is out of date.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def table(head: list[str], rows: list[list[str]]) -> str:
 
 
 def operations() -> str:
-    """Return each operation with the roles that cover it."""
+    """Return each operation with the roles that may use it."""
     rows = [
         [
             f"`{row.method} {row.path}`",
@@ -50,7 +50,7 @@ def operations() -> str:
 
 
 def dials(role: str, endpoint: str) -> bool:
-    """Whether an instance connects to a backend that this role has named."""
+    """Whether an instance connects to a backend that this role added."""
     if Need.REGISTER not in COVERS[role]:
         return False
     networks = () if role == "register" else None
@@ -59,7 +59,7 @@ def dials(role: str, endpoint: str) -> bool:
 
 
 def reach() -> str:
-    """Return where an instance connects to because a role has named it as a backend."""
+    """Return the destinations that each role can make an instance connect to."""
     rows = [
         [f"`{role}`", *(MARKS[dials(role, endpoint)] for endpoint in PLACES.values())]
         for role in ROLES
@@ -68,7 +68,7 @@ def reach() -> str:
 
 
 def roles() -> str:
-    """Return what each role covers, in short."""
+    """Return a summary of each role's permissions."""
     needs = {
         "Read status, traffic, events and config": Need.READ,
         "Register backends with a TTL": Need.REGISTER,
@@ -85,7 +85,7 @@ TABLES: Final = {"operations": operations, "reach": reach, "roles": roles}
 
 
 def written_anew(text: str) -> str:
-    """Return a page with its tables as they should be."""
+    """Return a page with its tables regenerated."""
     return TABLE.sub(lambda found: found[1] + TABLES[found[2]]() + found[3], text)
 
 

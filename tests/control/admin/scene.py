@@ -1,4 +1,4 @@
-"""A busy afternoon, as the admin API would tell it: for pictures that look the same each time."""
+"""Fixed sample responses of the admin API, for reproducible dashboard screenshots."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NOW = time.time()
 
 
 def rates(total: float, share_of_errors: float = 0.002) -> Plain:
-    """Share requests out over the classes of their answers."""
+    """Split a request rate across status classes."""
     return {
         "2xx": round(total * (0.93 - share_of_errors), 1),
         "3xx": round(total * 0.04, 1),
@@ -24,7 +24,7 @@ def rates(total: float, share_of_errors: float = 0.002) -> Plain:
     }
 
 
-TRAFFIC: Plain = {  # What goes through the instance that answers.
+TRAFFIC: Plain = {  # The traffic of the responding instance.
     **rates(1062.9),
     "p50_ms": 6.2,
     "p99_ms": 52.0,
@@ -37,7 +37,7 @@ TRAFFIC: Plain = {  # What goes through the instance that answers.
 
 
 def history() -> Plain:
-    """An hour with a swell, and a failure in its last third."""
+    """An hour with a traffic peak, and a failure in its last third."""
     points = []
     for i in range(POINTS_MAX):
         swell = (
@@ -60,7 +60,7 @@ def history() -> Plain:
 
 
 def backend(key: str, address: str, requests_per_s: float, **more: Any) -> Plain:
-    """One backend, well unless `more` says otherwise."""
+    """One backend, healthy unless `more` overrides that."""
     return {
         "key": key,
         "address": address,
@@ -95,7 +95,7 @@ def backend(key: str, address: str, requests_per_s: float, **more: Any) -> Plain
 
 
 def upstream(name: str, backends: list[Plain], **more: Any) -> Plain:
-    """One upstream: the sums of its backends."""
+    """One upstream, with the totals of its backends."""
     return {
         "name": name,
         "revision": 31,
@@ -119,7 +119,7 @@ def upstream(name: str, backends: list[Plain], **more: Any) -> Plain:
 
 
 def upstreams() -> list[Plain]:
-    """Three, of which two have a backend that is out, each for another reason."""
+    """Three upstreams. Two have an unusable backend, for different reasons."""
     leaving = {"state": "draining", "until": NOW + 1500, "usable": False}
     leaving |= {"reason": "draining: new kernel", "in_flight": 3}
     refused = {
@@ -175,7 +175,7 @@ def listener(name: str, address: str, connections: int, total: float) -> Plain:
 
 
 def certificate(days: int, *names: str) -> Plain:
-    """One certificate, that ends in so many days."""
+    """One certificate that expires in the given number of days."""
     return {
         "used_by": ["listener.secure"],
         "cert": f"/etc/lb/{names[0]}.pem",
@@ -186,7 +186,7 @@ def certificate(days: int, *names: str) -> Plain:
 
 
 def standing() -> Plain:
-    """What /v1/status says as well."""
+    """The fields that /v1/status also returns."""
     return {
         "name": "lb-1",
         "version": "1.0.0",
@@ -218,7 +218,7 @@ def standing() -> Plain:
 
 
 def overview() -> Plain:
-    """A shop, on an afternoon."""
+    """The overview of a sample shop."""
     return {
         **standing(),
         "cluster": group(),
@@ -243,7 +243,7 @@ def overview() -> Plain:
 
 
 def member(name: str, **more: Any) -> Plain:
-    """One instance of the group."""
+    """One cluster member."""
     return {
         "name": name,
         "address": f"10.0.9.{name[-1]}:9901",
@@ -260,7 +260,7 @@ def member(name: str, **more: Any) -> Plain:
 
 
 def group() -> Plain:
-    """Three instances that agree."""
+    """A healthy cluster of three members."""
     return {
         "id": "7f00aa11",
         "role": "follower",
@@ -280,7 +280,7 @@ def group() -> Plain:
 
 
 def instances() -> Plain:
-    """What each instance says of itself."""
+    """Each instance's own status."""
     said = {
         "ready": True,
         "not_ready_reason": None,
@@ -303,7 +303,7 @@ def instances() -> Plain:
 
 
 def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) -> Plain:
-    """One request, as the access log has it."""
+    """One request, as recorded in the access log."""
     at = datetime.fromtimestamp(NOW - seconds_ago, UTC)
     return {
         "ts": at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
@@ -335,7 +335,7 @@ def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) 
 
 
 def exchanges() -> Plain:
-    """Some that failed."""
+    """Some failed requests."""
     slow = {
         "tries": [
             {"backend": "10.0.1.23:9000", "duration_ms": 30_001.0, "outcome": "backend_timeout"}
@@ -408,7 +408,7 @@ ANSWERS: dict[str, Any] = {
     },
 }
 
-DETAILS: Plain = {  # Of any backend.
+DETAILS: Plain = {  # Used for every backend.
     "address": "10.0.0.13:8080",
     "source": "file",
     "labels": {"rack": "7"},

@@ -1,4 +1,4 @@
-"""What the admin API sets going, and how it explains where a request goes."""
+"""Admin API actions (reload, stop, upgrade) and routing explanations."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from lb.ipc.edition import Composer, Sources
 from lb.model import Health
 from lb.registry import Registry
 
-# --- What it sets going -----------------------------------------------------------------------
+# --- Actions ----------------------------------------------------------------------------------
 
 
-def test_a_good_reload_says_what_changed(office: Office) -> None:
+def test_successful_reload_reports_what_changed(office: Office) -> None:
     path = office.instance.path
     path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
 
@@ -33,7 +33,7 @@ def test_a_good_reload_says_what_changed(office: Office) -> None:
     assert office.ask("POST", "/v1/config/reload").plain["changed"] == []
 
 
-def test_a_bad_file_is_answered_with_the_errors_of_lb_check(office: Office) -> None:
+def test_invalid_config_returns_the_errors_of_lb_check(office: Office) -> None:
     office.instance.path.write_text(office.instance.path.read_text().replace("weight", "wieght"))
 
     answer = office.ask("POST", "/v1/config/reload", {})
@@ -46,7 +46,7 @@ def test_a_bad_file_is_answered_with_the_errors_of_lb_check(office: Office) -> N
 
 
 @pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain": "20s"}, 20.0)])
-def test_a_stop_is_passed_on(
+def test_stop_request_is_forwarded(
     office: Office, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, logger="lb.audit"):
@@ -61,12 +61,12 @@ def test_a_stop_is_passed_on(
 
 
 @pytest.mark.parametrize("body", [{"drain": 20}, {"drain": "soon"}, {"drian": "2s"}])
-def test_a_stop_in_the_wrong_words_stops_nothing(office: Office, body: dict[str, Any]) -> None:
+def test_malformed_stop_request_stops_nothing(office: Office, body: dict[str, Any]) -> None:
     assert office.ask("POST", "/v1/stop", body).code == "bad-request"
     assert office.instance.stopped_with == []
 
 
-def test_an_upgrade_is_answered_with_the_new_process_or_the_reason(office: Office) -> None:
+def test_upgrade_returns_the_new_process_or_the_failure_reason(office: Office) -> None:
     answer = office.ask("POST", "/v1/upgrade", {})
     assert (answer.status, answer.plain) == (202, {"upgrading": True, "pid": 4711})
 
@@ -78,7 +78,7 @@ def test_an_upgrade_is_answered_with_the_new_process_or_the_reason(office: Offic
     assert answer.plain["detail"] == office.instance.upgrade_fails
 
 
-# --- Why a request goes where it goes ---------------------------------------------------------
+# --- Routing explanations ---------------------------------------------------------------------
 
 
 def explained(office: Office, **question: Any) -> dict[str, Any]:
@@ -88,7 +88,7 @@ def explained(office: Office, **question: Any) -> dict[str, Any]:
     return dict(answer.plain)
 
 
-def test_explain_names_the_route_and_who_may_be_chosen(office: Office) -> None:
+def test_explain_reports_the_route_and_candidate_backends(office: Office) -> None:
     office.ask("PATCH", FIRST, {"state": "draining"})
     office.judge("app", "127.0.0.1:9002", Health.HEALTHY)
 
@@ -106,8 +106,8 @@ def test_explain_names_the_route_and_who_may_be_chosen(office: Office) -> None:
     assert explained(office, url="http://x.example/ö")["path"] == "/%C3%B6"
 
 
-def test_explain_does_not_deny_who_goes_on_until_its_first_check(office: Office) -> None:
-    """As after a reload that brings the check: the workers let it go on."""
+def test_explain_allows_for_backends_awaiting_their_first_check(office: Office) -> None:
+    """After a reload adds a health check, workers keep using such a backend."""
     office.judge("app", "127.0.0.1:9001", Health.CHECKING)
     office.judge("app", "127.0.0.1:9002", Health.HEALTHY)
 
@@ -129,7 +129,7 @@ def test_explain_does_not_deny_who_goes_on_until_its_first_check(office: Office)
         ({"url": "/images%2Fa.png"}, "refuse", 400, None),
     ],
 )
-def test_explain_tells_each_way_a_request_may_end(
+def test_explain_reports_each_possible_outcome(
     office: Office, question: dict[str, Any], answer: str, status: int | None, route: str | None
 ) -> None:
     plain = explained(office, **question)
@@ -144,10 +144,10 @@ def test_explain_tells_each_way_a_request_may_end(
         ("/-/ready", "", 200),
         ("/-/ready", "stopping", 503),
         ("/-/ready", "isolated", 503),
-        ("/-/ready?x=1", "stopping", None),  # A backend's, to workers.
+        ("/-/ready?x=1", "stopping", None),  # Workers forward this one to a backend.
     ],
 )
-def test_explain_says_what_the_ready_path_is_answered_with(
+def test_explain_reports_the_response_of_the_ready_path(
     url: str, how: str, status: int | None
 ) -> None:
     listener = {"address": ":80", "ready_path": "/-/ready", "upstream": "app"}
@@ -160,7 +160,7 @@ def test_explain_says_what_the_ready_path_is_answered_with(
     assert plain.get("status") == status
 
 
-def test_explain_takes_the_listener_that_speaks_as_the_url_says() -> None:
+def test_explain_picks_the_listener_that_matches_the_url_scheme() -> None:
     plain = {"address": ":8080", "upstream": "app"}
     secure = {"address": ":8443", "upstream": "app", "tls": {"acme": ["x.org"]}}
     config = Config.model_validate(
@@ -174,7 +174,7 @@ def test_explain_takes_the_listener_that_speaks_as_the_url_says() -> None:
         explain(Question("GET", "https://x.org:9443/"), serving)
 
 
-def test_explain_says_what_a_request_will_not_become(office: Office) -> None:
+def test_explain_reports_a_removed_upgrade_header(office: Office) -> None:
     def because(upgrade: str) -> str:
         return str(explained(office, headers=[["Upgrade", upgrade]])["reason"])
 
@@ -182,7 +182,7 @@ def test_explain_says_what_a_request_will_not_become(office: Office) -> None:
     assert "Upgrade" not in because("WebSocket")
 
 
-def test_explain_says_when_health_is_ignored(office: Office) -> None:
+def test_explain_reports_when_health_is_ignored(office: Office) -> None:
     office.judge("app", "127.0.0.1:9001", Health.UNHEALTHY)
     office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY)
 
@@ -203,11 +203,11 @@ def test_explain_says_when_health_is_ignored(office: Office) -> None:
         {"method": "GET", "url": "/", "haeders": []},
     ],
 )
-def test_a_question_that_makes_no_sense_is_refused(office: Office, body: dict[str, Any]) -> None:
+def test_invalid_explain_request_is_rejected(office: Office, body: dict[str, Any]) -> None:
     assert office.ask("POST", "/v1/explain", body).code == "bad-request"
 
 
-def test_only_so_many_wait_until_plugins_have_been_tried(
+def test_requests_waiting_for_a_plugin_trial_are_limited(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     go_on = threading.Event()

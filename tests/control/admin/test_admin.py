@@ -1,4 +1,4 @@
-"""The admin API, asked over real sockets: what it shows, and whom it refuses."""
+"""The admin API over real sockets: read operations and rejected requests."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from lb.ipc.edition import Edition
 from lb.model import Health
 from lb.registry import By, PutBackend
 
-# --- What it shows ----------------------------------------------------------------------------
+# --- Read operations --------------------------------------------------------------------------
 
 
-def test_status_has_the_design_s_shape(office: Office) -> None:
+def test_status_has_the_expected_fields(office: Office) -> None:
     plain = office.get("/v1/status").plain
 
     assert plain["name"] == "a"
@@ -50,7 +50,7 @@ def test_status_has_the_design_s_shape(office: Office) -> None:
     assert {"term", "state"} <= set(group)
 
 
-def test_an_upstream_has_the_design_s_shape(office: Office) -> None:
+def test_upstream_has_the_expected_fields(office: Office) -> None:
     answer = office.get(APP)
     plain = answer.plain
 
@@ -70,14 +70,14 @@ def test_an_upstream_has_the_design_s_shape(office: Office) -> None:
     assert [each["address"] for each in first["endpoints"]] == ["127.0.0.1:9001"]
 
 
-def test_all_upstreams_are_listed_with_the_config_s_order(office: Office) -> None:
+def test_upstreams_are_listed_in_config_order(office: Office) -> None:
     plain = office.get("/v1/upstreams").plain
 
     assert [each["name"] for each in plain["upstreams"]] == ["app", "images"]
     assert plain["revision"] == 2
 
 
-def test_an_upstream_that_the_registry_does_not_know_is_shown_from_the_file(
+def test_upstream_missing_from_the_registry_is_shown_from_the_config(
     office: Office,
 ) -> None:
     text = office.instance.path.read_text()
@@ -91,8 +91,8 @@ def test_an_upstream_that_the_registry_does_not_know_is_shown_from_the_file(
     assert plain["backends"][0]["changed"] is None
 
 
-def test_what_changes_while_an_answer_is_put_together_spoils_none(office: Office) -> None:
-    """It is put together in a thread: names get other addresses, and upstreams go, meanwhile."""
+def test_concurrent_changes_do_not_break_a_response_being_built(office: Office) -> None:
+    """A thread builds the response while addresses change and upstreams are removed."""
     answers = cycle([("127.0.0.1:1",), ("127.0.0.1:1", "127.0.0.2:1")])
     office.propose(PutBackend(upstream="app", key="app.example:1", by=By(), at=1.0))
     office.instance.resolved = lambda: {"app.example:1": next(answers)}  # type: ignore[method-assign]
@@ -138,11 +138,11 @@ def test_counters_of_a_backend_are_shown(office: Office) -> None:
     assert 2.5 <= first["latency_ms"]["p99"] <= 5
 
 
-def test_latencies_are_those_of_the_last_minute(office: Office) -> None:
+def test_latencies_cover_the_last_minute(office: Office) -> None:
     instance = office.instance
     base = instance.meters.histogram("lb_backend_first_byte_seconds", upstream="app", backend="b")
     recent = Recent(instance)
-    instance.meters.observe(base, 2.5)  # Long ago: before the first picture.
+    instance.meters.observe(base, 2.5)  # Before the first sample.
     recent.turn(instance.reading())
     instance.meters.observe(base, 0.004)
 
@@ -157,7 +157,7 @@ def test_latencies_are_those_of_the_last_minute(office: Office) -> None:
     assert p99() is None
 
 
-def test_a_backend_in_trouble_is_named(office: Office) -> None:
+def test_failing_backend_is_reported(office: Office) -> None:
     instance, meters = office.instance, office.instance.meters
     recent = Recent(instance)
 
@@ -171,14 +171,15 @@ def test_a_backend_in_trouble_is_named(office: Office) -> None:
         found = recent.troubles(instance.reading())["backends_in_trouble"]
         return {each["backend"]: each["reason"] for each in found}
 
-    meters.view[counter("a", "5xx")] += 900  # Of another night.
+    meters.view[counter("a", "5xx")] += 900  # Old errors.
     recent.turn(instance.reading())
     for backend, end, count in (
         ("a", "2xx", 100), ("b", "2xx", 20), ("b", "5xx", 10), ("b", "reset", 2), ("c", "5xx", 4),
         ("d", "2xx", 100), ("d", "5xx", 9), ("e", "abandoned", 5),
     ):  # fmt: skip
         meters.view[counter(backend, end)] += count
-    meters.view[counter("gone", "5xx", "app")] += 9  # Of which the registry knows others.
+    # The registry has only other backends for this upstream.
+    meters.view[counter("gone", "5xx", "app")] += 9
     for backend, seconds in (("f", 4.0), ("g", 0.01)):
         base = meters.histogram("lb_backend_first_byte_seconds", upstream="shop", backend=backend)
         for _ in range(10):
@@ -196,7 +197,7 @@ def test_a_backend_in_trouble_is_named(office: Office) -> None:
     assert said() == {}
 
 
-def test_traffic_is_added_up(office: Office) -> None:
+def test_traffic_is_summed(office: Office) -> None:
     meters = office.instance.meters
     labels = {"listener": "web", "route": "", "upstream": "app", "method": "GET"}
     meters.view[meters.counter("lb_requests_total", **labels, code="200")] += 5
@@ -214,7 +215,7 @@ def test_traffic_is_added_up(office: Office) -> None:
     assert traffic["plugins_off"] == ["tea"]
 
 
-def test_one_that_left_is_listed_until_its_last_request_is_done(office: Office) -> None:
+def test_removed_backend_is_listed_until_its_last_request_ends(office: Office) -> None:
     meters = office.instance.meters
     slot = meters.gauge("lb_backend_requests_in_flight", upstream="app", backend="127.0.0.1:9001")
     meters.view[slot] = 1
@@ -227,7 +228,7 @@ def test_one_that_left_is_listed_until_its_last_request_is_done(office: Office) 
     assert office.get(APP).plain["leaving"] == []
 
 
-def test_the_config_in_force_is_shown_with_units(office: Office) -> None:
+def test_active_config_is_shown_with_units(office: Office) -> None:
     plain = office.get("/v1/config").plain
 
     assert plain["config"]["upstream"]["app"]["health"]["path"] == "/healthz"
@@ -245,12 +246,12 @@ def test_the_config_in_force_is_shown_with_units(office: Office) -> None:
         ("/v1/locks/one", "not-found"),
     ],
 )
-def test_what_is_not_there_is_a_problem(office: Office, path: str, code: str) -> None:
+def test_missing_resource_returns_a_problem_response(office: Office, path: str, code: str) -> None:
     assert office.get(path).code == code
 
 
-def test_who_could_not_be_asked_for_a_request_is_named(office: Office) -> None:
-    """Its client has the id from an answer: somebody served it."""
+def test_request_lookup_lists_unreachable_members(office: Office) -> None:
+    """The client got the ID from a response, so some member served the request."""
     for name in "bc":
         office.instance.group.joined(name)
     office.instance.group.said["exchange"] = {"b": {}, "c": {"error": "no answer in time"}}
@@ -262,34 +263,32 @@ def test_who_could_not_be_asked_for_a_request_is_named(office: Office) -> None:
 @pytest.mark.parametrize(
     "query", ["limit=x", "since=x", f"limit={'9' * 400}", f"since={'9' * 400}"]
 )
-def test_what_is_no_number_is_our_callers_mistake(office: Office, query: str) -> None:
+def test_non_numeric_parameter_is_a_client_error(office: Office, query: str) -> None:
     assert office.get(f"/v1/changes?{query}").code == "bad-request"
 
 
-def test_a_wrong_method_names_the_right_ones(office: Office) -> None:
+def test_wrong_method_lists_the_allowed_methods(office: Office) -> None:
     answer = office.ask("PUT", "/v1/status", {})
 
     assert answer.code == "method-not-allowed"
     assert "GET" in answer.headers["Allow"]
 
 
-# --- Whom it refuses --------------------------------------------------------------------------
+# --- Rejected requests ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:9900", "127.0.0.1:9900", "[::1]:9900"])
-def test_a_host_of_ours_is_let_in(office: Office, host: str) -> None:
+def test_own_host_is_accepted(office: Office, host: str) -> None:
     assert office.get("/v1/status", Host=host).status == 200
 
 
 @pytest.mark.parametrize("host", ["evil.example", "localhost.evil.example", "127.0.0.1.nip.io", ""])
 @pytest.mark.parametrize("path", ["/", "/v1/status", "/metrics", "/nothing"])
-def test_a_host_that_a_page_could_make_point_here_is_refused(
-    office: Office, host: str, path: str
-) -> None:
+def test_host_open_to_dns_rebinding_is_rejected(office: Office, host: str, path: str) -> None:
     assert office.get(path, Host=host).code == "host-not-allowed"
 
 
-def test_a_host_in_admin_hosts_is_let_in(office: Office) -> None:
+def test_host_in_admin_hosts_is_accepted(office: Office) -> None:
     office.instance.path.write_text(
         office.instance.path.read_text() + '\n[admin]\nhosts = "Lb.Example"\n'
     )
@@ -298,7 +297,7 @@ def test_a_host_in_admin_hosts_is_let_in(office: Office) -> None:
     assert office.get("/v1/status", Host="lb.example:9900").status == 200
 
 
-def test_hosts_may_be_all_below_a_name(office: Office) -> None:
+def test_admin_hosts_may_be_wildcards(office: Office) -> None:
     office.instance.path.write_text(
         office.instance.path.read_text() + '\n[admin]\nhosts = "*.lb.example"\n'
     )
@@ -313,19 +312,19 @@ def test_hosts_may_be_all_below_a_name(office: Office) -> None:
     ("text", "name"),
     [("a.example:80", "a.example"), ("[::1]:80", "::1"), ("[::1]", "::1"), ("A", "a"), ("", "")],
 )
-def test_the_port_is_no_part_of_a_host_s_name(text: str, name: str) -> None:
+def test_host_check_ignores_the_port(text: str, name: str) -> None:
     assert host_name(text) == name
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:1"])
 @pytest.mark.parametrize("method", ["GET", "POST", "DELETE"])
-def test_another_origin_is_refused(office: Office, origin: str, method: str) -> None:
+def test_cross_origin_request_is_rejected(office: Office, origin: str, method: str) -> None:
     answer = office.ask(method, FIRST, Origin=origin, Host=f"127.0.0.1:{office.port}")
 
     assert (answer.status, answer.code) == (403, "origin-not-allowed")
 
 
-def test_our_own_origin_is_let_in(office: Office) -> None:
+def test_same_origin_request_is_accepted(office: Office) -> None:
     host = f"localhost:{office.port}"
 
     answer = office.ask("PATCH", FIRST, {"weight": 2}, Host=host, Origin=f"http://{host}")
@@ -334,7 +333,7 @@ def test_our_own_origin_is_let_in(office: Office) -> None:
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", ""])
-def test_a_body_that_is_not_declared_as_json_is_refused(office: Office, kind: str) -> None:
+def test_body_without_json_content_type_is_rejected(office: Office, kind: str) -> None:
     headers: dict[str, Any] = {"Content_Type": kind} if kind else {}
 
     answer = office.ask("PATCH", FIRST, data=b'{"weight": 2}', **headers)
@@ -345,17 +344,17 @@ def test_a_body_that_is_not_declared_as_json_is_refused(office: Office, kind: st
     assert answer.status == 200
 
 
-HALF_A_PAIR = b'{"\\ud800": 1}'  # JSON can say it, and UTF-8 cannot.
+HALF_A_PAIR = b'{"\\ud800": 1}'  # A lone surrogate: JSON can express it, but UTF-8 cannot.
 
 
 @pytest.mark.parametrize("data", [b"{", b"\xff", b"[" * 100_000, b'"x"', b"NaN", HALF_A_PAIR])
-def test_a_body_that_is_no_json_object_is_refused(office: Office, data: bytes) -> None:
+def test_body_that_is_not_a_json_object_is_rejected(office: Office, data: bytes) -> None:
     answer = office.ask("PATCH", FIRST, data=data, Content_Type="application/json")
 
     assert answer.code == "bad-request"
 
 
-def test_a_body_has_a_bound(office: Office) -> None:
+def test_body_size_is_limited(office: Office) -> None:
     data = b" " * (BODY_BYTES_MAX + 1)
 
     answer = office.ask("PATCH", FIRST, data=data, Content_Type="application/json")
@@ -363,7 +362,7 @@ def test_a_body_has_a_bound(office: Office) -> None:
     assert (answer.status, answer.code) == (413, "too-large")
 
 
-def test_a_body_has_a_time(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_body_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lb.control.admin.requests.BODY_SECONDS_MAX", 0.05)
     with closing(HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)) as connection:
         connection.putrequest("PATCH", FIRST)
@@ -376,7 +375,7 @@ def test_a_body_has_a_time(office: Office, monkeypatch: pytest.MonkeyPatch) -> N
             assert json.loads(response.read())["code"] == "request-timeout"
 
 
-def test_a_bug_is_logged_and_answered_without_its_traceback(
+def test_bug_is_logged_and_its_traceback_is_not_returned(
     office: Office, caplog: pytest.LogCaptureFixture
 ) -> None:
     office.instance.broken = True
@@ -393,13 +392,13 @@ def test_a_bug_is_logged_and_answered_without_its_traceback(
 @pytest.mark.parametrize(
     "octets", [b"\0garbage\r\n\r\n", b"GET /%b HTTP/1.1\r\n\r\n" % (b"a" * 20_000)]
 )
-def test_what_is_no_http_is_answered_and_not_logged(
+def test_invalid_http_gets_a_response_and_is_not_logged(
     office: Office, octets: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    gc.collect()  # What earlier tests left says so when it is collected.
+    gc.collect()  # Garbage from earlier tests may log when it is collected.
     caplog.clear()
     with caplog.at_level(logging.WARNING):
-        for _ in range(2):  # aiohttp speaks up from the second on.
+        for _ in range(2):  # aiohttp logs from the second request on.
             with closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client:
                 client.sendall(octets)
                 response = HTTPResponse(client)
@@ -416,7 +415,7 @@ def test_what_is_no_http_is_answered_and_not_logged(
 @pytest.mark.parametrize(
     "octets", [b"", b"\r\n\r\n", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"]
 )
-def test_a_head_that_does_not_come_is_not_waited_for(
+def test_missing_request_headers_time_out(
     tmp_path: Path, octets: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "HEAD_SECONDS_MAX", 0.1)
@@ -435,7 +434,7 @@ PATCH_HEAD = (
 ).encode()
 
 
-def test_a_head_in_pieces_is_waited_for(office: Office) -> None:
+def test_fragmented_request_headers_are_accepted(office: Office) -> None:
     with closing(create_connection(("127.0.0.1", office.port), PATIENCE)) as client:
         for octet in PATCH_HEAD:
             client.sendall(bytes((octet,)))
@@ -443,8 +442,10 @@ def test_a_head_in_pieces_is_waited_for(office: Office) -> None:
         assert client.recv(1024).startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_body_has_a_bound_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However its head was cut: the bound of heads holds no longer once the head is there."""
+def test_header_timeout_does_not_apply_to_the_body(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The header timeout ends once the headers are complete, however they were fragmented."""
     monkeypatch.setattr(connections, "HEAD_SECONDS_MAX", 3.0)
     with (
         office_in(tmp_path) as office,
@@ -460,7 +461,7 @@ def test_a_body_has_a_bound_of_its_own(tmp_path: Path, monkeypatch: pytest.Monke
         assert client.recv(1024).startswith(b"HTTP/1.1 200 ")
 
 
-def test_connections_past_the_bound_are_closed_where_all_others_are_at_work(
+def test_connection_over_the_limit_is_closed_if_all_others_are_busy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 1)
@@ -474,17 +475,17 @@ def test_connections_past_the_bound_are_closed_where_all_others_are_at_work(
                     assert second.recv(1) == b""
 
 
-def test_a_unix_socket_is_out_of_a_browser_s_reach(tmp_path: Path) -> None:
+def test_unix_socket_needs_no_browser_protections(tmp_path: Path) -> None:
     with office_in(tmp_path, unix=True) as office:
         assert office.get("/v1/status", Host="anything").status == 200
         answer = office.ask("PATCH", FIRST, data=b'{"weight": 2}')
         assert answer.plain["backend"]["weight"] == 2
 
 
-# --- Probes, metrics, the page ----------------------------------------------------------------
+# --- Probes, metrics and dashboard ------------------------------------------------------------
 
 
-def test_probes_follow_the_instance(office: Office) -> None:
+def test_probes_reflect_the_instance_state(office: Office) -> None:
     assert office.get("/livez").status == 200
     assert office.get("/readyz").plain == {"ready": True}
 
@@ -496,7 +497,7 @@ def test_probes_follow_the_instance(office: Office) -> None:
     assert office.instance.asked == 3
 
 
-def test_the_probe_listener_knows_three_paths(office: Office) -> None:
+def test_probe_listener_serves_three_paths(office: Office) -> None:
     port = office.probe_port
     for path in ("/livez", "/readyz", "/metrics"):
         assert office.ask("GET", path, port=port, Host="prometheus.example").status == 200
@@ -505,7 +506,7 @@ def test_the_probe_listener_knows_three_paths(office: Office) -> None:
     assert office.ask("DELETE", FIRST, port=port).status == 404
 
 
-def test_metrics_tell_of_backends_and_config(office: Office) -> None:
+def test_metrics_cover_backends_and_config(office: Office) -> None:
     office.judge("app", "127.0.0.1:9001", Health.UNHEALTHY)
     office.ask("PATCH", f"{APP}/backends/127.0.0.1:9002", {"weight": 7})
 
@@ -530,7 +531,7 @@ def test_metrics_tell_of_backends_and_config(office: Office) -> None:
     "on_disk",
     ["same", "changed", "invalid: lb.toml: no such file", "unknown: parsing lb.toml timed out"],
 )
-def test_the_file_on_disk_is_always_in_one_state(office: Office, on_disk: str) -> None:
+def test_config_on_disk_metric_has_exactly_one_active_state(office: Office, on_disk: str) -> None:
     office.instance.on_disk = on_disk
     lines = office.get("/metrics").body.decode().splitlines()
     true = [
@@ -546,7 +547,7 @@ def test_openmetrics_is_negotiated(office: Office) -> None:
     assert answer.body.endswith(b"# EOF\n")
 
 
-def test_the_page_and_its_files_are_ours_alone(office: Office) -> None:
+def test_dashboard_uses_only_its_own_assets(office: Office) -> None:
     page = office.get("/")
 
     assert page.status == 200
@@ -567,7 +568,7 @@ def test_the_page_and_its_files_are_ours_alone(office: Office) -> None:
     assert packed.headers["Content-Encoding"] == "gzip"
 
 
-def test_openapi_names_every_path_that_there_is(office: Office) -> None:
+def test_openapi_lists_every_path(office: Office) -> None:
     served = office.get("/openapi.json").plain
 
     assert served == json.loads(json.dumps(document()))
@@ -583,8 +584,8 @@ def test_openapi_names_every_path_that_there_is(office: Office) -> None:
         assert office.ask("POST", refused, {}).status in (404, 405), refused
 
 
-def test_openapi_tells_generators_of_clients_what_they_do_not_guess() -> None:
-    """Of what lists are, how long numbers, that an answer may get more fields, and who is asked."""
+def test_openapi_has_the_details_that_client_generators_need() -> None:
+    """List item types, integer widths, extensible responses and the server."""
     left = [document()]
     assert document()["servers"][0]["url"] == f"http://{Admin().address}"
     while left:
@@ -596,7 +597,7 @@ def test_openapi_tells_generators_of_clients_what_they_do_not_guess() -> None:
         left += each.values() if isinstance(each, dict) else each if isinstance(each, list) else []
 
 
-def test_a_problem_says_its_own_status() -> None:
+def test_problem_response_includes_its_status() -> None:
     problem = ApiProblem("would-empty", "none left", "add one", upstream="app")
 
     assert problem.as_plain() == {
@@ -610,7 +611,9 @@ def test_a_problem_says_its_own_status() -> None:
     }
 
 
-def test_editions_are_read_beside_the_loop(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_snapshots_are_read_off_the_event_loop(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
     where: list[str] = []
 
     def read(edition: Edition) -> Serving:

@@ -1,4 +1,4 @@
-"""What is wrong beside the backends: the same in status, dashboard and metrics."""
+"""Alarms about things other than backends agree in status, dashboard and metrics."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def a_route_is_gone(office: Office) -> None:
         ("client-errors", a_route_is_gone, "mostly 404 (normally 1%)"),
     ],
 )
-def test_everybody_says_what_is_wrong(
+def test_every_view_reports_the_alarm(
     office: Office, name: str, happens: Callable[[Office], None], words: str
 ) -> None:
     assert office.get("/v1/status").plain["alarms"] == []
@@ -111,7 +111,7 @@ def test_everybody_says_what_is_wrong(
         ),
     ],
 )
-def test_a_log_that_cannot_be_opened_has_the_reason(
+def test_unopenable_log_alarm_includes_the_reason(
     office: Office, tmp_path: Path, make: Callable[[Path], object], words: str
 ) -> None:
     folder = tmp_path / "log"
@@ -126,15 +126,15 @@ def test_a_log_that_cannot_be_opened_has_the_reason(
     assert run("status", office=office).stdout.count(said) == 2, "what is lost, and the old file"
 
 
-def test_a_full_disk_is_told(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     full = SimpleNamespace(f_bavail=3, f_frsize=4096, f_files=9, f_favail=9)
     monkeypatch.setattr(os, "statvfs", lambda path: full)
 
     assert "the disk that holds node.data_dir is full" in run("status", office=office).stdout
 
 
-def test_no_alarm_without_what_is_usual(office: Office) -> None:
-    """A site that has always had many 404, as under scanners, is not to wake anybody."""
+def test_usual_error_rate_raises_no_alarm(office: Office) -> None:
+    """A site that always returns many 404s, for example to scanners, must not page anyone."""
     history = office.admin.alarms._history
     for _ in range(5):
         history.turn(office.instance.reading())

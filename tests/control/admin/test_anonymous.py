@@ -72,7 +72,7 @@ def test_privileged_rollouts_need_a_token(office: Office) -> None:
         'listener.a.trusted_proxies = "unix"',
     ],
 )
-def test_self_contained_rollouts_need_none(office: Office, text: str) -> None:
+def test_self_contained_rollouts_need_no_token(office: Office, text: str) -> None:
     assert office.ask("POST", "/v1/rollouts", {"config": text}).status == 201
 
 
@@ -85,7 +85,7 @@ def test_the_unix_socket_and_a_token_are_trusted(trusted: Office, tmp_path: Path
 
 
 def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
-    """Plugins declare file names as plain strings, so this goes by their descriptions."""
+    """Plugins declare file names as plain strings, so this test uses their descriptions."""
     known, checked = catalogue([], []), []
     for name in known.names("plugin"):
         section = section_for(class_of(known.code("plugin", name) or {}, name))
@@ -96,7 +96,7 @@ def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
     assert "jwks_file" in checked
 
 
-def test_the_registry_is_not_handed_out(office: Office) -> None:
+def test_registry_backup_is_denied(office: Office) -> None:
     office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     refused = office.get("/v1/cluster/backup", Authorization="Bearer made-up")
     assert refused.status == 403
@@ -106,7 +106,7 @@ def test_the_registry_is_not_handed_out(office: Office) -> None:
 
 
 @pytest.mark.parametrize("text", [PRIVILEGED[0], 'kubernetes.server = "http://127.0.0.1:9"'])
-def test_a_restore_smuggles_in_no_rollout(office: Office, trusted: Office, text: str) -> None:
+def test_restore_cannot_inject_a_rollout(office: Office, trusted: Office, text: str) -> None:
     trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
     backup = trusted.get("/v1/cluster/backup").plain
     backup["rollouts"][0]["config"] = text

@@ -1,4 +1,4 @@
-"""Purging: by HTTP and by the command line."""
+"""Cache purging through the admin API and the CLI."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def purge(office: Office, *words: str) -> Result:
 
 
 def told(office: Office) -> list[list[str]]:
-    """Return what workers are told is void."""
+    """Return the purges that workers receive."""
     parts = office.instance.edition.parts
     return [row[2:] for row in json.loads(parts.get(PURGES, b"[]"))]
 
@@ -38,7 +38,7 @@ def told(office: Office) -> list[list[str]]:
         (["--path", "/%61", "--tag", "x"], [["x", "", "/a", ""]]),
     ],
 )
-def test_workers_are_told(office: Office, words: list[str], rows: list[list[str]]) -> None:
+def test_workers_receive_the_purge(office: Office, words: list[str], rows: list[list[str]]) -> None:
     result = purge(office, *words, "--wait", "all")
 
     assert result.exit_code == 0, result.stderr
@@ -57,7 +57,7 @@ def test_workers_are_told(office: Office, words: list[str], rows: list[list[str]
         (["--tag", "é"], "ASCII characters"),
     ],
 )
-def test_what_would_purge_nothing_is_refused(office: Office, words: list[str], says: str) -> None:
+def test_purge_that_cannot_match_is_rejected(office: Office, words: list[str], says: str) -> None:
     result = purge(office, *words)
 
     assert result.exit_code != 0
@@ -72,18 +72,19 @@ def test_what_would_purge_nothing_is_refused(office: Office, words: list[str], s
         ("shop.example", "/v1/status", ["", "shop.example", "=/v1/status", ""]),
         ("shop.example", "/.*", ["", "shop.example", "/", ""]),
         ("127.0.0.1", "/a/.*", ["", "", "/a", ""]),
-        ("shop.example", "http://shop.example/a", ["", "shop.example", "=/a", ""]),  # By a proxy.
+        # Absolute form, as sent to a proxy.
+        ("shop.example", "http://shop.example/a", ["", "shop.example", "=/a", ""]),
     ],
 )
-def test_sites_say_purge_to_the_url_of_a_page(
+def test_purge_method_on_a_page_url_is_supported(
     office: Office, host: str, target: str, row: list[str]
 ) -> None:
-    """WordPress, MediaWiki, Wagtail, Plone and others do, as they would with Varnish."""
+    """WordPress, MediaWiki, Wagtail, Plone and others purge this way, as with Varnish."""
     assert ask(office, host, target) == 200
     assert told(office) == [row]
 
 
-def test_no_browser_purges(office: Office) -> None:
+def test_purge_from_a_browser_is_rejected(office: Office) -> None:
     assert ask(office, "shop.example", "/", Origin="http://shop.example") == 403
     assert told(office) == []
 
@@ -95,7 +96,7 @@ def ask(office: Office, host: str, target: str, **fields: str) -> int:
         return connection.getresponse().status
 
 
-def test_a_script_hears_who_has_not_confirmed(office: Office) -> None:
+def test_unconfirmed_purges_are_reported_to_scripts(office: Office) -> None:
     office.instance.group.joined("b")
 
     result = purge(office, "--tag", "a", "--wait", "all")
@@ -104,7 +105,7 @@ def test_a_script_hears_who_has_not_confirmed(office: Office) -> None:
     assert "are unreachable: b" in result.stderr
 
 
-def test_one_instance_alone_is_purged_without_a_write(office: Office) -> None:
+def test_local_purge_needs_no_registry_write(office: Office) -> None:
     revision = office.instance.store.registry.revision
 
     result = purge(office, "--tag", "a", "--path", "/x", "--local")

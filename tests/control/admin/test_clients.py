@@ -1,4 +1,4 @@
-"""Who asks most, and who is kept out: by HTTP and by the command line."""
+"""Top clients and client blocking, through the admin API and the CLI."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def run(office: Office, *words: str) -> Result:
 
 
 def blocked(office: Office) -> dict[str, Any]:
-    """Return for how long workers are told to keep whom out."""
+    """Return the blocked clients and durations that workers receive."""
     parts = office.instance.edition.parts
     return {
         client: pytest.approx(until - wall_time(), abs=60)
@@ -31,7 +31,7 @@ def blocked(office: Office) -> dict[str, Any]:
     }
 
 
-def test_a_client_is_blocked_and_let_in_again(office: Office) -> None:
+def test_client_is_blocked_and_unblocked(office: Office) -> None:
     assert run(office, "block", "203.0.113.7", "--for", "30m", "--note", "scraper").exit_code == 0
     assert blocked(office) == {"203.0.113.7": 1800}
     [line] = [each for each in run(office, "list").stdout.splitlines() if "203.0.113.7" in each]
@@ -59,7 +59,7 @@ def test_a_client_is_blocked_and_let_in_again(office: Office) -> None:
         ("2001:db8::/32", "2001:db8::/32"),
     ],
 )
-def test_what_an_address_stands_for(office: Office, said: str, meant: str) -> None:
+def test_blocked_address_is_normalized(office: Office, said: str, meant: str) -> None:
     assert run(office, "block", said).exit_code == 0
     assert blocked(office) == {meant: HOUR}
 
@@ -73,7 +73,7 @@ def test_what_an_address_stands_for(office: Office, said: str, meant: str) -> No
         (["block", "203.0.113.7", "--for", "0s"], "must be greater than zero"),
     ],
 )
-def test_what_cannot_be_is_refused(office: Office, words: list[str], says: str) -> None:
+def test_invalid_block_is_rejected(office: Office, words: list[str], says: str) -> None:
     result = run(office, *words)
 
     assert result.exit_code != 0
@@ -81,7 +81,7 @@ def test_what_cannot_be_is_refused(office: Office, words: list[str], says: str) 
     assert blocked(office) == {}
 
 
-def test_the_busiest_of_all_instances_come_first(office: Office) -> None:
+def test_busiest_clients_across_instances_come_first(office: Office) -> None:
     def asks(client: str, often: float, errors: float = 0.0) -> dict[str, object]:
         return {
             "client": client,
@@ -104,7 +104,7 @@ def test_the_busiest_of_all_instances_come_first(office: Office) -> None:
     assert rows == [
         ["192.0.2.2", "7.0", "4.0", "-"],
         ["192.0.2.1", "5.0", "0.0", "until"],
-        ["198.51.100.9", "1.0", "0.0", "until"],  # By its network.
+        ["198.51.100.9", "1.0", "0.0", "until"],  # Blocked through its network.
         ["unix:", "0.5", "0.0", "-"],
         ["198.51.100.0/24", "0.0", "0.0", "until"],
     ]
@@ -112,7 +112,7 @@ def test_the_busiest_of_all_instances_come_first(office: Office) -> None:
 
 
 def test_a_client_of_a_blocked_network_shows_as_blocked(office: Office) -> None:
-    """An IPv6 network of 32 bits is none of one IPv4 address."""
+    """An IPv6 /32 network must not be confused with a single IPv4 address."""
     clients = {"2001:db8:7::/64": True, "2001:dead:7::/64": False, "192.0.2.9": True}
     office.instance.clients = [
         {"client": each, "requests_per_s": 1.0, "failures_per_s": 0.0, "connections": 1}
@@ -125,7 +125,7 @@ def test_a_client_of_a_blocked_network_shows_as_blocked(office: Office) -> None:
     assert {client: bool(rows[client]["blocked"]) for client in clients} == clients
 
 
-def test_explaining_says_that_a_client_is_blocked(office: Office) -> None:
+def test_explain_reports_a_blocked_client(office: Office) -> None:
     run(office, "block", "198.51.100.0/24")
     question = {"method": "GET", "url": "/", "client": "198.51.100.9"}
 

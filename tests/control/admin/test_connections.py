@@ -1,4 +1,4 @@
-"""The admin's door, at moments that are hard to meet from outside."""
+"""The admin listener during shutdown and at its connection limit."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from lb.control.admin.connections import AdminListener
 
 
 @pytest.mark.parametrize("turns", range(6))
-async def test_who_comes_while_the_door_closes_is_answered_or_sent_away(
+async def test_connection_during_shutdown_is_served_or_closed(
     turns: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """After an upgrade clients ask at once whether the next one answers."""
+    """Right after an upgrade, clients poll for the new process."""
 
     async def handle(request: web.BaseRequest) -> web.Response:
         return web.Response(text="ok")
@@ -50,7 +50,7 @@ async def test_who_comes_while_the_door_closes_is_answered_or_sent_away(
     assert not caplog.records
 
 
-def test_who_is_silent_makes_room_and_who_is_known_stays(
+def test_idle_connections_are_evicted_and_authenticated_ones_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 8)

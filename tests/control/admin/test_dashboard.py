@@ -1,4 +1,4 @@
-"""The dashboard in a real browser over a real instance: what it shows, and that its buttons act."""
+"""The dashboard in a real browser against a real instance."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def view(browser: Browser, daemon: Daemon) -> Iterator[View]:
         assert opened.abroad == []
 
 
-def test_it_follows_what_happens(view: View, daemon: Daemon, backends: list[Backend]) -> None:
+def test_dashboard_shows_live_changes(view: View, daemon: Daemon, backends: list[Backend]) -> None:
     second = backends[1]
     view.open()
     view.shows("#tiles", "2 of 2")
@@ -78,7 +78,7 @@ def test_it_follows_what_happens(view: View, daemon: Daemon, backends: list[Back
     expect(view.tab.locator("#config-error")).to_be_hidden(timeout=PATIENCE_MS)
 
 
-def test_backends_are_steered_where_one_looks(view: View, backends: list[Backend]) -> None:
+def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Backend]) -> None:
     first, second, third = (backend.address for backend in backends)
     view.open("upstreams/app")
 
@@ -112,7 +112,7 @@ def test_backends_are_steered_where_one_looks(view: View, backends: list[Backend
     expect(view.row(third)).to_have_count(0, timeout=PATIENCE_MS)
 
 
-def test_what_is_refused_is_said_and_may_be_insisted_on(
+def test_rejected_action_is_shown_and_can_be_forced(
     browser: Browser, daemon: Daemon, backends: list[Backend]
 ) -> None:
     first, second = (backend.address for backend in backends[:2])
@@ -138,7 +138,7 @@ def test_what_is_refused_is_said_and_may_be_insisted_on(
         assert all("409" in error for error in view.errors)
 
 
-def test_it_says_when_the_instance_is_gone(
+def test_dashboard_reports_an_unreachable_instance(
     browser: Browser, tmp_path: Path, backends: list[Backend]
 ) -> None:
     daemon = Daemon(tmp_path, config_of(backends[:1]), workers=1)

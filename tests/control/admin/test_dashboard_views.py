@@ -1,4 +1,4 @@
-"""The dashboard in a real browser, beside an admin that a test scripts."""
+"""The dashboard in a real browser against a scripted admin API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from control.admin.dashboard_kit import (
 )
 from control.admin.scene import Plain, group, member
 
-PICTURES = os.environ.get("LB_PICTURES", "")  # A folder: `make pictures` names docs/pictures.
+# Screenshot directory; `make pictures` sets docs/pictures.
+PICTURES = os.environ.get("LB_PICTURES", "")
 SIZES = {"wide": 1280, "narrow": 390}
 
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here")
@@ -62,7 +63,7 @@ def event(number: int, *changes: Plain, **more: Any) -> str:
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("size", SIZES)
-def test_every_view_fits_and_is_drawn(
+def test_every_view_fits_and_is_rendered(
     browser: Browser, fake: Stage, tmp_path: Path, size: str, scheme: str
 ) -> None:
     folder = Path(PICTURES) if PICTURES else tmp_path
@@ -111,10 +112,8 @@ def test_members_are_shown_and_followed(view: View, fake: Stage) -> None:
 
 
 @pytest.mark.parametrize("width", [861, 1024, 1280])
-def test_what_can_be_done_is_in_sight_beside_long_names(
-    browser: Browser, fake: Stage, width: int
-) -> None:
-    """And so are the columns' titles, however far down one is."""
+def test_actions_stay_visible_next_to_long_names(browser: Browser, fake: Stage, width: int) -> None:
+    """Column headers also stay visible while scrolling."""
     names = [f"ip-10-77-0-{i}.eu-central-1.compute.internal:8080" for i in range(60)]
     many = scene.upstream("many", [scene.backend(name, name, 1.0) for name in names])
     now = with_upstream(many)
@@ -132,14 +131,14 @@ def test_what_can_be_done_is_in_sight_beside_long_names(
                 expect(view.tab.get_by_role("columnheader", name="p99")).to_be_in_viewport()
 
 
-def test_a_backend_that_is_unlike_the_others_stands_out(view: View) -> None:
+def test_outlier_backend_is_highlighted(view: View) -> None:
     view.open("upstreams")
     view.shows(view.row("10.0.1.23:9000"), "responds in 46 ms (upstream median: 11 ms)")
 
     expect(view.tab.locator("td.odd")).to_have_text(["46 ms"])
 
 
-def test_charts_begin_with_their_first_point(view: View, fake: Stage) -> None:
+def test_charts_start_at_their_first_data_point(view: View, fake: Stage) -> None:
     told = scene.history()
     fake.says("GET /v1/traffic", told | {"points": told["points"][-1:]})
     view.open()
@@ -151,8 +150,8 @@ def test_charts_begin_with_their_first_point(view: View, fake: Stage) -> None:
         assert len({place.split(",")[0] for place in places}) == 2, "it is as wide as its time"
 
 
-def test_times_are_those_of_the_logs(browser: Browser, fake: Stage) -> None:
-    """Whatever zone somebody sits in: else nothing is found by a time that another page named."""
+def test_times_use_the_same_zone_as_the_logs(browser: Browser, fake: Stage) -> None:
+    """With the browser's time zone, a time from one view could not be found in another."""
     at = datetime(2026, 2, 3, 23, 30, 5, tzinfo=UTC).timestamp()
     fake.says("GET /v1/changes", {"changes": [scene.changes()[0] | {"at": at}]})
     with view_of(browser, f"http://{fake.address}/", zone="Asia/Tokyo") as view:
@@ -160,7 +159,7 @@ def test_times_are_those_of_the_logs(browser: Browser, fake: Stage) -> None:
         view.shows("#history", "2026-02-03 23:30:05 UTC")
 
 
-def test_what_is_wrong_stands_first(view: View, fake: Stage) -> None:
+def test_problems_are_listed_first(view: View, fake: Stage) -> None:
     now = with_group(detail="lb-3: not heard")
     ended = "/etc/lb/a.pem expired at 2026-12-01 00:00 UTC"
     now["certificates"] = [scene.certificate(-3, "a.example") | {"trouble": ended}]
@@ -194,7 +193,7 @@ def test_what_is_wrong_stands_first(view: View, fake: Stage) -> None:
     assert view.errors == []
 
 
-def test_who_floods_is_found_from_the_alarm_and_blocked(view: View, fake: Stage) -> None:
+def test_flooding_client_is_found_from_the_alarm_and_blocked(view: View, fake: Stage) -> None:
     now = scene.overview()
     now["alarms"] = [
         {"alarm": "accept-paused", "text": "NEW CONNECTIONS ARE WAITING", "view": "clients"}
@@ -213,7 +212,7 @@ def test_who_floods_is_found_from_the_alarm_and_blocked(view: View, fake: Stage)
     assert view.errors == []
 
 
-def test_what_changed_is_listed_and_can_be_undone(view: View, fake: Stage) -> None:
+def test_changes_are_listed_and_can_be_undone(view: View, fake: Stage) -> None:
     fake.says("POST /v1/config/reload", {"changed": []})
     view.open("changes")
     view.shows(view.row("route.api removed"), "ops")
@@ -245,7 +244,7 @@ def test_what_changed_is_listed_and_can_be_undone(view: View, fake: Stage) -> No
         ),
     ],
 )
-def test_a_group_that_is_not_well_is_said_loudly(
+def test_unhealthy_cluster_is_shown_prominently(
     view: View, fake: Stage, more: Plain, says: str
 ) -> None:
     fake.says("GET /v1/overview", with_group(**more))
@@ -259,7 +258,7 @@ def test_a_group_that_is_not_well_is_said_loudly(
     expect(view.tab.locator("#trouble")).to_be_hidden(timeout=PATIENCE_MS)
 
 
-def test_the_leader_is_moved_once_that_is_confirmed(view: View, fake: Stage) -> None:
+def test_leadership_is_transferred_after_confirmation(view: View, fake: Stage) -> None:
     fake.refuses(
         "POST /v1/cluster/transfer-leader", 503, "no-quorum", "lb-1 did not take over in time"
     )
@@ -281,7 +280,9 @@ def test_the_leader_is_moved_once_that_is_confirmed(view: View, fake: Stage) -> 
     assert [text for text in view.errors if "503" not in text] == []
 
 
-def test_a_stale_table_is_refused_and_true_again(view: View, fake: Stage) -> None:
+def test_edit_from_a_stale_table_is_rejected_and_the_table_refreshes(
+    view: View, fake: Stage
+) -> None:
     fake.refuses(
         "PATCH /v1/upstreams/shop/backends/shop-1", 412, "precondition-failed", "it is at 32"
     )
@@ -302,7 +303,7 @@ def test_a_stale_table_is_refused_and_true_again(view: View, fake: Stage) -> Non
     ("role", "offered"),
     [("read", set()), ("write", {"Drain", "Edit", "Add backend", "Split", "Undo"})],
 )
-def test_only_what_the_role_may_do_is_offered(
+def test_only_actions_allowed_for_the_role_are_offered(
     view: View, fake: Stage, role: str, offered: set[str]
 ) -> None:
     fake.says("GET /v1/session", {"name": "eyes", "role": role, "ttl": None})
@@ -317,7 +318,7 @@ def test_only_what_the_role_may_do_is_offered(
     assert found - {"Enable"} == offered
 
 
-def test_a_route_is_split_and_a_lock_ended(view: View, fake: Stage) -> None:
+def test_route_can_be_split_and_lock_released(view: View, fake: Stage) -> None:
     shares = {"route": "shop", "shares": {"shop": "100%"}, "source": "file", "changed": None}
     fake.says("GET /v1/splits", {"revision": 31, "splits": [shares]})
     fake.says("PUT /v1/splits/shop", {"revision": 32, "routed": True})
@@ -343,7 +344,7 @@ def test_a_route_is_split_and_a_lock_ended(view: View, fake: Stage) -> None:
     assert view.errors == []
 
 
-def test_thousands_of_backends_are_searched_not_drawn(view: View, fake: Stage) -> None:
+def test_thousands_of_backends_are_searchable_but_not_all_rendered(view: View, fake: Stage) -> None:
     some = [scene.backend(f"b{i}", f"10.1.0.{i}:80", 1.0) for i in range(200)]
     fake.says("GET /v1/overview", with_upstream(scene.upstream("many", some, all=5000, found=5000)))
     view.open("upstreams")
@@ -359,8 +360,8 @@ def test_thousands_of_backends_are_searched_not_drawn(view: View, fake: Stage) -
     assert view.errors == []
 
 
-def test_of_thousands_of_upstreams_those_in_trouble_come_first(view: View, fake: Stage) -> None:
-    """All of them would be 130,000 elements, at which a browser stands still for seconds."""
+def test_failing_upstreams_come_first_among_thousands(view: View, fake: Stage) -> None:
+    """Rendering all of them takes 130,000 elements and freezes a browser for seconds."""
     down = {"usable": False, "reason": "refused", "health": "unhealthy"}
     many = [
         scene.upstream(
@@ -380,7 +381,7 @@ def test_of_thousands_of_upstreams_those_in_trouble_come_first(view: View, fake:
     assert view.errors == []
 
 
-def test_who_was_removed_comes_back_with_its_labels(view: View, fake: Stage) -> None:
+def test_removed_backend_is_restored_with_its_labels(view: View, fake: Stage) -> None:
     fake.says(
         "GET /v1/overview", with_upstream(scene.upstream("shop", [scene.backend("b", "", 1)]))
     )
@@ -399,8 +400,8 @@ def test_who_was_removed_comes_back_with_its_labels(view: View, fake: Stage) -> 
     assert view.errors == []
 
 
-def test_a_page_of_the_version_before_says_so(view: View, fake: Stage) -> None:
-    """It is no fault of the instance, which does answer."""
+def test_page_from_the_previous_version_reports_the_mismatch(view: View, fake: Stage) -> None:
+    """The page must not blame the instance, which is responding."""
     view.open()
     view.shows("#state", "ready")
     fake.says("GET /v1/overview", {**scene.overview(), "version": "9.0.0", "workers": None})
@@ -408,7 +409,7 @@ def test_a_page_of_the_version_before_says_so(view: View, fake: Stage) -> None:
     view.shows("#trouble", "Cannot display the data from Accord 9.0.0. Reload the page")
 
 
-def test_who_was_slower_may_save_after_a_second_look(view: View, fake: Stage) -> None:
+def test_conflicting_edit_can_be_saved_after_a_refresh(view: View, fake: Stage) -> None:
     def now(**more: Any) -> None:
         backend = scene.backend("b", "10.0.0.1:80", 1, **more)
         fake.says("GET /v1/overview", with_upstream(scene.upstream("shop", [backend])))
@@ -435,7 +436,7 @@ def with_upstream(upstream: Plain) -> Plain:
     return {**scene.overview(), "upstreams": [upstream]}
 
 
-def test_events_come_newest_first_and_go_on_where_they_were(view: View, fake: Stage) -> None:
+def test_events_are_shown_newest_first_and_resume(view: View, fake: Stage) -> None:
     added = {"upstream": "app", "key": "x:1", "what": "added", "backend": {"weight": 1}}
     changed = {
         "upstream": "app",
@@ -464,7 +465,7 @@ def test_events_come_newest_first_and_go_on_where_they_were(view: View, fake: St
     assert view.errors == []
 
 
-def test_events_that_were_missed_are_said_to_be(view: View, fake: Stage) -> None:
+def test_missed_events_are_reported(view: View, fake: Stage) -> None:
     fake.answers["GET", "/v1/events"] = [
         (200, created(8) + event(8)),
         (410, {"code": "compacted", "detail": "it is gone"}),
@@ -479,7 +480,7 @@ def test_events_that_were_missed_are_said_to_be(view: View, fake: Stage) -> None
     view.shows("#events li >> nth=0", "of-later")
 
 
-def test_a_token_is_asked_for_and_swapped(view: View, fake: Stage) -> None:
+def test_token_is_requested_and_exchanged_for_a_session(view: View, fake: Stage) -> None:
     said = {"code": "unauthorized", "detail": "a token is needed", "status": 401}
     fake.says("GET /v1/session", said, status=401)
     fake.says("GET /v1/overview", said, status=401)
@@ -514,7 +515,7 @@ def test_signing_out_ends_the_session(view: View, fake: Stage) -> None:
     fake.says("DELETE /v1/session", None, status=204)
     view.open()
     view.shows("#state", "ready")
-    expect(view.tab.locator("#sign-out")).to_be_hidden()  # Nobody signed in.
+    expect(view.tab.locator("#sign-out")).to_be_hidden()  # Not signed in.
     view.tab.evaluate("sessionStorage.setItem('lb-signed-in', 'yes')")
     view.tab.reload()
 
@@ -525,8 +526,8 @@ def test_signing_out_ends_the_session(view: View, fake: Stage) -> None:
     assert fake.last("DELETE").path == "/v1/session"
 
 
-def test_text_of_others_stays_text(view: View, fake: Stage) -> None:
-    """It neither turns the direction of what stands beside it, nor is it HTML."""
+def test_untrusted_text_is_rendered_as_plain_text(view: View, fake: Stage) -> None:
+    """It is not parsed as HTML and cannot change the direction of adjacent text."""
     evil = "<b>x</b>\u202e\u2066\x1b[2J"
     change = {"upstream": "app", "key": evil, "what": "added", "backend": {}}
     fake.says("GET /v1/events", created(1) + event(2, change, by={"token": "a", "note": evil}))

@@ -1,4 +1,4 @@
-"""Events of the registry: in order, once each, from where one was, and never short in silence."""
+"""Registry event streams: ordered, free of duplicates, resumable and without silent gaps."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Stream:
         self._connection.close()
 
     def next(self) -> Frame | None:
-        """Return the next frame; None at the end."""
+        """Return the next frame, or None at the end of the stream."""
         fields: dict[str, str] = {}
         while line := self._response.readline().decode():
             if line != "\n":
@@ -78,7 +78,7 @@ class Stream:
         return None
 
     def event(self) -> Frame:
-        """Return the next frame, which must be there."""
+        """Return the next frame, which must exist."""
         frame = self.next()
         assert frame is not None, "the stream ended"
         return frame
@@ -92,14 +92,14 @@ class Stream:
 
 
 def write(office: Office, weight: int) -> None:
-    """Make one revision."""
+    """Create one revision."""
     assert office.ask("PATCH", FIRST, {"weight": weight}).status == 200
 
 
-# --- What an event says -----------------------------------------------------------------------
+# --- Event contents ---------------------------------------------------------------------------
 
 
-def test_a_stream_begins_with_the_revision_it_begins_at(office: Office) -> None:
+def test_stream_starts_with_its_starting_revision(office: Office) -> None:
     with Stream(office) as stream:
         created = stream.event()
 
@@ -109,7 +109,7 @@ def test_a_stream_begins_with_the_revision_it_begins_at(office: Office) -> None:
     assert created.plain == {"revision": 2, "from": 3}
 
 
-def test_an_event_says_what_was_changed_when_by_whom_and_how_it_is_now(office: Office) -> None:
+def test_event_has_the_change_time_author_and_new_state(office: Office) -> None:
     with Stream(office) as stream:
         stream.event()
         office.ask("PATCH", f"{FIRST}?note=ticket%2042", {"weight": 5})
@@ -127,7 +127,7 @@ def test_an_event_says_what_was_changed_when_by_whom_and_how_it_is_now(office: O
     assert "changed" not in change["backend"]
 
 
-def test_all_that_one_revision_changed_is_one_event(office: Office) -> None:
+def test_one_revision_is_one_event(office: Office) -> None:
     with Stream(office) as stream:
         stream.event()
         body = {"backends": {"127.0.0.1:9001": None, "127.0.0.1:9009": None}}
@@ -145,7 +145,7 @@ def test_all_that_one_revision_changed_is_one_event(office: Office) -> None:
     assert all("backend" not in each for each in both.plain["changes"])
 
 
-def test_a_write_that_changes_nothing_is_no_event(office: Office) -> None:
+def test_no_op_write_produces_no_event(office: Office) -> None:
     with Stream(office) as stream:
         stream.event()
         write(office, 1)
@@ -154,7 +154,7 @@ def test_a_write_that_changes_nothing_is_no_event(office: Office) -> None:
         assert stream.ids(1) == [3]
 
 
-def test_members_come_and_go_in_events_too() -> None:
+def test_membership_changes_produce_events() -> None:
     by = By(token="ops", member="a")
     registry = change_member(Registry(id="g"), "add", 7, encode_member("b", "b:1", by, 9.0))
     gone = change_member(registry, "remove", 7, encode_member("", "", by, 10.0))
@@ -170,10 +170,10 @@ def test_members_come_and_go_in_events_too() -> None:
     assert isinstance(registry.members[7], Member)
 
 
-# --- Where it goes on -------------------------------------------------------------------------
+# --- Resuming ---------------------------------------------------------------------------------
 
 
-def test_events_are_resumed_without_a_gap_and_without_one_twice(office: Office) -> None:
+def test_events_resume_without_gaps_or_duplicates(office: Office) -> None:
     for weight in range(2, 12):
         write(office, weight)  # Revisions 3 to 12.
 
@@ -191,7 +191,7 @@ def test_events_are_resumed_without_a_gap_and_without_one_twice(office: Office) 
         assert stream.ids(1) == [14]
 
 
-def test_many_readers_see_the_same(office: Office) -> None:
+def test_all_readers_see_the_same_events(office: Office) -> None:
     streams = [Stream(office) for _ in range(20)]
     for stream in streams:
         stream.event()
@@ -204,7 +204,7 @@ def test_many_readers_see_the_same(office: Office) -> None:
 
 
 @pytest.mark.parametrize("wanted", ["?from=0", "?from=1", "?from=2"])
-def test_what_was_before_this_controller_is_compacted(office: Office, wanted: str) -> None:
+def test_revisions_before_this_controller_are_compacted(office: Office, wanted: str) -> None:
     write(office, 2)
 
     answer = office.get(f"/v1/events{wanted}")
@@ -214,7 +214,7 @@ def test_what_was_before_this_controller_is_compacted(office: Office, wanted: st
     assert (plain["compact_revision"], plain["current_revision"], plain["oldest"]) == (2, 3, 3)
 
 
-def test_who_is_ahead_of_the_registry_is_told(office: Office) -> None:
+def test_reader_ahead_of_the_registry_gets_an_error(office: Office) -> None:
     answer = office.get("/v1/events", Last_Event_ID="40")
 
     assert (answer.status, answer.code) == (410, "compacted")
@@ -224,7 +224,7 @@ def test_who_is_ahead_of_the_registry_is_told(office: Office) -> None:
     )
 
 
-def test_who_is_ahead_of_a_member_that_lags_gets_what_is_to_come(
+def test_reader_ahead_of_a_lagging_member_gets_later_events(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group, store = office.instance.group, office.instance.memory_store
@@ -244,12 +244,14 @@ def test_who_is_ahead_of_a_member_that_lags_gets_what_is_to_come(
 
 
 @pytest.mark.parametrize("query", ["?from=-1", "?from=x", "?from=", "?from=" + "9" * 30])
-def test_a_revision_that_is_none_is_refused(office: Office, query: str) -> None:
+def test_invalid_revision_is_rejected(office: Office, query: str) -> None:
     assert office.get(f"/v1/events{query}").code == "bad-request"
     assert office.get("/v1/events", Last_Event_ID="x").code == "bad-request"
 
 
-def test_a_bookmark_says_that_all_was_sent(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bookmark_confirms_that_all_events_were_sent(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(events, "BOOKMARK_SECONDS", 0.02)
     with Stream(office) as stream:
         stream.event()
@@ -264,11 +266,11 @@ def test_a_bookmark_says_that_all_was_sent(office: Office, monkeypatch: pytest.M
     assert (after.kind, after.id) == ("bookmark", 3)
 
 
-# --- How it ends ------------------------------------------------------------------------------
+# --- End of a stream --------------------------------------------------------------------------
 
 
 def end_of(stream: Stream) -> Frame:
-    """Read to the last frame, after which there is nothing."""
+    """Read up to the final frame."""
     last = stream.event()
     while (frame := stream.next()) is not None:
         last = frame
@@ -279,7 +281,7 @@ def end_of(stream: Stream) -> Frame:
     return last
 
 
-def test_it_ends_with_a_reason_when_the_leader_is_lost(
+def test_stream_ends_with_a_reason_when_the_leader_is_lost(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "LEADER_LOST_SECONDS", 0.05)
@@ -299,7 +301,7 @@ def test_it_ends_with_a_reason_when_the_leader_is_lost(
         assert stream.ids(1) == [4]
 
 
-def test_a_leader_that_is_back_in_time_was_never_missed(
+def test_stream_survives_a_brief_loss_of_the_leader(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "LOOK_SECONDS", 0.01)
@@ -314,7 +316,7 @@ def test_a_leader_that_is_back_in_time_was_never_missed(
         assert stream.ids(1) == [3]
 
 
-def test_it_ends_with_a_reason_when_the_instance_stops(tmp_path: Path) -> None:
+def test_stream_ends_with_a_reason_when_the_instance_stops(tmp_path: Path) -> None:
     with office_in(tmp_path) as office:
         stream = Stream(office)
         stream.event()
@@ -324,7 +326,7 @@ def test_it_ends_with_a_reason_when_the_instance_stops(tmp_path: Path) -> None:
 
 
 def clogged(office: Office) -> socket.socket:
-    """Ask for events by a connection with hardly any room, and read none."""
+    """Open an event stream with a tiny receive buffer, and read nothing."""
     client = socket.socket()
     client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     client.settimeout(PATIENCE)
@@ -335,7 +337,7 @@ def clogged(office: Office) -> socket.socket:
 
 
 def read_all(client: socket.socket) -> bytes:
-    """Read until the other end closes, however it does."""
+    """Read until the server closes or resets the connection."""
     data = b""
     try:
         while chunk := client.recv(1 << 16):
@@ -345,10 +347,10 @@ def read_all(client: socket.socket) -> bytes:
     return data
 
 
-def test_who_does_not_keep_up_is_cut_and_goes_on_where_it_was(
+def test_slow_reader_is_disconnected_and_can_resume(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It holds up nobody else, costs no more than a bound, and misses nothing."""
+    """It delays no other reader, uses bounded memory and misses no event."""
     monkeypatch.setattr(events, "BEHIND_BYTES_MAX", 1 << 20)
     monkeypatch.setattr(events, "CLOSE_SECONDS_MAX", 0.05)
     keys = [f"10.0.{number // 250}.{number % 250 + 1}:80" for number in range(1000)]
@@ -374,11 +376,11 @@ def test_who_does_not_keep_up_is_cut_and_goes_on_where_it_was(
 
 
 async def watchers(office: Office) -> int:
-    """How many streams are open."""
+    """Return the number of open streams."""
     return len(office.admin.events.watchers)
 
 
-def test_streams_are_bounded(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_streams_is_limited(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "WATCHERS_MAX", 1)
     with Stream(office) as first:
         first.event()
@@ -386,13 +388,14 @@ def test_streams_are_bounded(office: Office, monkeypatch: pytest.MonkeyPatch) ->
         assert (answer.status, answer.code) == (503, "busy")
     deadline = monotonic() + PATIENCE
     while office.run(watchers(office)):
-        write(office, random.randrange(1000))  # A reader that left is noticed by writing to it.
+        # A disconnected reader is detected on the next write.
+        write(office, random.randrange(1000))
         assert monotonic() < deadline
     with Stream(office) as again:
         again.event()
 
 
-def test_a_registry_that_came_whole_ends_streams_that_would_miss_something(
+def test_snapshot_ends_streams_that_would_miss_events(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(events, "LOOK_SECONDS", 0.01)
@@ -410,10 +413,10 @@ def test_a_registry_that_came_whole_ends_streams_that_would_miss_something(
         assert stream.ids(1) == [51]
 
 
-def test_another_group_s_registry_ends_streams(
+def test_registry_of_another_cluster_ends_streams(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A box that was wiped and joined again may come to smaller revisions."""
+    """A member that was wiped and rejoined may see lower revisions."""
     monkeypatch.setattr(events, "LOOK_SECONDS", 0.01)
     store = office.instance.memory_store
     with Stream(office) as stream:
@@ -425,7 +428,7 @@ def test_another_group_s_registry_ends_streams(
     assert office.get("/v1/events", Last_Event_ID="2").plain["current_revision"] == 1
 
 
-# --- The history ------------------------------------------------------------------------------
+# --- Event history ----------------------------------------------------------------------------
 
 
 def applied(registry: Registry, count: int) -> Iterator[Applied]:
@@ -463,7 +466,7 @@ def test_history_is_bounded_by_count_age_and_bytes(monkeypatch: pytest.MonkeyPat
     assert log.newest - log.compacted == 2
 
 
-def test_history_is_read_in_pieces_that_end_between_events() -> None:
+def test_history_is_read_in_chunks_of_whole_events() -> None:
     log = EventLog(Registry(id="g"), lambda: 0.0)
     taken(log, 3000)
 
@@ -479,14 +482,14 @@ def test_history_is_read_in_pieces_that_end_between_events() -> None:
     assert not log.after(place)
 
 
-def test_a_log_that_is_read_again_tells_nothing_new() -> None:
+def test_log_replay_produces_no_new_events() -> None:
     log = EventLog(Registry(id="g", revision=5), lambda: 0.0)
 
     assert not any(log.take(each) for each in applied(Registry(id="g"), 5))
     assert (log.compacted, log.newest) == (5, 5)
 
 
-def test_a_gap_in_what_is_told_is_none_in_the_history() -> None:
+def test_revision_gap_compacts_the_earlier_history() -> None:
     log = EventLog(Registry(id="g"), lambda: 0.0)
     taken(log, 4)
     assert not log.follow(Registry(id="g", revision=4))

@@ -1,4 +1,4 @@
-"""What `lb explain` says of a folder that a route serves."""
+"""`lb explain` for routes that serve static files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from lb.model import Files, Listener, Respond, Route, WorkerConfig
         ("POST", "/s/a.css", "app", None, "the route"),
     ],
 )
-def test_it_says_what_the_folder_has(
+def test_explain_reflects_the_contents_of_the_directory(
     tmp_path: Path, method: str, path: str, upstream: str | None, status: int | None, said: str
 ) -> None:
     (tmp_path / "a.css").write_text("a")

@@ -1,4 +1,4 @@
-"""How `lb status` says which requests fail, and at whom."""
+"""How `lb status` reports failed requests and the backends responsible."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
         ),
     ],
 )
-def test_failures_are_told_with_their_place(
+def test_failures_are_reported_with_their_location(
     failures: Mapping[tuple[str, ...], float], words: str
 ) -> None:
     assert in_words(failures, 116, TRIES) == words
 
 
-def test_every_view_says_it_alike(office: Office) -> None:
+def test_every_view_reports_the_same_failures(office: Office) -> None:
     meters = office.instance.meters
     for _ in range(2):
         asked = meters.counter(
@@ -77,13 +77,13 @@ def test_every_view_says_it_alike(office: Office) -> None:
     [
         ({"a": (37, 3), "b": (76, 0)}, ["a"]),
         ({"a": (38, 2), "b": (76, 0)}, []),
-        ({"a": (97, 3), "b": (97, 3)}, []),  # It is not one of them.
-        ({"a": (37, 3)}, []),  # Nobody to compare it with.
+        ({"a": (97, 3), "b": (97, 3)}, []),  # No single backend stands out.
+        ({"a": (37, 3)}, []),  # There is no other backend to compare with.
         ({"a": (37, 3), "b": (2, 0)}, []),
-        ({"a": (9997, 3), "b": (9999, 0)}, []),  # Any may have had those.
+        ({"a": (9997, 3), "b": (9999, 0)}, []),  # Too few failures to be significant.
     ],
 )
-def test_who_alone_has_all_timeouts_is_named_at_three(
+def test_backend_with_all_timeouts_is_reported_from_three_on(
     office: Office, ends: Mapping[str, tuple[int, int]], named: list[str]
 ) -> None:
     meters, recent = office.instance.meters, Recent(office.instance)

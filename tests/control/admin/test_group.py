@@ -1,4 +1,4 @@
-"""The admin API about a group: how it stands, who is in it, what is done after a disaster."""
+"""Cluster operations of the admin API: status, membership and disaster recovery."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from lb.control.group.status import GroupStanding, MemberStanding
 from lb.control.group.store import NoQuorum, RefusedError, UnknownOutcome
 from lb.registry import Restore
 
-# --- How it stands ----------------------------------------------------------------------------
+# --- Status -----------------------------------------------------------------------------------
 
 
-def test_the_group_has_the_design_s_shape(office: Office) -> None:
+def test_cluster_status_has_the_expected_fields(office: Office) -> None:
     office.instance.group.joined("b")
 
     plain = office.get("/v1/cluster").plain
@@ -48,7 +48,7 @@ def test_the_group_has_the_design_s_shape(office: Office) -> None:
     }
 
 
-def test_one_member_tells_what_is_wrong_with_the_others(office: Office) -> None:
+def test_one_member_reports_the_problems_of_the_others(office: Office) -> None:
     group = office.instance.group
     for name, alarms in (("b", {"disk-full": "no room on its disk"}), ("c", {})):
         group.joined(name)
@@ -66,7 +66,7 @@ def test_one_member_tells_what_is_wrong_with_the_others(office: Office) -> None:
         assert f"  {line}\n" in of_group
 
 
-def test_while_forming_it_says_whom_it_waits_for(office: Office) -> None:
+def test_forming_cluster_lists_the_members_it_waits_for(office: Office) -> None:
     group = office.instance.group
     group.members.clear()
     group.more = {"waiting_for": ("b", "c"), "detail": "b and c have not answered", "age_s": 4.5}
@@ -80,7 +80,7 @@ def test_while_forming_it_says_whom_it_waits_for(office: Office) -> None:
     assert status["waiting_for"] == ["b", "c"]
 
 
-def test_status_says_what_the_group_is_and_where_the_config_comes_from(office: Office) -> None:
+def test_status_reports_the_cluster_and_the_config_source(office: Office) -> None:
     office.instance.group.leader, office.instance.group.quorum = "", False
 
     plain = office.get("/v1/status").plain
@@ -92,13 +92,13 @@ def test_status_says_what_the_group_is_and_where_the_config_comes_from(office: O
 
 
 @pytest.mark.parametrize("path", ["/v1/status", "/v1/cluster", APP, "/v1/upstreams/nope"])
-def test_every_answer_says_revision_and_term(office: Office, path: str) -> None:
+def test_every_response_has_revision_and_term(office: Office, path: str) -> None:
     answer = office.get(path)
 
     assert (answer.headers["X-Revision"], answer.headers["X-Raft-Term"]) == ("2", "3")
 
 
-def test_metrics_tell_of_the_group(office: Office) -> None:
+def test_metrics_cover_the_cluster(office: Office) -> None:
     office.instance.group.joined("b")
     office.instance.group.more = {
         "leader_changes": 4,
@@ -135,7 +135,7 @@ def test_metrics_tell_of_the_group(office: Office) -> None:
         (["b", "c", "d"], ["e"], True, True),
     ],
 )
-def test_whether_it_may_be_stopped(
+def test_member_reports_whether_it_is_safe_to_stop(
     office: Office, live: list[str], dead: list[str], quorum: bool, ok: bool
 ) -> None:
     group = office.instance.group
@@ -155,7 +155,7 @@ def test_whether_it_may_be_stopped(
     ("contacts", "spare"),
     [([0], 0), ([0, 9], 0), ([0, 9, 9], 1), ([0, 9, 9_000], 0), ([0, 9, 9, 9, 9_000], 1)],
 )
-def test_who_is_silent_is_lost_already(contacts: list[int], spare: int) -> None:
+def test_unresponsive_voter_counts_as_lost(contacts: list[int], spare: int) -> None:
     members = tuple(
         MemberStanding(f"m{id_}", "", "voter", id_, last_contact_ms=contact)
         for id_, contact in enumerate(contacts)
@@ -166,7 +166,7 @@ def test_who_is_silent_is_lost_already(contacts: list[int], spare: int) -> None:
     assert bool(_lost_voters(standing, {})) == (max(contacts) == 9_000)
 
 
-def test_who_hears_us_and_writes_nothing_down_is_lost_too() -> None:
+def test_reachable_but_stuck_voter_counts_as_lost() -> None:
     members = tuple(MemberStanding(f"m{n}", "", "voter", n, last_contact_ms=1) for n in range(3))
     standing = GroupStanding("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
     assert standing.spare == 1
@@ -175,7 +175,7 @@ def test_who_hears_us_and_writes_nothing_down_is_lost_too() -> None:
     assert _lost_voters(stuck, {}) == "m1 takes no part"
 
 
-def test_a_learner_may_always_be_stopped_where_there_is_a_quorum(office: Office) -> None:
+def test_learner_is_safe_to_stop_if_there_is_a_quorum(office: Office) -> None:
     group = office.instance.group
     group.members.clear()
     group.joined("b")
@@ -184,7 +184,7 @@ def test_a_learner_may_always_be_stopped_where_there_is_a_quorum(office: Office)
     assert office.get("/v1/cluster/ok-to-stop").plain["ok"] is True
 
 
-# --- What may be done to it -------------------------------------------------------------------
+# --- Operations -------------------------------------------------------------------------------
 
 
 def test_members_are_added_and_removed(office: Office) -> None:
@@ -200,30 +200,30 @@ def test_members_are_added_and_removed(office: Office) -> None:
     ]
 
 
-def test_leadership_is_handed_over(office: Office) -> None:
+def test_leadership_is_transferred(office: Office) -> None:
     assert office.ask("POST", "/v1/cluster/transfer-leader", {"to": "c"}).plain == {"leader": "c"}
     assert office.ask("POST", "/v1/cluster/transfer-leader").plain == {"leader": "b"}
     assert office.instance.group.called == [("transfer", "c"), ("transfer", None)]
 
 
-def test_founding_and_recovery_are_passed_on(office: Office) -> None:
+def test_bootstrap_and_recovery_are_forwarded(office: Office) -> None:
     assert office.ask("POST", "/v1/cluster/bootstrap", {}).status == 200
     assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b", "c"]}).status == 200
     assert office.instance.group.called == [("found",), ("recover", ("b", "c"))]
 
 
-def test_who_has_lost_nobody_does_not_recover(office: Office) -> None:
-    """It made a new group each time, and left the old one's log behind."""
+def test_recovery_without_lost_members_is_rejected(office: Office) -> None:
+    """Regression: each call created a new cluster and left the old log behind."""
     assert office.ask("POST", "/v1/cluster/recover", {"lost": []}).code == "bad-request"
     assert office.instance.group.called == []
 
 
-def test_recovery_by_the_unix_socket(tmp_path: Path) -> None:
+def test_recovery_is_allowed_over_the_unix_socket(tmp_path: Path) -> None:
     with office_in(tmp_path, unix=True) as office:
         assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]}).status == 200
 
 
-def test_recovery_only_from_the_machine_itself(
+def test_recovery_is_allowed_only_from_the_local_machine(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admin_group, "is_local", lambda _: False)
@@ -238,7 +238,7 @@ def test_recovery_only_from_the_machine_itself(
     ("remote", "local"),
     [("127.0.0.1", True), ("::1", True), ("127.9.9.9", True), ("10.0.0.1", False), ("", False)],
 )
-def test_who_is_on_this_machine(remote: str, local: bool) -> None:
+def test_local_callers_are_recognized(remote: str, local: bool) -> None:
     class Request:
         transport = None
 
@@ -276,7 +276,7 @@ def test_who_is_on_this_machine(remote: str, local: bool) -> None:
         ("POST", f"{FIRST}/renew", {"ttl": "9s"}, "ttl"),
     ],
 )
-def test_what_makes_no_sense_gets_no_further(
+def test_invalid_request_is_not_forwarded(
     office: Office, method: str, path: str, body: object, says: str
 ) -> None:
     answer = office.ask(method, path, body)
@@ -297,7 +297,7 @@ def test_what_makes_no_sense_gets_no_further(
         (UnknownOutcome("sent"), 504, "unknown-outcome"),
     ],
 )
-def test_what_the_group_refuses_keeps_its_code(
+def test_cluster_rejection_keeps_its_error_code(
     office: Office, error: RefusedError, status: int, code: str
 ) -> None:
     office.instance.group.error = error
@@ -312,9 +312,7 @@ def test_what_the_group_refuses_keeps_its_code(
         assert answer.headers.get("Retry-After") == ("1" if status == 503 else None)
 
 
-def test_a_group_that_does_not_answer_is_not_waited_for_for_ever(
-    office: Office, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unresponsive_cluster_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin_group, "ACT_SECONDS_MAX", 0.05)
     office.instance.group.hangs = True
 
@@ -324,7 +322,7 @@ def test_a_group_that_does_not_answer_is_not_waited_for_for_ever(
 # --- Backup and restore -----------------------------------------------------------------------
 
 
-def test_what_was_backed_up_is_restored_in_one_revision(trusted: Office) -> None:
+def test_backup_is_restored_in_one_revision(trusted: Office) -> None:
     kept = trusted.get("/v1/cluster/backup")
     assert 'filename="registry-2.json"' in kept.headers["Content-Disposition"]
     trusted.ask("PATCH", FIRST, {"weight": 7})

@@ -1,4 +1,4 @@
-"""What an operator does on this instance alone: force a backend, cut what runs on a removed one."""
+"""Instance-local actions: forcing a backend's state and aborting a removed backend's requests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lb.model import Health, State
 BACKEND = "/v1/upstreams/app/backends/127.0.0.1:9001"
 
 
-def test_forcing_is_loud_and_needs_no_write(office: Office) -> None:
+def test_forcing_is_reported_and_needs_no_registry_write(office: Office) -> None:
     answer = office.ask("POST", f"{BACKEND}/force?note=it+lies", {"to": "down"})
     assert answer.status == 200
     assert answer.plain == {
@@ -28,14 +28,14 @@ def test_forcing_is_loud_and_needs_no_write(office: Office) -> None:
     assert office.ask("GET", "/v1/status").plain["forced"] == []
 
 
-def test_what_is_no_force(office: Office) -> None:
+def test_invalid_force_request_is_rejected(office: Office) -> None:
     assert office.ask("POST", f"{BACKEND}/force", {"to": "sideways"}).status == 400
     assert office.ask("POST", f"{BACKEND}/force", {"up": True}).status == 400
     assert office.ask("POST", "/v1/upstreams/app/backends/1.1.1.1:1/force", {}).status == 404
     assert office.ask("POST", "/v1/upstreams/no/backends/1.1.1.1:1/force", {}).status == 404
 
 
-def test_a_removal_cuts_only_when_told_to(office: Office) -> None:
+def test_removal_aborts_requests_only_if_asked_to(office: Office) -> None:
     assert office.ask("DELETE", BACKEND).status == 200
     assert office.instance.cuts == []
     other = "/v1/upstreams/app/backends/127.0.0.1:9002"
@@ -43,7 +43,7 @@ def test_a_removal_cuts_only_when_told_to(office: Office) -> None:
     assert office.instance.cuts == [("app", "127.0.0.1:9002")]
 
 
-def test_what_is_forced_lies_over_everything_else(office: Office) -> None:
+def test_forced_state_overrides_everything_else(office: Office) -> None:
     one, two = "127.0.0.1:9001", "127.0.0.1:9002"
     sources = Sources(
         office.instance.config,

@@ -1,4 +1,4 @@
-"""Locks by HTTP: taken, waited for in order, renewed, given up, also for whoever is gone."""
+"""Locks through the admin API: acquiring, queueing, renewing and releasing."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def take(office: Office, owner: str, query: str = "", **headers: Any) -> Answer:
 
 
 class Waiter:
-    """A client that stands in line, in a thread; `leave` ends its connection."""
+    """A client that waits for a lock in a thread; `leave` closes its connection."""
 
     def __init__(
         self, office: Office, owner: str, wait: str = "20s", key: str = "", *, stands: bool = False
@@ -36,7 +36,7 @@ class Waiter:
         body = json.dumps({"owner": owner, "ttl": "30s"})
         headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
         self._connection.request("PUT", f"{LOCK}?wait={wait}", body, headers)
-        if stands:  # In line already, under the same key.
+        if stands:  # Already queued under the same key.
             until(lambda: office.run(waits_of(office)) > before)
         else:
             until(lambda: len(waiting(office)) > before)
@@ -70,8 +70,8 @@ def until(condition: Any) -> None:
     raise AssertionError("it never came to that")
 
 
-def test_nobody_takes_the_lock_by_which_certificates_are_ordered(office: Office) -> None:
-    """Who had it could keep all members from renewing one; an operator may end it, as any."""
+def test_acme_lock_cannot_be_acquired_through_the_api(office: Office) -> None:
+    """Its holder could block certificate renewal on all members. Operators may still break it."""
     path = f"/v1/locks/{lock_of_order('shop.example')}"
     for asked in (
         office.ask("PUT", path, {"owner": "me", "ttl": "24h"}),
@@ -83,7 +83,7 @@ def test_nobody_takes_the_lock_by_which_certificates_are_ordered(office: Office)
     assert office.ask("PUT", "/v1/locks/acme-nightly", {"owner": "me"}).status == 201
 
 
-def test_a_lock_is_taken_shown_renewed_and_given_up(office: Office) -> None:
+def test_lock_is_acquired_shown_renewed_and_released(office: Office) -> None:
     taken = take(office, "backup on db1")
     assert taken.status == 201
     token = taken.plain["token"]
@@ -91,7 +91,7 @@ def test_a_lock_is_taken_shown_renewed_and_given_up(office: Office) -> None:
     assert office.get(LOCK).plain == taken.plain
     assert [each["owner"] for each in office.get("/v1/locks").plain["locks"]] == ["backup on db1"]
 
-    renewed = office.ask("PUT", LOCK, {"token": float(token)})  # As Lua has it.
+    renewed = office.ask("PUT", LOCK, {"token": float(token)})  # Lua sends numbers as floats.
     assert (renewed.status, renewed.plain["token"]) == (200, token)
     assert ("renew-lock", "nightly", token) in office.instance.group.called
 
@@ -99,7 +99,7 @@ def test_a_lock_is_taken_shown_renewed_and_given_up(office: Office) -> None:
     assert office.get(LOCK).code == "not-found"
 
 
-def test_who_comes_second_is_told_who_holds_it(office: Office) -> None:
+def test_second_caller_learns_the_lock_holder(office: Office) -> None:
     token = take(office, "one").plain["token"]
 
     answer = take(office, "two")
@@ -121,7 +121,7 @@ def test_an_old_token_neither_renews_nor_releases(office: Office) -> None:
     assert office.get(LOCK).plain["owner"] == "two"
 
 
-def test_those_who_wait_are_served_in_order(office: Office) -> None:
+def test_waiters_are_served_in_order(office: Office) -> None:
     token = take(office, "first").plain["token"]
     waiters = [Waiter(office, "second"), Waiter(office, "third")]
     for name, waiter in zip(("second", "third"), waiters, strict=True):
@@ -135,7 +135,7 @@ def test_those_who_wait_are_served_in_order(office: Office) -> None:
         )
 
 
-def test_who_hangs_up_has_no_place_any_more(office: Office) -> None:
+def test_disconnected_waiter_leaves_the_queue(office: Office) -> None:
     token = take(office, "first").plain["token"]
     gone, stays = Waiter(office, "gone"), Waiter(office, "stays")
 
@@ -146,10 +146,10 @@ def test_who_hangs_up_has_no_place_any_more(office: Office) -> None:
     assert stays.wait()["owner"] == "stays"
 
 
-def test_a_request_that_is_asked_again_keeps_what_it_has_when_its_first_connection_ends(
+def test_retried_request_survives_the_close_of_its_first_connection(
     office: Office,
 ) -> None:
-    """A client that lost its connection comes again before we hear of the loss."""
+    """The client reconnects before the server notices the lost connection."""
     token = take(office, "first").plain["token"]
     lost = Waiter(office, "second", key="k")
     again = Waiter(office, "second", key="k", stands=True)
@@ -166,7 +166,7 @@ async def waits_of(office: Office) -> int:
     return sum(len(waits) for waits in office.admin._locks._waits.values())
 
 
-def test_a_wait_has_an_end(office: Office) -> None:
+def test_wait_times_out(office: Office) -> None:
     take(office, "first")
 
     answer = take(office, "second", "?wait=50ms")
@@ -176,8 +176,8 @@ def test_a_wait_has_an_end(office: Office) -> None:
     assert waiting(office) == []
 
 
-def test_who_missed_its_turn_stands_in_line_anew_for_what_is_left(office: Office) -> None:
-    """This machine may have stood still when the lock was handed to it, and then to nobody."""
+def test_waiter_that_missed_its_turn_requeues_for_the_remaining_time(office: Office) -> None:
+    """The machine may have been paused while the lock was granted and then lost."""
     token = take(office, "first").plain["token"]
     waiter = Waiter(office, "second", "10s")
     request = office.instance.store.registry.locks["nightly"].waiting[0].request
@@ -198,7 +198,7 @@ def test_who_missed_its_turn_stands_in_line_anew_for_what_is_left(office: Office
     assert answer["token"] == office.get(LOCK).plain["token"] > missed[0]
 
 
-def test_who_stands_in_line_and_asks_again_without_waiting_is_told_no(office: Office) -> None:
+def test_queued_client_retrying_without_a_wait_is_rejected(office: Office) -> None:
     for owner in ("first", "second"):
         taken = TakeLock(
             lock="nightly",
@@ -211,12 +211,13 @@ def test_who_stands_in_line_and_asks_again_without_waiting_is_told_no(office: Of
         )
         assert office.propose(taken).refusal is None
     store = office.instance.memory_store
-    store.registry = replace(store.registry, answers=Answers())  # As after many others.
+    # As if many later writes had evicted the cached reply.
+    store.registry = replace(store.registry, answers=Answers())
 
     assert take(office, "second", Idempotency_Key="second").code == "lock-held"
 
 
-def test_a_repeated_request_is_answered_by_what_it_has_now(office: Office) -> None:
+def test_repeated_request_reflects_the_current_lock_state(office: Office) -> None:
     first = take(office, "one", Idempotency_Key="k")
     again = take(office, "one", Idempotency_Key="k")
     assert (again.status, again.plain["token"]) == (201, first.plain["token"])
@@ -241,7 +242,7 @@ def test_a_repeated_request_is_answered_by_what_it_has_now(office: Office) -> No
         (LOCK + "?wait=soon", {"owner": "a"}, "wait"),
     ],
 )
-def test_what_makes_no_sense_is_refused(
+def test_invalid_lock_request_is_rejected(
     office: Office, path: str, body: dict[str, Any], says: str
 ) -> None:
     answer = office.ask("PUT", path, body)
@@ -251,7 +252,7 @@ def test_what_makes_no_sense_is_refused(
     assert office.instance.store.registry.locks == {}
 
 
-def test_a_lock_is_not_given_up_without_its_token(office: Office) -> None:
+def test_release_requires_the_fencing_token(office: Office) -> None:
     take(office, "one")
 
     assert office.ask("DELETE", LOCK).code == "bad-request"

@@ -1,4 +1,4 @@
-"""What the admin API says and does for all members: reads, writes that wait for them, leases."""
+"""Cluster-wide admin operations: consistent reads, writes that wait for members, and leases."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lb.telemetry.metrics import Reading
 
 
 class FailingStore:
-    """A group that cannot decide, or does not know whether it has."""
+    """A cluster that cannot commit, or does not know whether it did."""
 
     def __init__(self, registry: Registry, error: Exception) -> None:
         self.registry = registry
@@ -30,10 +30,10 @@ class FailingStore:
         raise self.error
 
     def subscribe(self, on_change: object) -> None:
-        """Nobody has anything to hear."""
+        """Ignore the subscription."""
 
 
-# --- Reads through the leader, and of all members ---------------------------------------------
+# --- Consistent and cluster-wide reads --------------------------------------------------------
 
 
 @pytest.mark.parametrize("path", ["/v1/upstreams", APP, FIRST])
@@ -51,9 +51,7 @@ def test_a_consistent_read_is_confirmed_first(office: Office, path: str) -> None
     assert office.get(path).status == 200, "what is known is shown without a quorum"
 
 
-def test_a_consistent_read_does_not_wait_for_ever(
-    office: Office, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_consistent_read_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "CONFIRM_SECONDS_MAX", 0.05)
     office.instance.group.hangs = True
 
@@ -64,7 +62,7 @@ def seen(health: str, in_flight: int = 0) -> dict[str, Any]:
     return {"health": health, "usable": True, "reason": "", "in_flight": in_flight}
 
 
-def test_the_view_of_the_group_shows_each_member_s(office: Office) -> None:
+def test_cluster_view_shows_each_member(office: Office) -> None:
     group = office.instance.group
     for name in ("b", "c", "d"):
         group.joined(name, live=name != "d")
@@ -84,7 +82,7 @@ def test_the_view_of_the_group_shows_each_member_s(office: Office) -> None:
     assert "error" in members["d"], "a member that nobody reached is named too"
 
 
-def test_the_view_of_one_backend_and_of_all_upstreams(office: Office) -> None:
+def test_cluster_view_covers_one_backend_or_all_upstreams(office: Office) -> None:
     group = office.instance.group
     group.joined("b")
     one = {"127.0.0.1:9001": seen("unhealthy", 3)}
@@ -104,14 +102,14 @@ def test_the_view_of_one_backend_and_of_all_upstreams(office: Office) -> None:
     assert images["members"]["a"]["backends"] == {"one": seen("unchecked")}
 
 
-def test_there_is_one_view_only(office: Office) -> None:
+def test_unknown_view_is_rejected(office: Office) -> None:
     assert office.get(f"{APP}?view=all").code == "bad-request"
 
 
-# --- What members are asked -------------------------------------------------------------------
+# --- Calls between members --------------------------------------------------------------------
 
 
-def test_a_member_says_how_backends_look_from_it(office: Office) -> None:
+def test_member_reports_its_view_of_the_backends(office: Office) -> None:
     views = MemberApi(office.instance)
     labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
     meters = office.instance.meters
@@ -127,7 +125,7 @@ def test_a_member_says_how_backends_look_from_it(office: Office) -> None:
     assert Reading([office.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
 
 
-def test_a_member_says_whether_its_workers_route_by_a_revision(office: Office) -> None:
+def test_member_reports_whether_its_workers_applied_a_revision(office: Office) -> None:
     views = MemberApi(office.instance)
 
     assert office.run(views.routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
@@ -135,7 +133,7 @@ def test_a_member_says_whether_its_workers_route_by_a_revision(office: Office) -
 
 
 @pytest.mark.parametrize("params", [{}, {"revision": "2", "seconds": 1}, {"upstream": 3}])
-def test_a_member_that_asks_nonsense_is_told(office: Office, params: dict[str, Any]) -> None:
+def test_invalid_call_from_a_member_gets_an_error(office: Office, params: dict[str, Any]) -> None:
     views = MemberApi(office.instance)
 
     with pytest.raises(ApiProblem):
@@ -144,7 +142,7 @@ def test_a_member_that_asks_nonsense_is_told(office: Office, params: dict[str, A
         office.run(views.view(None, params))
 
 
-def test_a_member_says_what_it_runs(office: Office) -> None:
+def test_member_reports_what_it_runs(office: Office) -> None:
     views = MemberApi(office.instance)
 
     shown = office.run(views.standing(None, {}))
@@ -156,7 +154,7 @@ def test_a_member_says_what_it_runs(office: Office) -> None:
     assert {"routed", "view", "standing"} <= set(views.methods())
 
 
-def test_configs_that_differ_by_right_have_one_name(office: Office) -> None:
+def test_config_hash_ignores_per_instance_settings(office: Office) -> None:
     def named(text: str) -> str:
         office.instance.path.write_text(text)
         return config_hash(load(str(office.instance.path), {}).config)
@@ -169,7 +167,7 @@ def test_configs_that_differ_by_right_have_one_name(office: Office) -> None:
     assert named(text) != named(text.replace("9001", "9101"))
 
 
-def test_a_config_has_one_name_in_whatever_folder_it_is(tmp_path: Path) -> None:
+def test_config_hash_ignores_the_directory(tmp_path: Path) -> None:
     def named(folder: str, plugins: str = "plugins") -> str:
         path = tmp_path / folder / "lb.toml"
         (tmp_path / folder / plugins).mkdir(parents=True, exist_ok=True)
@@ -186,7 +184,7 @@ def test_a_config_has_one_name_in_whatever_folder_it_is(tmp_path: Path) -> None:
 # --- Writes -----------------------------------------------------------------------------------
 
 
-def test_a_write_that_waits_for_all_says_who_is_behind(office: Office) -> None:
+def test_write_that_waits_for_all_lists_lagging_members(office: Office) -> None:
     group = office.instance.group
     for name in ("b", "c", "d", "e"):
         group.joined(name)
@@ -206,7 +204,7 @@ def test_a_write_that_waits_for_all_says_who_is_behind(office: Office) -> None:
     assert office.ask("DELETE", f"{FIRST}?wait=all").plain["behind"] == ["a", "c"]
 
 
-def test_a_write_that_waits_for_nobody_asks_nobody(office: Office) -> None:
+def test_write_without_a_wait_queries_no_member(office: Office) -> None:
     plain = office.ask("PATCH", FIRST, {"weight": 2}).plain
 
     assert "behind" not in plain
@@ -227,9 +225,7 @@ def test_every_write_has_an_idempotency_key(office: Office) -> None:
 
 
 @pytest.mark.parametrize("own", [None, "mine"])
-def test_an_unknown_outcome_names_the_key_to_repeat_it_with(
-    office: Office, own: str | None
-) -> None:
+def test_unknown_outcome_returns_the_key_for_a_retry(office: Office, own: str | None) -> None:
     error = UnknownOutcome("it was sent, and no answer came")
     office.instance.store = FailingStore(office.instance.store.registry, error)
     headers: dict[str, Any] = {} if own is None else {"Idempotency_Key": own}
@@ -241,7 +237,7 @@ def test_an_unknown_outcome_names_the_key_to_repeat_it_with(
     assert key == own if own else len(key) >= 16
 
 
-def test_no_quorum_is_said_so(office: Office) -> None:
+def test_missing_quorum_is_reported(office: Office) -> None:
     office.instance.store = FailingStore(office.instance.store.registry, NoQuorum("nobody leads"))
 
     answer = office.ask("DELETE", FIRST)
@@ -264,8 +260,8 @@ def test_a_backend_may_be_leased(office: Office) -> None:
     assert office.backend("127.0.0.1:9001")["ttl"] is None
 
 
-def test_who_registers_again_and_again_undoes_nothing(office: Office) -> None:
-    """`lb backend set --weight 0` held for the ten seconds until a container's next word."""
+def test_repeated_registration_keeps_operator_changes(office: Office) -> None:
+    """Regression: `lb backend set --weight 0` lasted only until the container re-registered."""
     leased = f"{APP}/backends/127.0.0.1:9009"
     office.ask("PUT", leased, {"ttl": "15s", "labels": {"rack": "7"}})
     office.ask("PATCH", leased, {"weight": 0})
@@ -289,7 +285,7 @@ def test_a_lease_is_renewed_without_a_revision(office: Office) -> None:
     assert office.instance.store.registry.revision == 3
 
 
-def test_a_lease_that_has_ended_must_be_registered_again(office: Office) -> None:
+def test_expired_lease_must_be_registered_again(office: Office) -> None:
     office.instance.group.error = RefusedError(
         "not-found", "it has ended", "register the backend again"
     )
@@ -302,18 +298,18 @@ def test_a_lease_that_has_ended_must_be_registered_again(office: Office) -> None
     assert office.ask("POST", FIRST).status in (404, 405)
 
 
-# --- Upstreams that a config may still name ---------------------------------------------------
+# --- Upstreams that a config may still use ----------------------------------------------------
 
 
 def drop_images(office: Office) -> None:
-    """Have this instance's config name it no more."""
+    """Remove the upstream `images` from this instance's config."""
     text = office.instance.path.read_text()
     before, _, _ = text.partition("[upstream.images]")
     office.instance.path.write_text(before.replace('upstream = "images"', 'upstream = "app"'))
     office.ask("POST", "/v1/config/reload", {})
 
 
-def test_an_upstream_that_another_member_s_config_names_stays(office: Office) -> None:
+def test_upstream_in_the_config_of_another_member_is_kept(office: Office) -> None:
     drop_images(office)
     office.instance.group.joined("b")
     office.instance.group.said["standing"] = {"b": {"upstreams": ["images"]}}
@@ -325,7 +321,7 @@ def test_an_upstream_that_another_member_s_config_names_stays(office: Office) ->
         assert "b" in answer.plain["detail"]
 
 
-def test_a_member_that_cannot_be_asked_may_name_it(office: Office) -> None:
+def test_unreachable_member_may_still_use_the_upstream(office: Office) -> None:
     drop_images(office)
     for name in ("b", "c", "d"):
         office.instance.group.joined(name)
@@ -342,7 +338,7 @@ def test_a_member_that_cannot_be_asked_may_name_it(office: Office) -> None:
     assert office.get("/v1/upstreams/images").status == 404
 
 
-def test_a_removal_is_repeated_under_its_key_whoever_answers_by_then(office: Office) -> None:
+def test_removal_can_be_retried_by_key_whichever_members_respond(office: Office) -> None:
     drop_images(office)
     office.instance.group.joined("b")
     office.instance.group.said["standing"] = {"b": {"upstreams": []}}

@@ -1,4 +1,4 @@
-"""Which backends stand out among the others of their upstream."""
+"""Highlighting of backends that differ from the others in their upstream."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ USUAL = Lately(asked=300, failed=0, half=0.008, weight=1)
 
 
 def columns(*backends: Lately) -> list[list[str]]:
-    """Name the columns in which each backend stands out."""
+    """Return the highlighted columns of each backend."""
     found = unlike({str(place): each for place, each in enumerate(backends)})
     return [list(found.get(str(place), ())) for place in range(len(backends))]
 
@@ -32,7 +32,7 @@ def columns(*backends: Lately) -> list[list[str]]:
     ],
 )
 @pytest.mark.parametrize("others", [2, 299])
-def test_one_that_is_unlike_the_others_stands_out(odd: Lately, column: str, others: int) -> None:
+def test_outlier_is_highlighted(odd: Lately, column: str, others: int) -> None:
     assert columns(*[USUAL] * others, odd) == [[]] * others + [[column]]
 
 
@@ -50,18 +50,18 @@ def test_one_that_is_unlike_the_others_stands_out(odd: Lately, column: str, othe
     ],
     ids=["none", "alone", "alike", "few", "by-weight", "no-share", "chance", "quick"],
 )
-def test_nobody_stands_out_without_a_reason(backends: list[Lately]) -> None:
+def test_no_backend_is_highlighted_without_a_reason(backends: list[Lately]) -> None:
     assert columns(*backends) == [[]] * len(backends)
 
 
-def test_of_two_it_is_the_worse() -> None:
+def test_worse_of_two_backends_is_highlighted() -> None:
     worse = Lately(asked=40, failed=8, half=0.4, weight=1)
 
     assert columns(USUAL, worse) == [[], ["requests_per_s", "failures_per_s", "p50_ms"]]
 
 
-def test_it_is_seen_in_what_the_workers_counted(office: Office) -> None:
-    """Of a backend that came lately nobody expects its share."""
+def test_outliers_are_found_in_worker_counters(office: Office) -> None:
+    """A recently added backend is not expected to have its full share of requests."""
     store, meters, recent = (
         office.instance.memory_store,
         office.instance.meters,
@@ -88,7 +88,7 @@ def test_it_is_seen_in_what_the_workers_counted(office: Office) -> None:
     }
 
 
-def test_lb_top_says_it_too() -> None:
+def test_lb_top_shows_outliers() -> None:
     overview = scene.overview()
     [row] = [each for each in overview["upstreams"][1]["backends"] if each["unlike"]]
 

@@ -1,4 +1,4 @@
-"""What those who watch are told each second, and the hour before."""
+"""The overview that the dashboard polls each second, and the last hour's history."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lb.telemetry.exposition import exposition, wants_openmetrics
 from lb.telemetry.metrics import Meters, Reading, create_memory
 
 
-def test_one_answer_has_all_that_the_dashboard_draws(office: Office) -> None:
+def test_overview_has_everything_the_dashboard_needs(office: Office) -> None:
     office.judge("app", "127.0.0.1:9001", Health.HEALTHY)
     office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY, "refused")
 
@@ -34,7 +34,7 @@ def test_one_answer_has_all_that_the_dashboard_draws(office: Office) -> None:
     assert app["backends"][1]["check"] == {"ok": False, "reason": "refused"}
     assert [each["name"] for each in told["listeners"]] == ["web"]
     assert {each["name"]: each["to"] for each in told["routes"]}["images"] == ["images"]
-    # What the browser's tests show is there for real.
+    # The sample data of the browser tests matches the real response.
     staged = scene.overview()
     assert staged.keys() <= told.keys()
     assert staged["upstreams"][0].keys() <= app.keys()
@@ -47,7 +47,7 @@ def test_one_answer_has_all_that_the_dashboard_draws(office: Office) -> None:
     assert summary["troubled"] == {"app/127.0.0.1:9002": "refused"}
 
 
-def test_backends_are_searched_and_those_in_trouble_come_first(office: Office) -> None:
+def test_backends_are_searchable_and_failing_ones_come_first(office: Office) -> None:
     office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY)
 
     def keys(query: str) -> list[str]:
@@ -75,7 +75,7 @@ def test_a_backend_that_answers_500_has_errors(office: Office) -> None:
     assert app["errors"] == 3
 
 
-def test_who_watch_share_an_answer_until_something_changes(
+def test_callers_share_a_response_until_something_changes(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = 0
@@ -98,10 +98,10 @@ def test_who_watch_share_an_answer_until_something_changes(
     assert changed["state"] == "draining"
 
 
-def test_answers_are_made_one_after_the_other_whatever_changes(
+def test_responses_are_built_one_at_a_time_despite_changes(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where backends come and go each second, and an answer takes as long, none would be left."""
+    """If backends change each second and a response takes as long, no time would be left."""
     begun, go_on = threading.Semaphore(0), threading.Event()
     at_once: list[int] = []
     written = Overview._written
@@ -128,7 +128,7 @@ def test_answers_are_made_one_after_the_other_whatever_changes(
     assert told == [9] * 5
 
 
-def test_an_answer_is_old_when_something_changes_but_a_long_one_may_rest() -> None:
+def test_change_invalidates_a_response_later_if_it_was_slow_to_build() -> None:
     def made(took: float) -> CachedAnswer:
         answer = CachedAnswer()
         answer.made = Future()  # type: ignore[assignment]
@@ -147,7 +147,7 @@ def test_an_answer_is_old_when_something_changes_but_a_long_one_may_rest() -> No
 
 
 EXPLAINED = {"method": "GET", "url": "http://shop.example/"}
-LONG = {  # What of an answer takes a second with thousands of upstreams.
+LONG = {  # The steps that take a second with thousands of upstreams.
     "GET /v1/config": "lb.config.schema:Config.model_dump_json",
     "POST /v1/explain": "lb.control.admin.actions:explain",
     "GET /v1/cluster/backup": "office:to_plain",
@@ -157,10 +157,10 @@ LONG = {  # What of an answer takes a second with thousands of upstreams.
 
 
 @pytest.mark.parametrize("asked", LONG)
-def test_what_takes_long_does_so_beside_the_loop(
+def test_slow_steps_run_off_the_event_loop(
     trusted: Office, monkeypatch: pytest.MonkeyPatch, asked: str
 ) -> None:
-    """It has leases and the group's heartbeats to attend to."""
+    """The loop must keep handling leases and cluster heartbeats."""
     kept = trusted.get("/v1/cluster/backup").plain
     made = pkgutil.resolve_name(LONG[asked])
     on_loop: list[bool] = []
@@ -177,10 +177,10 @@ def test_what_takes_long_does_so_beside_the_loop(
     assert not on_loop[-1]
 
 
-def test_who_scrape_at_once_share_an_answer(
+def test_concurrent_scrapes_share_a_response(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Anybody may ask `admin.probe_address`, and each answer is the work of a second."""
+    """`admin.probe_address` is unauthenticated, and a response can take a second to build."""
     come, go_on = threading.Semaphore(0), threading.Event()
     texts: list[tuple[bytes, str]] = []
 
@@ -204,7 +204,7 @@ def test_who_scrape_at_once_share_an_answer(
     assert len(texts) == 1
 
 
-def test_the_last_hour_begins_with_its_first_second(office: Office) -> None:
+def test_history_starts_with_its_first_second(office: Office) -> None:
     history, reading = History(office.instance), office.instance.reading()
     history.turn(reading)
     assert history.newest is not None
@@ -216,7 +216,7 @@ def test_the_last_hour_begins_with_its_first_second(office: Office) -> None:
     assert len(history.to_plain(soon)["points"]) == 3
 
 
-def test_rates_are_what_two_readings_differ_by() -> None:
+def test_rates_are_differences_between_two_readings() -> None:
     memory = create_memory()
     meters = Meters(memory)
     labels = {"listener": "web", "route": "", "upstream": "app", "method": "GET"}
@@ -244,7 +244,7 @@ def test_rates_are_what_two_readings_differ_by() -> None:
     assert 10 < traffic["p99_ms"] <= 25
 
 
-def test_what_was_kept_is_counted_by_route() -> None:
+def test_cache_statistics_are_counted_by_route() -> None:
     memory = create_memory()
     meters, reading = Meters(memory), Reading([memory])
     before = Moment(100.0, reading.anew())
@@ -262,7 +262,7 @@ def test_what_was_kept_is_counted_by_route() -> None:
     os.close(memory)
 
 
-def test_the_last_hour_is_kept_and_no_more(office: Office) -> None:
+def test_history_holds_only_the_last_hour(office: Office) -> None:
     history = History(office.instance)
     for _ in range(400):
         history.turn(office.instance.reading())
@@ -274,7 +274,7 @@ def test_the_last_hour_is_kept_and_no_more(office: Office) -> None:
     assert office.get("/v1/traffic").plain["columns"] == list(COLUMNS)
 
 
-def test_one_mistake_does_not_end_the_history(
+def test_one_exception_does_not_stop_the_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     again = threading.Event()

@@ -1,4 +1,4 @@
-"""What plugins would say, asked without a worker and without anybody outside."""
+"""Plugin trial runs, which need no worker and no external service."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ plugins = [{ use = "ip_filter", deny = "10.0.0.0/8" }, { use = "maintenance" }, 
 """
 
 
-def test_each_is_asked_up_to_the_first_that_answers(tmp_path: Path) -> None:
+def test_plugins_run_until_the_first_one_responds(tmp_path: Path) -> None:
     path = tmp_path / "lb.toml"
     path.write_text(CONFIG)
     config = load(str(path), {}).config

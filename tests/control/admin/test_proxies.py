@@ -1,4 +1,4 @@
-"""Who asks through a proxy is not on this machine, whatever the proxy's address is."""
+"""A proxied request never counts as local, whatever the proxy's address."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from control.admin.conftest import bearer, tokens, with_admin
 
 
 @pytest.mark.parametrize("unix", [False, True])
-def test_an_open_admin_is_closed_to_whoever_a_proxy_brings(tmp_path: Path, unix: bool) -> None:
+def test_admin_without_tokens_rejects_proxied_requests(tmp_path: Path, unix: bool) -> None:
     with office_in(tmp_path, unix=unix) as office:
         assert office.get("/v1/status").status == 200
         for field in (
@@ -42,7 +42,7 @@ def test_an_open_admin_is_closed_to_whoever_a_proxy_brings(tmp_path: Path, unix:
         assert office.ask("POST", "/v1/session", {}, Via="x").status == 401
 
 
-def test_a_token_goes_through_proxies(tmp_path: Path) -> None:
+def test_proxied_request_with_a_token_is_accepted(tmp_path: Path) -> None:
     with Office(tmp_path, unix=True) as office:
         office.instance.config = with_admin(office.instance.config, tokens=tokens())
         shown = bearer("read")

@@ -1,4 +1,4 @@
-"""What a register token may bring, and what it hears of it."""
+"""What a token with the register role may write and read."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def office(tmp_path: Path) -> Iterator[Office]:
 @pytest.mark.parametrize(
     "ttl", ["0s", "0ms", "0m", "0h", "0.0s", "00s", "0", 0, 0.0, -0.0, None, False, "", []]
 )
-def test_however_the_zero_is_spelt_nothing_lasts_for_good(office: Office, ttl: object) -> None:
+def test_zero_ttl_is_rejected_in_every_spelling(office: Office, ttl: object) -> None:
     before = office.instance.store.registry
 
     answer = office.ask("PUT", BACKEND, {"ttl": ttl}, **MINE)
@@ -33,7 +33,7 @@ def test_however_the_zero_is_spelt_nothing_lasts_for_good(office: Office, ttl: o
     assert office.instance.store.registry is before
 
 
-def test_a_weight_has_a_bound(office: Office) -> None:
+def test_weight_is_limited(office: Office) -> None:
     config = office.instance.config
     tokens = [each.model_copy(update={"weight_max": 5}) for each in config.admin.tokens]
     office.instance.config = with_admin(config, tokens=tokens)
@@ -46,7 +46,7 @@ def test_a_weight_has_a_bound(office: Office) -> None:
     assert "at most 5" in refused.plain["detail"]
 
 
-def test_it_hears_that_an_address_is_out_of_bounds_and_not_what_a_name_leads_to(
+def test_address_rejection_does_not_reveal_what_a_name_resolves_to(
     office: Office,
 ) -> None:
     near = office.ask("PUT", "/v1/upstreams/app/backends/127.0.0.1:80", {"ttl": "15s"}, **MINE)
@@ -57,7 +57,7 @@ def test_it_hears_that_an_address_is_out_of_bounds_and_not_what_a_name_leads_to(
     assert (named.plain["routed"], named.plain["backend"]["reason"]) == (True, None)
 
 
-def test_it_hears_what_it_said_and_until_when_and_nothing_else(office: Office) -> None:
+def test_response_has_only_the_submitted_fields_and_the_expiry(office: Office) -> None:
     said: dict[str, Any] = {"ttl": "15s", "weight": 2, "labels": {"rack": "7"}}
 
     put = office.ask("PUT", BACKEND, said, **MINE).plain
@@ -78,7 +78,7 @@ def test_it_hears_what_it_said_and_until_when_and_nothing_else(office: Office) -
     assert renewed.keys() <= {"ttl", "suspect"}
 
 
-def test_it_can_remove_its_backend_though_that_is_the_last(office: Office) -> None:
+def test_token_can_remove_its_backend_even_if_it_is_the_last(office: Office) -> None:
     others = dict.fromkeys(office.instance.store.registry.upstreams["app"].backends)
     office.ask("PUT", BACKEND, {"ttl": "15s"}, **MINE)
     office.ask("PATCH", "/v1/upstreams/app", {"backends": others}, **bearer("write"))

@@ -1,4 +1,4 @@
-"""Rollouts by HTTP, and by the commands that ask for them."""
+"""Config rollouts through the admin API and the CLI."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def offer(office: Office, config: object = CONFIG, **more: Any) -> Answer:
     return office.ask("POST", "/v1/rollouts", {"config": config, "name": "new.toml", **more})
 
 
-def test_a_config_is_offered_shown_and_taken_back(office: Office) -> None:
+def test_config_is_rolled_out_shown_and_rolled_back(office: Office) -> None:
     answer = offer(office, confirm_within="5m")
     assert answer.status == 201
     rollout = answer.plain
@@ -39,13 +39,13 @@ def test_a_config_is_offered_shown_and_taken_back(office: Office) -> None:
     assert (shown["active"], shown["rollouts"][0]["reason"]) == (None, "rolled back by an operator")
 
 
-def test_what_is_the_instances_own_is_not_passed_on(office: Office) -> None:
+def test_per_instance_settings_are_not_rolled_out(office: Office) -> None:
     offer(office)
     text = office.instance.store.registry.rollouts[0].config
     assert text == 'serial = 2\n\n\n[listener.web]\naddress = ":8080"\n'
 
 
-def test_one_no_is_enough_and_says_why(office: Office) -> None:
+def test_one_veto_rejects_the_rollout_with_a_reason(office: Office) -> None:
     office.instance.rollouts.no = "new.toml:4:8: web.pem: no such file"
     answer = offer(office)
     assert answer.code == "rollout-aborted"
@@ -53,7 +53,7 @@ def test_one_no_is_enough_and_says_why(office: Office) -> None:
     assert answer.plain["rollout"]["votes"]["b"]["vote"] == "no"
 
 
-def test_two_at_once(office: Office) -> None:
+def test_concurrent_rollout_is_rejected(office: Office) -> None:
     first = offer(office, confirm_within="5m").plain
     answer = offer(office)
     assert answer.code == "rollout-in-progress"
@@ -76,24 +76,26 @@ def test_two_at_once(office: Office) -> None:
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_what_makes_no_sense(office: Office, body: dict[str, Any], code: str) -> None:
+def test_invalid_rollout_request_is_rejected(
+    office: Office, body: dict[str, Any], code: str
+) -> None:
     assert office.ask("POST", "/v1/rollouts", body).code == code
     assert office.instance.store.registry.rollouts == ()
 
 
 @pytest.mark.parametrize("id_", ["3", "x", "0", "-1"])
-def test_one_that_is_not_there(office: Office, id_: str) -> None:
+def test_unknown_rollout_is_not_found(office: Office, id_: str) -> None:
     assert office.ask("GET", f"/v1/rollouts/{id_}").code == "not-found"
 
 
-# The commands
+# CLI commands
 
 
 def run(office: Office, *words: str) -> Result:
     return CliRunner().invoke(lb, ["rollout", *words], env={"LB_ADMIN": office.address})
 
 
-def test_the_commands(office: Office, tmp_path: Path) -> None:
+def test_rollout_commands_work(office: Office, tmp_path: Path) -> None:
     file = tmp_path / "new.toml"
     file.write_text(CONFIG)
     applied = run(office, "apply", "--confirm-within", "5m", str(file))
@@ -112,21 +114,21 @@ def test_the_commands(office: Office, tmp_path: Path) -> None:
     assert plain["state"] == "detached"
 
 
-def test_the_page_s_commands_do_what_it_says(office: Office, tmp_path: Path) -> None:
-    """In the page's order; `reload` is another's."""
+def test_documented_commands_work_as_described(office: Office, tmp_path: Path) -> None:
+    """They run in the documented order. `reload` is tested elsewhere."""
     (tmp_path / "new.toml").write_text(CONFIG)
     page = (Path(__file__).parents[3] / "docs/how-to/config-rollouts.md").read_text()
     lines = re.findall(r"^lb rollout ([^#\n]*)", page, re.MULTILINE)
     ends = []
     for words in (line.replace("new.toml", f"{tmp_path}/new.toml").split() for line in lines):
-        if words[0] == "detach":  # By then another has been rolled out.
+        if words[0] == "detach":  # By then another config has been rolled out.
             run(office, "apply", f"{tmp_path}/new.toml")
         ends.append((words[0], run(office, *words).exit_code))
     names = ("apply", "status", "confirm", "rollback", "history", "detach")
     assert ends == [(name, 0) for name in names]
 
 
-def test_who_says_no_is_told(office: Office, tmp_path: Path) -> None:
+def test_apply_prints_the_member_that_vetoed(office: Office, tmp_path: Path) -> None:
     (tmp_path / "new.toml").write_text(CONFIG)
     office.instance.rollouts.no = "no such file"
     result = run(office, "apply", str(tmp_path / "new.toml"))

@@ -1,4 +1,4 @@
-"""Who may do what through the admin API, how they prove it, and what hostile callers get."""
+"""Admin API authentication, authorization and handling of hostile input."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from lb.registry import By, Fields, PutBackend
 LEASED = f"{APP}/backends/127.0.0.1:9100"
 DENIED = {"unauthorized", "insufficient-role"}
 
-# Who may: r, g, w, a for read, register, write and admin; - for a token of any role; * for all.
+# Allowed roles: r = read, g = register, w = write, a = admin, - = any token, * = anyone.
 MAY = {
     "GET /": "*",
     "POST /v1/session": "*",
@@ -131,19 +131,19 @@ def lease(office: Office, key: str = "127.0.0.1:9100") -> None:
 
 
 @pytest.mark.parametrize("page", role_tables.PAGES)
-def test_the_pages_say_what_each_role_can_reach(page: str) -> None:
+def test_documented_role_tables_are_up_to_date(page: str) -> None:
     text = (role_tables.ROOT / page).read_text()
 
     assert len(role_tables.TABLE.findall(text)) >= 2
     assert role_tables.written_anew(text) == text, "`make docs` writes it"
 
 
-def test_every_operation_has_its_line_here() -> None:
-    """A new one fails here until somebody has decided a second time who may use it."""
+def test_every_operation_is_in_the_permission_table() -> None:
+    """A new operation fails here until its permissions are confirmed in the table."""
     assert {f"{method} {path}" for method, path in ASKED} == MAY.keys()
 
 
-def test_the_server_answers_every_operation_and_nothing_else(office: Office) -> None:
+def test_server_routes_exactly_the_declared_operations(office: Office) -> None:
     server = AdminServer(office.instance)
     served = {
         (route.method, resource.canonical)
@@ -156,14 +156,14 @@ def test_the_server_answers_every_operation_and_nothing_else(office: Office) -> 
 
 
 @pytest.mark.parametrize(("method", "path"), ASKED)
-def test_what_the_table_says_of_each_role(method: str, path: str) -> None:
+def test_role_permissions_match_the_table(method: str, path: str) -> None:
     need = OPERATIONS[method, path].need
 
     for role in ROLES:
         assert (need in COVERS[role]) is may(role, f"{method} {path}")
 
 
-def test_what_nobody_described_wants_everything() -> None:
+def test_undeclared_handler_requires_the_admin_role() -> None:
     assert need_of(concrete) is Need.ADMIN
     assert COVERS["admin"] == frozenset(Need)
 
@@ -176,16 +176,16 @@ def concrete(path: str) -> str:
 
 
 @pytest.mark.parametrize(("method", "path"), ASKED)
-def test_the_server_holds_to_the_table(office: Office, method: str, path: str) -> None:
+def test_server_enforces_the_permission_table(office: Office, method: str, path: str) -> None:
     lease(office)
     config = office.instance.config
     body = {"ttl": "15s"} if method == "PUT" else {} if method in ("POST", "PATCH") else None
     allowed = {}
     for role in ROLES:
-        office.instance.config = config  # A reload before may have taken up another.
+        office.instance.config = config  # An earlier reload may have applied another config.
         status, code = ask_head(office, method, concrete(path), body, bearer(role))
         if path.endswith("/session"):
-            code = ""  # Who asks for a session is judged by the token in it.
+            code = ""  # A session request is authenticated by the token in its body.
         allowed[role] = status < 400 or code not in DENIED
     office.instance.config = config
     status, _ = ask_head(office, method, concrete(path), body, {})
@@ -194,10 +194,10 @@ def test_the_server_holds_to_the_table(office: Office, method: str, path: str) -
     assert (status == 401) is (MAY[f"{method} {path}"] != "*" or path == "/v1/session")
 
 
-# --- Who it is --------------------------------------------------------------------------------
+# --- Authentication ---------------------------------------------------------------------------
 
 
-def test_without_a_token_there_is_401_and_what_to_send(office: Office) -> None:
+def test_missing_token_is_401_with_a_hint(office: Office) -> None:
     answer = office.get("/v1/status")
 
     assert (answer.status, answer.code) == (401, "unauthorized")
@@ -216,20 +216,20 @@ def test_a_wrong_token_is_401(office: Office, header: str) -> None:
     assert TOKENS["admin"] not in answer.body.decode()
 
 
-def test_what_does_not_exist_is_not_shown_to_strangers(office: Office) -> None:
+def test_unauthenticated_callers_cannot_tell_what_exists(office: Office) -> None:
     assert office.get("/v1/nothing").status == 401
     assert office.ask("POST", "/v1/status", {}).status == 401
     assert office.get("/v1/nothing", **bearer("read")).status == 404
     assert office.ask("POST", "/v1/status", {}, **bearer("read")).status == 405
 
 
-def test_the_page_and_its_files_need_no_token(office: Office) -> None:
+def test_dashboard_assets_need_no_token(office: Office) -> None:
     assert office.get("/").status == 200
     assert office.get("/app.js").status == 200
     assert office.get("/no-such-file").status == 404
 
 
-def test_what_a_role_does_not_cover_is_403(office: Office) -> None:
+def test_operation_outside_the_role_is_403(office: Office) -> None:
     answer = office.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
 
     assert (answer.status, answer.code) == (403, "insufficient-role")
@@ -237,19 +237,19 @@ def test_what_a_role_does_not_cover_is_403(office: Office) -> None:
     assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
-def test_without_tokens_this_machine_may_do_everything(open_office: Office) -> None:
+def test_without_tokens_local_callers_have_full_access(open_office: Office) -> None:
     assert open_office.ask("PATCH", FIRST, {"weight": 2}).status == 200
     assert open_office.get("/v1/status", Authorization="Bearer whatever").status == 200
 
 
-def test_an_address_that_waits_for_its_restart_is_not_open(open_office: Office) -> None:
-    """The file has a loopback address again, and no tokens; what we listen on is the old one."""
+def test_pending_address_change_does_not_open_the_old_listener(open_office: Office) -> None:
+    """The new config has a loopback address and no tokens, but the old address is still bound."""
     open_office.instance.config = with_admin(open_office.instance.config, address="0.0.0.0:9900")
 
     assert open_office.get("/v1/status").status == 401
 
 
-def test_a_unix_socket_may_do_everything_and_is_named_by_its_token(tmp_path: Path) -> None:
+def test_unix_socket_has_full_access_and_is_named_by_its_token(tmp_path: Path) -> None:
     with Office(tmp_path, unix=True) as office:
         office.instance.config = with_admin(office.instance.config, tokens=tokens())
 
@@ -261,13 +261,13 @@ def test_a_unix_socket_may_do_everything_and_is_named_by_its_token(tmp_path: Pat
         assert stale.status == 200
 
 
-def test_the_token_s_name_is_in_what_was_changed(office: Office) -> None:
+def test_token_name_is_recorded_in_the_change(office: Office) -> None:
     office.ask("PATCH", f"{FIRST}?note=why", {"weight": 2}, **bearer("write"))
 
     assert by_of(office) == {"token": "write", "member": "a", "source": "api", "note": "why"}
 
 
-def test_new_tokens_count_from_the_next_request_on(office: Office) -> None:
+def test_new_tokens_apply_from_the_next_request(office: Office) -> None:
     office.instance.config = with_admin(
         office.instance.config, tokens=[Token(name="new", token="another-token", role="read")]
     )
@@ -276,13 +276,13 @@ def test_new_tokens_count_from_the_next_request_on(office: Office) -> None:
     assert office.get("/v1/status", Authorization="Bearer another-token").status == 200
 
 
-def test_the_probe_address_wants_no_token_and_knows_little(office: Office) -> None:
+def test_probe_address_needs_no_token_and_exposes_little(office: Office) -> None:
     assert office.ask("GET", "/livez", port=office.probe_port).status == 200
     assert office.ask("GET", "/metrics", port=office.probe_port).status == 200
     assert office.ask("GET", "/v1/status", port=office.probe_port).status == 404
 
 
-def test_a_token_is_kept_as_its_digest_only() -> None:
+def test_token_is_stored_only_as_a_digest() -> None:
     token = Token(name="x", token="very-secret-indeed", role="admin")
 
     assert token.token.startswith("sha256:")
@@ -296,7 +296,7 @@ def test_a_token_is_kept_as_its_digest_only() -> None:
 # --- Register tokens --------------------------------------------------------------------------
 
 
-def test_a_register_token_keeps_to_leases_of_its_upstreams(office: Office) -> None:
+def test_register_token_is_limited_to_leases_in_its_upstreams(office: Office) -> None:
     mine = bearer("register")
 
     created = office.ask("PUT", LEASED, {"ttl": "15s"}, **mine)
@@ -322,7 +322,7 @@ def test_a_register_token_keeps_to_leases_of_its_upstreams(office: Office) -> No
         ("GET", LEASED, None, "role register"),
     ],
 )
-def test_what_a_register_token_may_not(
+def test_register_token_is_denied_other_operations(
     office: Office, method: str, path: str, body: object, words: str
 ) -> None:
     lease(office)
@@ -357,7 +357,7 @@ FIELDS = ["address", "weight", "state", "ttl", "labels", "backup", "name", "back
 
 
 def sound(answer: Answer) -> bool:
-    """Whether an answer is a good one, or a whole problem that is not our own fault."""
+    """Whether a response is a success or a well-formed problem that is not an internal error."""
     if answer.status < 400:
         return True
     return answer.status != 500 and bool(answer.code)
@@ -368,14 +368,18 @@ def sound(answer: Answer) -> bool:
     operation=st.sampled_from(WRITES),
     body=plain | st.dictionaries(st.sampled_from(FIELDS), plain, max_size=4),
 )
-def test_any_json_gets_an_answer(office: Office, operation: tuple[str, str], body: object) -> None:
+def test_any_json_gets_a_valid_response(
+    office: Office, operation: tuple[str, str], body: object
+) -> None:
     method, path = operation
     assert sound(office.ask(method, concrete(path), body, **bearer("admin")))
 
 
 @hostile
 @given(operation=st.sampled_from(WRITES), data=st.binary(min_size=1, max_size=200))
-def test_any_bytes_get_an_answer(office: Office, operation: tuple[str, str], data: bytes) -> None:
+def test_any_bytes_get_a_valid_response(
+    office: Office, operation: tuple[str, str], data: bytes
+) -> None:
     method, path = operation
     answer = office.ask(
         method, concrete(path), data=data, Content_Type="application/json", **bearer("admin")
@@ -385,7 +389,7 @@ def test_any_bytes_get_an_answer(office: Office, operation: tuple[str, str], dat
 
 @hostile
 @given(segment=st.text(min_size=1, max_size=60), query=printable)
-def test_any_path_gets_an_answer(office: Office, segment: str, query: str) -> None:
+def test_any_path_gets_a_valid_response(office: Office, segment: str, query: str) -> None:
     quoted = "".join(f"%{octet:02X}" for octet in segment.encode("utf-8", "surrogatepass"))
     query = "".join(f"%{octet:02X}" for octet in query.encode())
     for method in ("GET", "PUT", "DELETE"):
@@ -442,10 +446,10 @@ def test_a_body_that_is_too_slow_is_408(office: Office, monkeypatch: pytest.Monk
         ({"Origin": "null"}, 403, "origin-not-allowed"),
     ],
 )
-def test_what_a_browser_could_be_made_to_send(
+def test_forged_browser_requests_are_rejected(
     office: Office, headers: dict[str, Any], status: int, code: str
 ) -> None:
-    """With the right token even: a page may have got hold of a session."""
+    """This holds even with a valid token, because a page may have obtained a session."""
     named = {"Content_Type": "application/json", **headers, **bearer("admin")}
 
     answer = office.ask("PATCH", FIRST, data=b'{"weight": 9}', **named)
@@ -454,8 +458,8 @@ def test_what_a_browser_could_be_made_to_send(
     assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
 
 
-def test_a_stranger_s_body_is_not_read(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    """401 comes before anything is read, so that nobody fills our memory without a token."""
+def test_unauthenticated_body_is_not_read(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    """401 is sent first, so that a caller without a token cannot exhaust memory."""
     monkeypatch.setattr(connections, "LINGER_SECONDS_MAX", 0.0)
     head = (
         f"PUT {LEASED} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
@@ -467,10 +471,10 @@ def test_a_stranger_s_body_is_not_read(office: Office, monkeypatch: pytest.Monke
         read_all(sock)
 
 
-# --- Names ------------------------------------------------------------------------------------
+# --- Caller identity --------------------------------------------------------------------------
 
 
-def test_who_a_caller_is() -> None:
+def test_caller_is_identified() -> None:
     assert Caller("admin").who == ""
     assert Caller("admin", "ops").who == "ops"
     assert Caller("admin", "", "CN=alice").who == "CN=alice"

@@ -1,4 +1,4 @@
-"""Whether a backend is usable, and why not: the same wherever somebody looks."""
+"""Every view agrees on whether a backend is usable, and why not."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def is_forced_up(office: Office) -> None:
         (is_forced_up, True, "forced up on this instance only"),
     ],
 )
-def test_everybody_says_the_same_and_why(
+def test_every_view_reports_the_same_state_and_reason(
     office: Office, happens: Callable[[Office], None], usable: bool, why: str
 ) -> None:
     happens(office)
@@ -79,8 +79,10 @@ def test_everybody_says_the_same_and_why(
         assert why in text
 
 
-def test_who_fails_may_have_moved(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where nobody tells us a backend's address any more, its old one is why it is refused."""
+def test_unhealthy_backend_also_shows_its_lookup_failure(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If lookups fail, the refused connection may be due to an outdated address."""
     monkeypatch.setattr(office.instance, "name_trouble", lambda _: "10.0.0.2 does not answer")
     office.judge("app", KEY, Health.UNHEALTHY, "connection refused")
 

@@ -1,4 +1,4 @@
-"""Guessing at tokens, and the dashboard's cookie."""
+"""Throttling of token guessing, and dashboard session cookies."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ def office(tmp_path: Path) -> Iterator[Office]:
         yield opened
 
 
-# --- Guessing ---------------------------------------------------------------------------------
+# --- Token guessing ---------------------------------------------------------------------------
 
 
-def test_whoever_shows_many_wrong_tokens_gets_no_more_answers(office: Office) -> None:
+def test_caller_with_many_wrong_tokens_is_locked_out(office: Office) -> None:
     for guess in range(WRONG_TOKENS_MAX):
         assert office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status == 401
 
@@ -62,7 +62,7 @@ def test_whoever_shows_many_wrong_tokens_gets_no_more_answers(office: Office) ->
     assert office.ask("POST", "/v1/session", {"token": TOKENS["admin"]}).status == 429
 
 
-def test_who_was_good_lately_is_let_in_whatever_neighbours_show(office: Office) -> None:
+def test_recently_authenticated_caller_is_exempt_from_the_lockout(office: Office) -> None:
     assert office.get("/v1/status", **bearer("read")).status == 200
     said = [
         office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status
@@ -76,14 +76,14 @@ def test_who_was_good_lately_is_let_in_whatever_neighbours_show(office: Office) 
     assert office.ask("PUT", path, {"ttl": "15s"}, **bearer("register")).status != 429
 
 
-def test_one_token_that_is_out_of_date_shuts_nobody_out(office: Office) -> None:
+def test_one_outdated_token_causes_no_lockout(office: Office) -> None:
     for _ in range(WRONG_TOKENS_MAX * 2):
         assert office.get("/v1/status", Authorization="Bearer out-of-date").status == 401
 
     assert office.get("/v1/status", **bearer("admin")).status == 200
 
 
-def test_guesses_are_forgotten_after_a_while() -> None:
+def test_failed_attempts_expire() -> None:
     clock = Clock()
     wrong = WrongTokens(clock)
     for guess in range(WRONG_TOKENS_MAX + 5):
@@ -108,7 +108,7 @@ def test_a_whole_ipv6_network_is_one_caller() -> None:
     assert wrong.too_many("") == 0
 
 
-def test_addresses_that_are_remembered_are_bounded() -> None:
+def test_number_of_tracked_addresses_is_limited() -> None:
     wrong = WrongTokens(Clock())
     for each in range(ADDRESSES_MAX + 10):
         wrong.add(f"10.0.{each // 256}.{each % 256}", "x")
@@ -116,7 +116,7 @@ def test_addresses_that_are_remembered_are_bounded() -> None:
     assert len(wrong._by_address) == ADDRESSES_MAX
 
 
-def test_guesses_are_told_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_attempts_are_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     wrong = WrongTokens(clock)
     with caplog.at_level(logging.WARNING, logger="lb.admin"):
@@ -141,12 +141,12 @@ def cookie_of(answer: Answer) -> str:
 
 
 def sign_in(office: Office, role: str) -> dict[str, Any]:
-    """Return what a page of ours sends from then on."""
+    """Return the headers that the dashboard sends after signing in."""
     answer = office.ask("POST", "/v1/session", {"token": TOKENS[role]})
     return {"Cookie": cookie_of(answer), KEY: answer.plain["key"]}
 
 
-def test_a_browser_swaps_its_token_for_a_cookie(office: Office) -> None:
+def test_browser_exchanges_its_token_for_a_cookie(office: Office) -> None:
     answer = office.ask("POST", "/v1/session", {"token": TOKENS["write"]})
     session = {"Cookie": cookie_of(answer), KEY: answer.plain["key"]}
     attributes = {each.strip() for each in answer.headers["Set-Cookie"].split(";")[1:]}
@@ -154,7 +154,7 @@ def test_a_browser_swaps_its_token_for_a_cookie(office: Office) -> None:
     who = {"name": "write", "role": "write", "ttl": int(SESSION_SECONDS)}
     assert answer.plain == {**who, "key": session[KEY]}
     assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= attributes
-    assert "Secure" not in attributes  # There is no TLS here.
+    assert "Secure" not in attributes  # This listener has no TLS.
     assert TOKENS["write"] not in str(answer.headers)
     assert office.get("/v1/status", **session).status == 200
     assert office.ask("PATCH", FIRST, {"weight": 2}, **session).status == 200
@@ -163,7 +163,7 @@ def test_a_browser_swaps_its_token_for_a_cookie(office: Office) -> None:
 
 
 def test_instances_on_one_host_have_a_cookie_each(office: Office) -> None:
-    """Browsers keep them by host, whatever the port: signing in at one signed out at the others."""
+    """Cookies ignore the port, so signing in to one instance used to sign out of the others."""
     token, session = {"token": TOKENS["write"]}, sign_in(office, "write")
     other = cookie_of(office.ask("POST", "/v1/session", token, Host="127.0.0.1:1"))
     odd = office.ask("POST", "/v1/session", token, Host="[::1]:a b").headers["Set-Cookie"]
@@ -174,7 +174,7 @@ def test_instances_on_one_host_have_a_cookie_each(office: Office) -> None:
     assert office.get("/v1/status", **both).status == 200
 
 
-def test_who_has_no_token_yet_can_not_fill_our_memory(office: Office) -> None:
+def test_sign_in_body_size_is_limited(office: Office) -> None:
     large = office.ask("POST", "/v1/session", {"token": "x" * 16_384})
 
     assert (large.status, large.code) == (413, "too-large")
@@ -192,19 +192,20 @@ def test_a_session_ends_when_it_is_closed(office: Office) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "0" * 64, "\xff", "another session's"])
-def test_the_cookie_alone_opens_nothing(office: Office, key: str) -> None:
-    """Browsers send it to all ports of the host, so sites behind the balancer get it too."""
+def test_cookie_alone_grants_no_access(office: Office, key: str) -> None:
+    """Browsers send it to all ports of the host, so proxied sites receive it too."""
     another, session = sign_in(office, "admin"), sign_in(office, "admin")
     stolen = {"Cookie": session["Cookie"], KEY: another[KEY] if " " in key else key}
 
     for method, path in (("GET", "/v1/status"), ("GET", "/v1/events"), ("PATCH", FIRST)):
         body = {"weight": 2} if method == "PATCH" else None
         assert ask_head(office, method, path, body, stolen)[0] == 401
-    assert office.get("/v1/session", **stolen).plain["role"] == "admin"  # Whose it is, it tells.
+    # It only reveals its owner.
+    assert office.get("/v1/session", **stolen).plain["role"] == "admin"
     assert office.get("/v1/status", **session).status == 200
 
 
-def test_a_session_is_as_good_as_its_token(office: Office) -> None:
+def test_session_has_the_rights_of_its_token(office: Office) -> None:
     session = sign_in(office, "admin")
     kept = [each for each in tokens() if each.name != "admin"]
     changed = Token(name="admin", token="a-new-one", role="admin")
@@ -215,7 +216,7 @@ def test_a_session_is_as_good_as_its_token(office: Office) -> None:
     assert office.get("/v1/status", **session).status == 401
 
 
-def test_a_page_of_another_site_cannot_use_the_cookie(office: Office) -> None:
+def test_cross_site_page_cannot_use_the_cookie(office: Office) -> None:
     session = sign_in(office, "admin")
 
     answer = office.ask("DELETE", FIRST, **session, Origin="http://127.0.0.1:1")
@@ -231,7 +232,7 @@ def test_no_session_without_a_token(office: Office, body: object) -> None:
     assert "Set-Cookie" not in answer.headers
 
 
-def test_where_nobody_needs_a_token_there_is_no_cookie(tmp_path: Path) -> None:
+def test_no_cookie_is_set_if_no_token_is_required(tmp_path: Path) -> None:
     with Office(tmp_path) as open_office:
         answer = open_office.ask("POST", "/v1/session", {})
 
@@ -239,7 +240,7 @@ def test_where_nobody_needs_a_token_there_is_no_cookie(tmp_path: Path) -> None:
     assert "Set-Cookie" not in answer.headers
 
 
-def test_sessions_are_bounded_and_end_by_themselves() -> None:
+def test_sessions_are_limited_and_expire() -> None:
     clock = Clock()
     sessions = Sessions(clock)
     one, other = tokens()[0], tokens()[3]
@@ -257,8 +258,8 @@ def test_sessions_are_bounded_and_end_by_themselves() -> None:
     assert len(sessions) == 1
 
 
-def test_events_come_by_a_key_in_the_query(office: Office) -> None:
-    """EventSource can send no header."""
+def test_event_stream_accepts_a_key_in_the_query(office: Office) -> None:
+    """EventSource cannot send headers."""
     session = sign_in(office, "read")
     headers = {"Cookie": session["Cookie"]}
 
@@ -269,7 +270,7 @@ def test_events_come_by_a_key_in_the_query(office: Office) -> None:
 
 
 @pytest.mark.parametrize("by", ["token", "cookie", "closed session", "lesser role"])
-def test_events_end_with_the_token_that_they_were_asked_for_with(office: Office, by: str) -> None:
+def test_event_stream_ends_when_its_token_is_revoked(office: Office, by: str) -> None:
     headers: dict[str, Any] = bearer("read")
     if by in ("cookie", "closed session"):
         headers = sign_in(office, "read")
@@ -294,7 +295,7 @@ def test_events_end_with_the_token_that_they_were_asked_for_with(office: Office,
     assert '"reason":"unauthorized"' in rest
 
 
-def test_events_go_on_while_other_tokens_come_and_go(office: Office) -> None:
+def test_event_stream_survives_changes_to_other_tokens(office: Office) -> None:
     connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
     with contextlib.closing(connection):
         connection.request("GET", "/v1/events", headers=bearer("read"))

@@ -1,4 +1,4 @@
-"""How a route's requests are shared out, set live: by HTTP and by the command line."""
+"""Live traffic splits through the admin API and the CLI."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def run(office: Office, *words: str) -> Result:
 
 
 def routed(office: Office, name: str = "images") -> tuple[Any, Any]:
-    """Return what workers are told of a route."""
+    """Return the split that workers receive for a route."""
     plans = decode_config(office.instance.edition.parts[CONFIG])
     [route] = [each for each in plans.routes if each.name == name]
     return route.upstream, route.split
@@ -37,7 +37,7 @@ def routed(office: Office, name: str = "images") -> tuple[Any, Any]:
 def test_a_split_is_set_live_and_reset(office: Office) -> None:
     assert routed(office) == ("images", ())
 
-    # The file's own upstream comes first, so that its clients stay.
+    # The configured upstream comes first, so that its clients stay on it.
     assert run(office, "set", "images", "app=1%", "images=99%").exit_code == 0
     assert routed(office) == (None, (("images", 0.99), ("app", 0.01)))
     assert "images=99% app=1%" in run(office, "list").stdout
@@ -46,7 +46,7 @@ def test_a_split_is_set_live_and_reset(office: Office) -> None:
     assert routed(office) == ("images", ())
 
 
-def test_an_instance_that_lacks_an_upstream_goes_by_its_file(office: Office) -> None:
+def test_instance_that_lacks_an_upstream_uses_its_config_file(office: Office) -> None:
     run(office, "set", "images", "app=50%", "images=50%")
     config = office.instance.config
     upstreams = {"images": config.upstream["images"]}
@@ -55,7 +55,7 @@ def test_an_instance_that_lacks_an_upstream_goes_by_its_file(office: Office) -> 
     assert routed(office) == ("images", ())
 
 
-def test_a_split_outlives_its_route_in_sight_and_can_be_ended(office: Office) -> None:
+def test_split_of_a_removed_route_is_listed_and_can_be_deleted(office: Office) -> None:
     run(office, "set", "images", "app=50%", "images=50%")
     config = office.instance.config
     routes = {name: each for name, each in config.route.items() if name != "images"}
@@ -66,7 +66,7 @@ def test_a_split_outlives_its_route_in_sight_and_can_be_ended(office: Office) ->
     assert office.instance.store.registry.splits == {}
 
 
-def test_a_split_is_changed_only_as_it_was_read(office: Office) -> None:
+def test_split_update_is_conditional_on_the_version_read(office: Office) -> None:
     path, body = "/v1/splits/images", {"shares": {"app": "100%"}}
     assert office.ask("PUT", path, body, If_Match="*").code == "precondition-failed"
     etag = office.ask("PUT", path, body).headers["ETag"]
@@ -90,7 +90,7 @@ def test_a_split_is_changed_only_as_it_was_read(office: Office) -> None:
         (["set", "nowhere", "app=100%"], 1, "no route nowhere"),
     ],
 )
-def test_what_cannot_be_is_refused(
+def test_invalid_split_is_rejected(
     office: Office, words: list[str], status: int, says: str
 ) -> None:
     result = run(office, *words)

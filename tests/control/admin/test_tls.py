@@ -1,4 +1,4 @@
-"""The admin over TLS: its certificate, those of clients, and who speaks something else."""
+"""The admin API over TLS: server certificates, client certificates and non-TLS clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from lb.control.certificates import CertificateStore
 
 
 class TlsOffice(Office):
-    """An office that speaks TLS by the files that its config names."""
+    """An admin API that uses the TLS files in its config."""
 
     def __init__(self, folder: Path, tls: AdminTls, **more: str) -> None:
         super().__init__(folder)
@@ -82,7 +82,7 @@ def client(authority: trustme.CA = CA, shows: trustme.LeafCert | None = None) ->
     return context
 
 
-def test_the_admin_speaks_tls_and_the_cookie_is_secure(tmp_path: Path) -> None:
+def test_admin_serves_tls_and_the_cookie_is_secure(tmp_path: Path) -> None:
     with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
         assert office.securely(client(), "GET", "/v1/status").status == 401
         assert office.securely(client(), "GET", "/v1/status", **bearer("read")).status == 200
@@ -92,7 +92,7 @@ def test_the_admin_speaks_tls_and_the_cookie_is_secure(tmp_path: Path) -> None:
             office.securely(client(OTHERS), "GET", "/")
 
 
-def test_plain_http_on_the_tls_port_is_closed_without_a_word(tmp_path: Path) -> None:
+def test_plain_http_on_the_tls_port_is_closed_silently(tmp_path: Path) -> None:
     with (
         TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office,
         socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock,
@@ -102,7 +102,7 @@ def test_plain_http_on_the_tls_port_is_closed_without_a_word(tmp_path: Path) -> 
         assert office.securely(client(), "GET", "/").status == 200
 
 
-def test_those_who_never_got_in_take_up_no_room(
+def test_failed_handshakes_use_no_connection_slots(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 3)
@@ -115,9 +115,7 @@ def test_those_who_never_got_in_take_up_no_room(
         assert office.securely(client(), "GET", "/").status == 200
 
 
-def test_who_says_nothing_in_a_handshake_is_put_out(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stalled_handshake_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connections.HANDSHAKE, "ssl_handshake_timeout", 0.2)
     with (
         TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office,
@@ -127,7 +125,7 @@ def test_who_says_nothing_in_a_handshake_is_put_out(
         assert office.securely(client(), "GET", "/").status == 200
 
 
-def test_replaced_files_count_from_the_next_handshake_on(tmp_path: Path) -> None:
+def test_replaced_files_apply_from_the_next_handshake(tmp_path: Path) -> None:
     with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
         put(tmp_path, OTHERS.issue_cert("127.0.0.1"))
         office.run(office.certificates.look())
@@ -138,7 +136,7 @@ def test_replaced_files_count_from_the_next_handshake_on(tmp_path: Path) -> None
         assert office.securely(client(OTHERS), "GET", "/").status == 200
 
 
-def test_a_client_certificate_is_demanded_and_names_the_client(tmp_path: Path) -> None:
+def test_client_certificate_is_required_and_identifies_the_client(tmp_path: Path) -> None:
     tls = put(tmp_path, CA.issue_cert("127.0.0.1"))
     alice = CA.issue_cert("alice@example.org", common_name="alice")
     stranger = OTHERS.issue_cert("mallory@example.org", common_name="alice")
@@ -155,14 +153,14 @@ def test_a_client_certificate_is_demanded_and_names_the_client(tmp_path: Path) -
         assert token.startswith("write (CN=alice,")
 
 
-def test_the_admin_s_key_never_reaches_workers(tmp_path: Path) -> None:
+def test_admin_key_never_reaches_workers(tmp_path: Path) -> None:
     with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
         store = office.certificates
         assert store.current.parts == {}
         assert store.current.pairs == {}
         assert [each["used_by"] for each in store.standing()] == [["admin"]]
 
-        # A controller that comes next starts from what this one held, should the files be bad.
+        # If the files are invalid, the next controller starts with this controller's copy.
         again = CertificateStore(time.time, lambda: None)
         again.restore({"control/certificates": store.to_part()})
         (tmp_path / "a.pem").write_text("broken")
@@ -171,7 +169,7 @@ def test_the_admin_s_key_never_reaches_workers(tmp_path: Path) -> None:
         assert again.admin_context(office.instance.config) is not None
 
 
-# --- The command line -------------------------------------------------------------------------
+# --- CLI --------------------------------------------------------------------------------------
 
 
 def lb_says(office: TlsOffice, *words: str, **env: str) -> Result:
@@ -181,14 +179,14 @@ def lb_says(office: TlsOffice, *words: str, **env: str) -> Result:
 
 @pytest.fixture
 def nothing_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep the tests from finding an instance or a file of the person who runs them."""
+    """Isolate the tests from the user's own instance and config."""
     monkeypatch.chdir(tmp_path)
     for name in ("ADMIN", "CONFIG", "TOKEN", "TOKEN_FILE", "CA", "CERT", "KEY"):
         monkeypatch.delenv(f"LB_{name}", raising=False)
 
 
 @pytest.mark.usefixtures("nothing_set")
-def test_the_command_line_shows_its_token(tmp_path: Path) -> None:
+def test_cli_sends_its_token(tmp_path: Path) -> None:
     with TlsOffice(tmp_path, put(tmp_path, CA.issue_cert("127.0.0.1"))) as office:
         (tmp_path / "my.token").write_text(f"{TOKENS['read']}\n")
         ca = ("--ca", "ca.pem")
@@ -208,7 +206,7 @@ def test_the_command_line_shows_its_token(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("nothing_set")
-def test_the_command_line_shows_its_certificate(tmp_path: Path) -> None:
+def test_cli_presents_its_certificate(tmp_path: Path) -> None:
     tls = put(tmp_path, CA.issue_cert("127.0.0.1"))
     alice = CA.issue_cert("alice@example.org", common_name="alice")
     alice.private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "alice.pem"))
@@ -223,7 +221,7 @@ def test_the_command_line_shows_its_certificate(tmp_path: Path) -> None:
         assert by_of(office)["token"].startswith("write (CN=alice,")
 
 
-def test_a_handshake_that_never_ends_makes_room_for_others(
+def test_stalled_handshake_is_evicted_for_new_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_MAX", 8)

@@ -1,4 +1,4 @@
-"""Writes by the admin API: what they change, when they are refused, and how they say so."""
+"""Admin API writes: their effects, preconditions and errors."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def test_put_adds_a_backend(office: Office) -> None:
     assert office.backend("127.0.0.1:9009")["changed"]["by"]["member"] == "a"
 
 
-def test_a_first_write_waits_for_what_the_file_says(office: Office) -> None:
-    """A group that has just been founded learns of the file's upstreams a moment later."""
+def test_first_write_waits_for_the_config_file_to_be_applied(office: Office) -> None:
+    """A newly bootstrapped cluster learns the configured upstreams a moment later."""
     store = office.instance.memory_store
     known, registry = store.registry, replace(store.registry, upstreams={})
     store.registry = registry
@@ -45,7 +45,7 @@ def test_a_first_write_waits_for_what_the_file_says(office: Office) -> None:
     assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 404
 
 
-def test_put_of_a_name_needs_its_address(office: Office) -> None:
+def test_put_of_a_named_backend_needs_an_address(office: Office) -> None:
     named = f"{APP}/backends/two"
 
     answer = office.ask("PUT", named, {"address": "127.0.0.1:9009", "weight": 2})
@@ -56,7 +56,7 @@ def test_put_of_a_name_needs_its_address(office: Office) -> None:
     assert office.ask("PUT", f"{APP}/backends/three", {}).status == 400
 
 
-def test_put_of_what_is_there_keeps_its_state(office: Office) -> None:
+def test_put_of_an_existing_backend_keeps_its_state(office: Office) -> None:
     office.ask("PATCH", FIRST, {"state": "draining"})
 
     answer = office.ask("PUT", FIRST, {"weight": 2})
@@ -66,7 +66,7 @@ def test_put_of_what_is_there_keeps_its_state(office: Office) -> None:
     assert answer.plain["backend"]["source"] == "api"
 
 
-def test_patch_changes_what_it_names_and_nothing_else(office: Office) -> None:
+def test_patch_changes_only_the_given_fields(office: Office) -> None:
     answer = office.ask("PATCH", FIRST, {"weight": 9})
 
     assert answer.status == 200
@@ -74,13 +74,13 @@ def test_patch_changes_what_it_names_and_nothing_else(office: Office) -> None:
     assert (backend["weight"], backend["state"], backend["source"]) == (9, "active", "file")
 
 
-def test_a_write_that_changes_nothing_answers_with_the_present_revision(office: Office) -> None:
+def test_no_op_write_returns_the_current_revision(office: Office) -> None:
     answer = office.ask("PATCH", FIRST, {"weight": 1})
 
     assert (answer.status, answer.plain["revision"]) == (200, 2)
 
 
-def test_delete_takes_a_backend_out(office: Office) -> None:
+def test_delete_removes_a_backend(office: Office) -> None:
     answer = office.ask("DELETE", FIRST)
 
     assert (answer.status, answer.plain["revision"]) == (200, 3)
@@ -107,14 +107,14 @@ def test_one_patch_changes_several_backends_in_one_revision(office: Office) -> N
     assert [(each["address"], each["weight"]) for each in left] == [("127.0.0.1:9001", 5)]
 
 
-def test_a_patch_takes_the_list_that_get_shows(office: Office) -> None:
+def test_patch_accepts_the_list_that_get_returns(office: Office) -> None:
     body = {"backends": [{"address": "127.0.0.1:9001", "state": "disabled"}]}
 
     assert office.ask("PATCH", APP, body).status == 200
     assert office.backend("127.0.0.1:9001")["state"] == "disabled"
 
 
-def test_an_upstream_that_the_config_names_cannot_be_removed(office: Office) -> None:
+def test_configured_upstream_cannot_be_removed(office: Office) -> None:
     assert office.ask("DELETE", "/v1/upstreams/images").code == "upstream-in-use"
 
     text = office.instance.path.read_text()
@@ -126,7 +126,7 @@ def test_an_upstream_that_the_config_names_cannot_be_removed(office: Office) -> 
     assert office.get("/v1/upstreams/images").status == 404
 
 
-def test_if_match_holds_off_a_write_that_comes_too_late(office: Office) -> None:
+def test_if_match_rejects_a_stale_write(office: Office) -> None:
     etag = office.get(FIRST).headers["ETag"]
     office.ask("PATCH", FIRST, {"weight": 2})
 
@@ -150,7 +150,7 @@ def test_if_match_holds_off_a_write_that_comes_too_late(office: Office) -> None:
         ('"' + "9" * 40 + '"', ()),
     ],
 )
-def test_if_match_is_read(header: str | None, revisions: object) -> None:
+def test_if_match_is_parsed(header: str | None, revisions: object) -> None:
     assert if_match_in(header) == revisions
 
 
@@ -162,7 +162,7 @@ def test_if_none_match_creates_only(office: Office) -> None:
     assert new.status == 201
 
 
-def test_a_repeated_write_acts_once(office: Office) -> None:
+def test_repeated_write_is_applied_once(office: Office) -> None:
     new = f"{APP}/backends/127.0.0.1:9009"
     first = office.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
     office.ask("DELETE", new)
@@ -175,7 +175,7 @@ def test_a_repeated_write_acts_once(office: Office) -> None:
     assert (other.status, other.code) == (422, "key-reused")
 
 
-def test_a_write_that_not_every_worker_routes_by_says_so(office: Office) -> None:
+def test_write_reports_when_not_all_workers_applied_it(office: Office) -> None:
     office.instance.routes_by_newest = False
 
     answer = office.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2})
@@ -186,7 +186,7 @@ def test_a_write_that_not_every_worker_routes_by_says_so(office: Office) -> None
 
 
 @pytest.mark.parametrize("spelling", ["unix:%2Frun%2Fapp.sock", "unix:/run/app.sock"])
-def test_an_address_with_slashes_can_be_named(office: Office, spelling: str) -> None:
+def test_address_with_slashes_can_be_used_in_the_path(office: Office, spelling: str) -> None:
     path = f"{APP}/backends/{spelling}"
 
     assert office.ask("PUT", path, {}).status == 201
@@ -194,14 +194,14 @@ def test_an_address_with_slashes_can_be_named(office: Office, spelling: str) -> 
     assert office.ask("DELETE", path).status == 200
 
 
-def test_an_address_has_one_spelling(office: Office) -> None:
+def test_address_is_normalized(office: Office) -> None:
     office.ask("PUT", f"{APP}/backends/App.Example:80", {})
 
     assert office.get(f"{APP}/backends/app.example:80").status == 200
     assert office.get(f"{APP}/backends/APP.example:80").status == 200
 
 
-def test_a_weight_may_come_from_a_language_without_whole_numbers(office: Office) -> None:
+def test_weight_may_be_an_integral_float(office: Office) -> None:
     assert office.ask("PATCH", FIRST, {"weight": 3.0}).plain["backend"]["weight"] == 3
 
 
@@ -234,7 +234,7 @@ def test_a_weight_may_come_from_a_language_without_whole_numbers(office: Office)
         ("/v1/upstreams/nope/backends/127.0.0.1:1", {}, "not-found", "nope"),
     ],
 )
-def test_a_bad_write_is_refused_in_words(
+def test_invalid_write_is_rejected_with_a_message(
     office: Office, path: str, body: dict[str, Any], code: str, says: str
 ) -> None:
     answer = office.ask("PUT", path, body)
@@ -250,7 +250,7 @@ def test_a_bad_patch_of_an_upstream_is_refused(office: Office, body: object) -> 
 
 
 class FailingStore:
-    """A store that cannot commit, as the group's may be."""
+    """A store that cannot commit, as can happen in a cluster."""
 
     def __init__(self, registry: Registry, error: Exception) -> None:
         self.registry = registry
@@ -271,7 +271,7 @@ class FailingStore:
         (NotStored("the disk is full", "make room"), 503, "not-applied"),
     ],
 )
-def test_what_could_not_be_committed_says_so(
+def test_failed_commit_is_reported(
     office: Office, error: Exception, status: int, code: str
 ) -> None:
     office.instance.store = FailingStore(office.instance.store.registry, error)
@@ -282,14 +282,14 @@ def test_what_could_not_be_committed_says_so(
     assert answer.plain.get("idempotency_key") == ("k" if status == 504 else None)
 
 
-def test_every_refusal_of_the_registry_is_a_problem() -> None:
+def test_every_registry_rejection_maps_to_a_problem() -> None:
     assert {public_name(code) for code in Code} <= set(KINDS)
 
 
-def test_who_writes_a_lot_gets_older_counters_where_they_are_many(
+def test_frequent_writes_reuse_counters_that_are_slow_to_read(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Adding up those of thousands of backends takes a share of the controller's time."""
+    """Summing the counters of thousands of backends is expensive for the controller."""
     asked: list[float] = []
     now = [100.0]
     quick = office.instance.reading

@@ -1,4 +1,4 @@
-"""Questions to a real DNS server, over UDP, and to a hosts file."""
+"""Lookups against a real DNS server and a hosts file."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ def ask(server: DnsServer, question: str, hosts: str = "/nowhere") -> DnsAnswer:
 @pytest.fixture(autouse=True)
 def _ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: True)
-    monkeypatch.setattr(naming, "GRACE_S", 60)  # Or a busy machine would get partial results.
+    # Otherwise a busy machine would get partial results.
+    monkeypatch.setattr(naming, "GRACE_S", 60)
 
 
-def test_all_addresses_and_the_shortest_time() -> None:
+def test_lookup_returns_all_addresses_and_the_shortest_ttl() -> None:
     with DnsServer(ttl=7) as server:
         server.records = {
             ("app.test.", "A"): ["10.0.0.1", "10.0.0.2"],
@@ -34,28 +35,29 @@ def test_all_addresses_and_the_shortest_time() -> None:
         assert set(server.asked) == {("app.test.", "A"), ("app.test.", "AAAA")}
 
 
-def test_a_name_that_stands_for_another_may_soon_stand_for_a_third() -> None:
-    """A failover by CNAME was followed when the address before it was over, not the CNAME."""
+def test_cname_ttl_limits_the_result() -> None:
+    """Regression: a CNAME failover was noticed only when the old address record expired."""
     with DnsServer(ttl=50) as server:
         server.aliases = {"app.test.": ("blue.test.", 5)}
         server.records = {("blue.test.", "A"): ["10.0.0.1"]}
         assert ask(server, "app.test") == DnsAnswer(("10.0.0.1",), 5.0)
 
 
-def test_all_addresses_of_a_server_that_cuts_its_answers() -> None:
-    """Consul said three at random each time, and backends came and went with them."""
+def test_truncated_response_still_yields_all_addresses() -> None:
+    """Consul returned three random addresses each time, so backends kept changing."""
     few, many = [f"10.0.0.{number}" for number in range(8)], [f"10.0.1.{n}" for n in range(99)]
     with DnsServer() as server:
         server.cut = 20
         server.records = {("few.test.", "A"): few, ("many.test.", "A"): many}
         assert set(ask(server, "few.test").answers) == set(few)
-        assert len(ask(server, "many.test").answers) == 20  # There is no TCP: better than none.
+        # Without TCP, a partial result is better than none.
+        assert len(ask(server, "many.test").answers) == 20
         server.serve_tcp()
         assert set(ask(server, "many.test").answers) == set(many)
 
 
-def test_a_firewall_that_lets_no_tcp_through_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(naming, "ASK_S", 60)  # A busy machine's silence would be the reason.
+def test_firewall_blocking_tcp_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(naming, "ASK_S", 60)  # Otherwise a busy machine would report a timeout.
     monkeypatch.setattr(naming, "ASK_ALL_S", 60)
     with DnsServer() as server:
         server.cut, server.says_so = 20, True
@@ -67,15 +69,15 @@ def test_a_firewall_that_lets_no_tcp_through_is_named(monkeypatch: pytest.Monkey
         assert len(ask(server, "many.test").answers) == 99
 
 
-def test_a_server_that_is_too_old_for_edns() -> None:
+def test_server_without_edns_is_supported() -> None:
     with DnsServer() as server:
         server.old = True
         server.records = {("app.test.", "A"): ["10.0.0.1"]}
         assert ask(server, "app.test").answers == ("10.0.0.1",)
 
 
-async def test_many_names_of_a_server_that_is_too_old_for_edns() -> None:
-    """The first answer turned EDNS off, and the others were taken for failures."""
+async def test_many_names_resolve_on_a_server_without_edns() -> None:
+    """Regression: the first response disabled EDNS, and the others counted as failures."""
     with DnsServer() as server:
         server.old = True
         names = [f"{number}.test" for number in range(8)]
@@ -84,8 +86,8 @@ async def test_many_names_of_a_server_that_is_too_old_for_edns() -> None:
         assert {each.answers for each in found} == {("10.0.0.1",)}
 
 
-def test_tcp_that_gets_no_answer_is_soon_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many a network lets DNS through by UDP alone, and a start waits for first answers."""
+def test_unanswered_tcp_query_times_out_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Many networks allow DNS only over UDP, and startup waits for the first results."""
     monkeypatch.setattr(naming, "ASK_ALL_S", 30.0)
     many = [f"10.0.1.{number}" for number in range(20)]
     with DnsServer() as server:
@@ -96,14 +98,14 @@ def test_tcp_that_gets_no_answer_is_soon_given_up(monkeypatch: pytest.MonkeyPatc
         assert time.monotonic() - began < naming.ASK_ALL_S
 
 
-def test_one_kind_is_enough() -> None:
+def test_one_record_type_is_enough() -> None:
     with DnsServer() as server:
         server.records = {("six.test.", "AAAA"): ["2001:db8::1"], ("x.test.", "A"): ["10.0.0.1"]}
         assert ask(server, "six.test").answers == ("2001:db8::1",)
         assert ask(server, "x.test").answers == ("10.0.0.1",)
 
 
-def test_no_aaaa_where_there_is_no_way_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aaaa_is_skipped_without_an_ipv6_route(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(naming, "_has_ipv6", lambda: False)
     with DnsServer() as server:
         server.records = {("app.test.", "A"): ["10.0.0.1"], ("app.test.", "AAAA"): ["2001:db8::1"]}
@@ -119,7 +121,7 @@ def test_no_aaaa_where_there_is_no_way_to_it(monkeypatch: pytest.MonkeyPatch) ->
         ("silence", LookupFailedError, "the DNS query timed out"),
     ],
 )
-def test_trouble(
+def test_server_failures_raise_the_matching_error(
     trouble: str, kind: type[LookupFailedError], words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(naming, "ASK_S", 0.2)
@@ -132,7 +134,7 @@ def test_trouble(
     assert words in str(caught.value.strerror)
 
 
-def test_a_service() -> None:
+def test_srv_lookup_returns_the_targets_with_the_best_priority() -> None:
     with DnsServer(ttl=9) as server:
         server.records = {
             ("_http._tcp.app.test.", "SRV"): [
@@ -155,8 +157,8 @@ def test_a_service() -> None:
             ask(server, "srv://_http._tcp.app.test")
 
 
-def test_a_large_service_with_weights_is_one_question() -> None:
-    """Consul and Kubernetes name the hosts' addresses as well."""
+def test_large_weighted_service_needs_one_query() -> None:
+    """Consul and Kubernetes include the targets' addresses in the response."""
     hosts = [f"{number}.test." for number in range(200)]
     with DnsServer() as server:
         server.serve_tcp()
@@ -172,7 +174,7 @@ def test_a_large_service_with_weights_is_one_question() -> None:
         assert uneven["10.0.1.0:80"] > 50 * uneven["10.0.1.1:80"] > 0
 
 
-async def test_the_hosts_file_goes_first_and_may_change(tmp_path: Path) -> None:
+async def test_hosts_file_takes_precedence_and_may_change(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts"
     hosts.write_text("# ours\n10.9.9.9 app.test App # one\n\nnonsense here\n::1 six.test\n")
     with DnsServer() as server:
@@ -187,7 +189,7 @@ async def test_the_hosts_file_goes_first_and_may_change(tmp_path: Path) -> None:
         assert not server.asked
 
 
-async def test_other_servers_are_asked_when_told_to() -> None:
+async def test_configured_name_servers_are_used() -> None:
     with DnsServer() as old, DnsServer() as new:
         old.records = {("app.test.", "A"): ["10.0.0.1"]}
         new.records = {("app.test.", "A"): ["10.0.0.2"]}
@@ -198,7 +200,7 @@ async def test_other_servers_are_asked_when_told_to() -> None:
 
 
 @pytest.mark.parametrize("said", ["nameserver ns1.example", "search a..b", "nameserver \udcff"])
-async def test_what_the_system_passes_over_in_its_file_ends_no_lookup(
+async def test_invalid_line_in_the_system_file_does_not_break_lookups(
     said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     conf = tmp_path / "resolv.conf"

@@ -62,7 +62,7 @@ async def test_one_type_is_used_at_once_and_the_other_when_it_arrives(
         await resolves(resolver, HOST, "10.0.0.1:80", "[2001:db8::1]:80")
 
 
-async def test_a_type_that_falls_silent_keeps_its_addresses(server: DnsServer) -> None:
+async def test_unanswered_record_type_keeps_its_addresses(server: DnsServer) -> None:
     async with resolver_of(server) as resolver:
         await resolves(resolver, HOST, "10.0.0.1:80", "[2001:db8::1]:80")
         server.silent = {AAAA}
@@ -80,7 +80,7 @@ async def test_restored_addresses_stay_until_their_type_is_answered(server: DnsS
         await resolves(resolver, HOST, "10.0.0.1:80", "[2001:db8::1]:80")
 
 
-async def test_a_silent_target_holds_up_no_other(server: DnsServer) -> None:
+async def test_unanswered_target_does_not_delay_others(server: DnsServer) -> None:
     async with resolver_of(server) as resolver:
         server.records |= {(f"{n}.test.", "A"): [f"10.0.1.{n}"] for n in range(3)}
         server.records[SRV] = ["1 1 80 0.test.", "1 1 80 1.test."]
@@ -100,7 +100,7 @@ async def test_a_bad_record_is_skipped(server: DnsServer, bad: str) -> None:
         await resolves(resolver, SERVICE, "10.0.0.1:80")
 
 
-async def test_a_name_is_gone_though_aaaa_is_silent(
+async def test_name_is_removed_even_if_aaaa_is_unanswered(
     server: DnsServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(naming, "ASK_S", 2)

@@ -1,4 +1,4 @@
-"""Ejections of an instance: what workers report, what checks end, what the next one knows."""
+"""Outlier ejection: worker reports, health checks and controller restarts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CONFIG = config_of(ONE, TWO, THREE)
 
 
 class Instance:
-    """What an `EjectionDecider` sees of the controller around it."""
+    """The part of the controller that an `EjectionDecider` uses."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -58,7 +58,9 @@ def instance() -> Instance:
     return Instance()
 
 
-def test_one_goes_and_the_cap_holds(instance: Instance, caplog: pytest.LogCaptureFixture) -> None:
+def test_outlier_is_ejected_up_to_the_cap(
+    instance: Instance, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO")
     instance.outliers.found(1, "app", ONE, "connect")
     for _ in range(5):
@@ -74,7 +76,7 @@ def test_one_goes_and_the_cap_holds(instance: Instance, caplog: pytest.LogCaptur
     )
 
 
-def test_a_late_report_and_a_trial(instance: Instance) -> None:
+def test_late_report_is_ignored_and_failed_trial_ejects_again(instance: Instance) -> None:
     instance.outliers.found(1, "app", ONE, "connect")
     instance.outliers.found(0, "app", ONE, "connect")
     assert instance.changes == 1
@@ -88,7 +90,7 @@ def test_a_late_report_and_a_trial(instance: Instance) -> None:
     assert instance.changes == 3
 
 
-def test_a_turn_to_healthy_ends_it_and_being_healthy_does_not(instance: Instance) -> None:
+def test_only_a_transition_to_healthy_ends_an_ejection(instance: Instance) -> None:
     instance.check(ONE, Health.HEALTHY)
     instance.outliers.found(1, "app", ONE, "status")
     instance.check(TWO, Health.HEALTHY)
@@ -99,17 +101,17 @@ def test_a_turn_to_healthy_ends_it_and_being_healthy_does_not(instance: Instance
     assert instance.out == []
 
 
-def test_who_is_ill_by_its_check_is_nobodys_stand_in(instance: Instance) -> None:
+def test_unhealthy_backends_do_not_count_as_replacements(instance: Instance) -> None:
     instance.check(TWO, Health.UNHEALTHY)
     instance.check(THREE, Health.UNHEALTHY)
     instance.outliers.found(1, "app", ONE, "status")
     assert instance.out == []
 
 
-def test_where_all_are_ill_they_are_looked_up_once(
+def test_all_unhealthy_backends_are_listed_only_once(
     instance: Instance, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Thousands are reported in a second then, and each made a list of thousands anew."""
+    """Regression: each of thousands of reports per second rebuilt a list of thousands."""
     looks = []
 
     def look(upstream: str, sources: Sources) -> dict[str, bool]:
@@ -127,7 +129,7 @@ def test_where_all_are_ill_they_are_looked_up_once(
     assert looks == ["app", "app"]
 
 
-def test_the_next_controller_goes_on(instance: Instance) -> None:
+def test_ejections_survive_a_controller_restart(instance: Instance) -> None:
     instance.outliers.found(1, "app", ONE, "status")
     after = Instance()
     after.outliers.restore(json.loads(json.dumps(instance.outliers.to_plain())))
@@ -138,7 +140,7 @@ def test_the_next_controller_goes_on(instance: Instance) -> None:
     assert after.out == []
 
 
-def test_what_is_gone_is_forgotten(instance: Instance) -> None:
+def test_removed_backends_are_forgotten(instance: Instance) -> None:
     instance.outliers.found(1, "app", ONE, "status")
     instance.sources = replace(instance.sources, config=config_of(TWO, THREE))
     instance.outliers.backends_changed()
@@ -147,8 +149,8 @@ def test_what_is_gone_is_forgotten(instance: Instance) -> None:
     assert instance.out == []
 
 
-def test_an_answer_that_leaves_one_out_does_not_bring_it_back(instance: Instance) -> None:
-    """Many servers of DNS name a few addresses at a time, and others in the next answer."""
+def test_ejection_survives_a_dns_response_that_omits_the_endpoint(instance: Instance) -> None:
+    """Many DNS servers return a different subset of addresses each time."""
     name = "app.internal:80"
     ill = f"{ONE} (app.internal)"
 
@@ -169,11 +171,13 @@ def test_an_answer_that_leaves_one_out_does_not_bring_it_back(instance: Instance
 
 
 @pytest.mark.parametrize("off", [{"errors": 0}, {"ejected_max": "0%"}])
-def test_who_turns_it_off_has_all_back(instance: Instance, off: dict[str, int | str]) -> None:
-    """They stayed out until a trial went well, and a failed one made it longer."""
+def test_disabling_ejection_restores_all_backends(
+    instance: Instance, off: dict[str, int | str]
+) -> None:
+    """Regression: they stayed ejected until a trial succeeded."""
     instance.outliers.found(1, "app", ONE, "status")
     instance.sources = replace(instance.sources, config=config_of(ONE, TWO, THREE, **off))
     instance.outliers.backends_changed()
     assert instance.out == []
-    instance.outliers.found(1, "app", ONE, "status")  # Of a trial that was under way.
+    instance.outliers.found(1, "app", ONE, "status")  # The result of a trial that was in progress.
     assert instance.out == []

@@ -1,4 +1,4 @@
-"""A service of Kubernetes: what its slices mean, and how it is followed."""
+"""Kubernetes discovery: parsing and watching EndpointSlices."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WEB = "kubernetes://shop/web:http"
 
 
 @pytest.mark.parametrize("case", SEEN)
-def test_slices_that_a_real_server_made(case: str) -> None:
+def test_slices_from_a_real_api_server_are_parsed(case: str) -> None:
     seen = SEEN[case]
 
     assert sorted(endpoints(seen["slices"], seen["port"])) == seen["endpoints"]
@@ -37,7 +37,7 @@ def slice_of(name: str, *addresses: str, ready: bool = True, version: str = "7")
     }
 
 
-def test_no_request_goes_where_nothing_is_said_to_take_any() -> None:
+def test_unready_and_unsupported_endpoints_are_skipped() -> None:
     hand_written = {**slice_of("a", "10.0.0.1"), "endpoints": [{"addresses": ["10.0.0.1"]}]}
     names = {**slice_of("b", "example.com"), "addressType": "FQDN"}
     other_protocol = slice_of("c", "10.0.0.3")
@@ -49,12 +49,12 @@ def test_no_request_goes_where_nothing_is_said_to_take_any() -> None:
 
 
 class Api:
-    """Does what a real API server did: a list, then events for as long as the test goes on."""
+    """A fake API server that sends a list and then watch events."""
 
     def __init__(self) -> None:
         self.slices = [slice_of("a", "10.0.0.1")]
         self.status = 200
-        self.is_another = False  # Something else that speaks JSON.
+        self.is_another = False  # Act as an unrelated JSON server.
         self.lists = 0
         self.events: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.asked: list[dict[str, str]] = []
@@ -79,7 +79,7 @@ class Api:
 
 @asynccontextmanager
 async def cluster(monkeypatch: pytest.MonkeyPatch, folder: Path) -> AsyncIterator[tuple[Api, Any]]:
-    """Serve a false API; yield it, and what follows a service there."""
+    """Serve a fake API, and yield it with a watcher for one service."""
     monkeypatch.setattr(kubernetes, "LISTS_EVERY_S", 0.01)
     api = Api()
     app = web.Application()
@@ -100,14 +100,14 @@ async def cluster(monkeypatch: pytest.MonkeyPatch, folder: Path) -> AsyncIterato
         await runner.cleanup()
 
 
-async def test_what_changes_is_told_once_and_at_once(
+async def test_change_is_reported_once_and_immediately(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     async with cluster(monkeypatch, tmp_path) as (api, answers):
         assert (await anext(answers)).answers == ("10.0.0.1:80",)
         api.tell("MODIFIED", slice_of("a", "10.0.0.1", "10.0.0.2", ready=True, version="8"))
         assert (await anext(answers)).answers == ("10.0.0.1:80", "10.0.0.2:80")
-        api.tell("MODIFIED", slice_of("a", "10.0.0.2", "10.0.0.1", version="9"))  # The same.
+        api.tell("MODIFIED", slice_of("a", "10.0.0.2", "10.0.0.1", version="9"))  # No change.
         api.tell("ADDED", slice_of("b", "10.0.0.3"))
         assert len((await anext(answers)).answers) == 3
         api.tell("DELETED", slice_of("b"))
@@ -122,7 +122,7 @@ async def test_what_changes_is_told_once_and_at_once(
 
 
 @pytest.mark.parametrize("end", ["410", "cut", "half a line", "gone and new"])
-async def test_whatever_ends_a_watch_the_next_list_has_the_truth(
+async def test_state_is_listed_again_however_a_watch_ends(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, end: str
 ) -> None:
     async with cluster(monkeypatch, tmp_path) as (api, answers):
@@ -136,17 +136,17 @@ async def test_whatever_ends_a_watch_the_next_list_has_the_truth(
             case "half a line":
                 api.events.put_nowait(b'{"type": "ADD')
                 api.events.put_nowait(None)
-            case _:  # Gone, and new.
+            case _:  # Deleted and recreated.
                 api.tell("DELETED", slice_of("a"))
 
         assert (await anext(answers)).answers == ("10.0.0.9:80",)
         assert api.lists >= 2
 
 
-async def test_a_service_that_stays_as_it_is_is_told_of_with_each_list(
+async def test_unchanged_service_is_reported_with_each_list(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Else one that is made anew after a quiet hour would lose its pods at once."""
+    """Otherwise a service recreated after a quiet hour would lose its pods immediately."""
     async with cluster(monkeypatch, tmp_path) as (api, answers):
         first = await anext(answers)
         api.events.put_nowait(None)
@@ -156,7 +156,7 @@ async def test_a_service_that_stays_as_it_is_is_told_of_with_each_list(
 @pytest.mark.parametrize(
     ("status", "says"), [(401, "token"), (403, "a Role in namespace shop"), (500, "500: because")]
 )
-async def test_a_refusal_says_what_would_mend_it(
+async def test_api_rejection_includes_a_hint(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, status: int, says: str
 ) -> None:
     async with cluster(monkeypatch, tmp_path) as (api, answers):
@@ -165,7 +165,7 @@ async def test_a_refusal_says_what_would_mend_it(
             await anext(answers)
 
 
-async def test_a_service_that_is_not_there_and_a_server_that_is_not(
+async def test_missing_service_and_unreachable_server_are_reported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     async with cluster(monkeypatch, tmp_path) as (api, answers):

@@ -1,4 +1,4 @@
-"""One probe over real sockets: what counts as an answer, and what is said of what does not."""
+"""A single health probe over real sockets: results and failure reasons."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def check_of(**fields: Any) -> Check:
 
 
 class Backend:
-    """A server that answers each connection with given bytes, and keeps what it was asked."""
+    """A server that sends fixed bytes on each connection and records the requests."""
 
     def __init__(self, answer: bytes) -> None:
         self.answer = answer
@@ -66,7 +66,8 @@ class Backend:
             await server.wait_closed()
 
 
-PLAIN = b"<center>The plain HTTP request was sent to HTTPS port</center>"  # Nginx's words.
+# The text that nginx sends.
+PLAIN = b"<center>The plain HTTP request was sent to HTTPS port</center>"
 
 
 def reply(status: int, body: bytes = b"", *more: bytes) -> bytes:
@@ -74,8 +75,8 @@ def reply(status: int, body: bytes = b"", *more: bytes) -> bytes:
     return b"\r\n".join(head)
 
 
-async def test_who_is_silent_has_taken_the_connection_or_not() -> None:
-    """A full queue drops what comes, as a firewall does."""
+async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
+    """A full accept queue drops packets, as a firewall does."""
     async with Backend(b"").listening() as busy:
         with socket.create_server(("127.0.0.1", 0), backlog=0) as full, ExitStack() as stack:
             where = full.getsockname()
@@ -101,8 +102,8 @@ async def test_who_is_silent_has_taken_the_connection_or_not() -> None:
 
 
 @pytest.mark.parametrize("kind", ["http", "tcp"])
-async def test_what_we_lack_ourselves_speaks_against_nobody(kind: str) -> None:
-    """With no port left at the height of traffic, healthy backends were taken out in turn."""
+async def test_local_resource_shortage_is_not_a_backend_failure(kind: str) -> None:
+    """Regression: port exhaustion at peak traffic marked healthy backends as unhealthy."""
     async with Backend(reply(200)).listening() as backend:
         before = await ask(backend, type=kind)
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -168,7 +169,7 @@ async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> 
         ),
     ],
 )
-async def test_what_counts_as_an_answer(
+async def test_response_is_classified(
     answer: bytes, fields: dict[str, Any], ok: bool, reason: str
 ) -> None:
     async with Backend(answer).listening() as backend:
@@ -185,10 +186,10 @@ async def test_what_counts_as_an_answer(
         (b"/up?a=1", "200-399", 1, True),
     ],
 )
-async def test_who_wants_tls_is_asked_as_those_who_have_it(
+async def test_https_redirect_is_retried_with_x_forwarded_proto(
     location: bytes, expect: str, asked: int, ok: bool
 ) -> None:
-    """Django and Rails send all others there, so they were healthy whatever was wrong."""
+    """Django and Rails redirect all plain requests, so they used to pass every check."""
 
     class Framework(Backend):
         async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -203,7 +204,7 @@ async def test_who_wants_tls_is_asked_as_those_who_have_it(
         ][:asked]
 
 
-async def test_how_we_ask() -> None:
+async def test_probe_sends_the_expected_request() -> None:
     async with Backend(reply(200)).listening() as backend:
         await ask(backend, path="/up?a=%2F&b")
         lines = backend.heads[0].split(b"\r\n")
@@ -221,7 +222,7 @@ async def test_how_we_ask() -> None:
         ("app.example", "other.example", b"Host: other.example"),
     ],
 )
-async def test_which_host_is_named(host: str, check: str | None, sent: bytes) -> None:
+async def test_probe_sends_the_expected_host(host: str, check: str | None, sent: bytes) -> None:
     async with Backend(reply(200)).listening() as backend:
         asker = ProbeClient()
         await asker.ask(Subject("app", backend.address, host, check_of(host=check)))
@@ -244,7 +245,7 @@ async def test_which_host_is_named(host: str, check: str | None, sent: bytes) ->
         ),
     ],
 )
-async def test_who_is_misdirected_is_told_by_which_name(host: str, name: str, hint: str) -> None:
+async def test_misdirected_request_reports_the_host_used(host: str, name: str, hint: str) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("a.example", "10.0.0.1").configure_cert(context)
     anybody = ssl.create_default_context()
@@ -258,7 +259,7 @@ async def test_who_is_misdirected_is_told_by_which_name(host: str, name: str, hi
         assert hint in found.reason
 
 
-async def test_another_port_can_be_asked() -> None:
+async def test_probe_can_use_another_port() -> None:
     async with Backend(reply(200)).listening() as backend:
         port = int(backend.address.rpartition(":")[2])
         backend.address = "127.0.0.1:1"
@@ -266,20 +267,20 @@ async def test_another_port_can_be_asked() -> None:
         assert (await ask(backend, type="tcp", port=port)).ok
 
 
-async def test_nobody_there() -> None:
+async def test_probe_fails_if_nothing_listens() -> None:
     async with Backend(reply(200)).listening() as backend:
         pass
     assert await ask(backend) == ProbeResult(False, "connection refused")
     assert await ask(backend, type="tcp") == ProbeResult(False, "connection refused")
 
 
-async def test_tcp_only_connects() -> None:
+async def test_tcp_probe_only_connects() -> None:
     async with Backend(reply(500)).listening() as backend:
         assert await ask(backend, type="tcp") == ProbeResult(True, "connected")
         assert backend.heads == []
 
 
-async def test_unix_sockets_are_asked_too(tmp_path: Path) -> None:
+async def test_unix_sockets_are_probed(tmp_path: Path) -> None:
     path = str(tmp_path / "app.sock")
     async with Backend(reply(200)).listening(path) as backend:
         assert (await ask(backend, host="localhost")).ok
@@ -289,7 +290,7 @@ async def test_unix_sockets_are_asked_too(tmp_path: Path) -> None:
     assert await ask(backend, type="tcp") == ProbeResult(False, "no such socket")
 
 
-async def test_a_backend_that_hangs_is_given_up_and_let_go() -> None:
+async def test_hanging_backend_times_out_and_is_disconnected() -> None:
     async with Backend(b"").listening() as backend:
         asker = ProbeClient()
         told = asyncio.Event()
@@ -302,7 +303,7 @@ async def test_a_backend_that_hangs_is_given_up_and_let_go() -> None:
         await asker.close()
 
 
-async def test_what_a_service_says_of_itself_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_grpc_message_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     said = {":status": "200", "grpc-status": "14", "grpc-message": "x" * 9_000}
 
     async def answer(*_: object) -> http2_probe.ProbeResponse:
@@ -316,7 +317,7 @@ async def test_what_a_service_says_of_itself_is_cut(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(("size", "length"), [(5, b"\x05"), (200, b"\xc8\x01"), (300, b"\xac\x02")])
-def test_services_have_names_of_any_length(size: int, length: bytes) -> None:
+def test_service_name_may_have_any_length(size: int, length: bytes) -> None:
     message = b"\x0a" + length + b"s" * size
     question = http2_probe.grpc_question("s" * size)
     assert question == b"\0" + len(message).to_bytes(4, "big") + message

@@ -1,4 +1,4 @@
-"""The prober: what a verdict takes, what it outlives, and what counts as an answer."""
+"""The prober: health transitions, concurrency limits, timeouts and retained state."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def sources(
 
 
 class Script:
-    """Answers as it is told to, by address, and remembers who asked."""
+    """Returns scripted results by address, and records the probes."""
 
     def __init__(self, answer: ProbeResult = GOOD) -> None:
         self.answers: dict[str, ProbeResult | BaseException] = {}
         self.default = answer
         self.asked: list[str] = []
         self.running: dict[str, int] = {}
-        self.most = 0  # Probes under way at once, of one address.
+        self.most = 0  # The peak number of concurrent probes of one address.
         self.most_of_all = 0
         self.hold: asyncio.Event | None = None
 
@@ -76,7 +76,7 @@ class Script:
 
 
 class Scene:
-    """A prober, its script, and a way to wait for verdicts."""
+    """A prober with scripted results, and a way to wait for a health status."""
 
     def __init__(self, script: Script) -> None:
         self.script = script
@@ -111,10 +111,10 @@ async def scene_of(script: Script | None = None) -> AsyncIterator[Scene]:
         await scene.prober.close()
 
 
-# Verdicts
+# Health status
 
 
-async def test_the_first_probe_is_sent_at_once_and_decides() -> None:
+async def test_first_probe_is_sent_immediately_and_decides() -> None:
     async with scene_of(Script(BAD)) as scene:
         scene.script.answers["10.0.0.2:80"] = GOOD
         scene.prober.update([subject(interval="1h"), subject("10.0.0.2:80", interval="1h")])
@@ -130,7 +130,7 @@ async def test_the_first_probe_is_sent_at_once_and_decides() -> None:
         assert (seen.last_check["ok"], seen.last_check["at"]) == (False, 1_000.0)
 
 
-async def test_a_thread_may_ask_who_is_undecided_while_others_come() -> None:
+async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> None:
     async with scene_of() as scene:
         first, second = subject(interval="1h"), subject("10.0.0.2:80", interval="1h")
 
@@ -149,7 +149,7 @@ async def test_a_thread_may_ask_who_is_undecided_while_others_come() -> None:
         watch.checkup = checkup
 
 
-async def test_many_that_are_well_at_once_are_counted(
+async def test_many_healthy_transitions_are_logged_as_a_count(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probers, "TOLD_WITHIN", 3600)
@@ -160,14 +160,14 @@ async def test_many_that_are_well_at_once_are_counted(
         many = [subject(f"10.0.0.{number}:80", interval="1h") for number in range(200)]
         scene.prober.update([*many, ill])
         await scene.until(lambda: scene.prober.undecided() == 0)
-        scene.prober._tell_rest()  # As it does itself when that time is over.
+        scene.prober._tell_rest()  # The prober calls this itself when the interval ends.
 
     assert sum("is healthy: status 200" in each for each in caplog.messages) == probers.TOLD_MAX
     assert f"{200 - probers.TOLD_MAX} more backends are healthy" in caplog.messages
     assert f"app/{ill.address} is unhealthy: connection refused" in caplog.messages
 
 
-async def test_it_takes_fall_and_rise_probes_to_change_it() -> None:
+async def test_status_changes_after_fall_or_rise_probes() -> None:
     async with scene_of() as scene:
         scene.prober.update([subject(rise=2, fall=3)])
         await scene.until(lambda: scene.state() is Health.HEALTHY)
@@ -184,7 +184,7 @@ async def test_it_takes_fall_and_rise_probes_to_change_it() -> None:
         assert seen.passed >= 3
 
 
-async def test_what_we_lack_ourselves_changes_no_verdict(caplog: pytest.LogCaptureFixture) -> None:
+async def test_local_resource_shortage_changes_no_status(caplog: pytest.LogCaptureFixture) -> None:
     lacking = ProbeResult(False, "too many open files", lacking=True)
     answers, over = iter([GOOD, *[lacking] * 5]), asyncio.Event()
 
@@ -207,7 +207,7 @@ async def test_what_we_lack_ourselves_changes_no_verdict(caplog: pytest.LogCaptu
     )
 
 
-async def test_a_verdict_that_stays_is_told_to_nobody() -> None:
+async def test_unchanged_status_sends_no_notification() -> None:
     async with scene_of() as scene:
         scene.prober.update([subject()])
         await scene.until(lambda: scene.state() is Health.HEALTHY)
@@ -219,10 +219,10 @@ async def test_a_verdict_that_stays_is_told_to_nobody() -> None:
         assert scene.prober.verdicts is not verdicts
 
 
-# Bounds
+# Limits
 
 
-async def test_one_probe_at_a_time_for_an_address_whoever_asks() -> None:
+async def test_one_probe_at_a_time_per_address_across_upstreams() -> None:
     async with scene_of() as scene:
         for turn in range(20):
             subjects = [subject(upstream=name, path=f"/{turn}") for name in ("a", "b", "c")]
@@ -235,8 +235,8 @@ async def test_one_probe_at_a_time_for_an_address_whoever_asks() -> None:
         assert scene.script.most == 1
 
 
-async def test_a_silent_address_is_found_out_by_all_upstreams_at_once() -> None:
-    """Twenty sites of one dead server waited for each other's checks: the last for minutes."""
+async def test_unresponsive_address_fails_in_all_upstreams_together() -> None:
+    """Regression: twenty upstreams on one dead server queued their checks for minutes."""
     waiting, all_ask = 0, asyncio.Event()
 
     async def ask(_: Subject) -> ProbeResult:
@@ -252,7 +252,7 @@ async def test_a_silent_address_is_found_out_by_all_upstreams_at_once() -> None:
     await prober.close()
 
 
-async def test_there_is_a_bound_on_all_probes_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_total_concurrent_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probers, "PROBES_MAX", 3)
     async with scene_of() as scene:
         addresses = [f"10.0.0.{index}:80" for index in range(20)]
@@ -263,7 +263,7 @@ async def test_there_is_a_bound_on_all_probes_together(monkeypatch: pytest.Monke
         assert scene.script.most_of_all <= 3
 
 
-async def test_a_mistake_of_ours_is_reported_and_the_watch_goes_on(
+async def test_bug_is_reported_and_probing_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(probers, "AFTER_A_BUG", 0.01)
@@ -281,7 +281,7 @@ async def test_a_mistake_of_ours_is_reported_and_the_watch_goes_on(
     assert isinstance(reported[0]["exception"].__cause__, KeyError)
 
 
-async def test_a_check_that_begins_to_lead_elsewhere_is_told_of_once(
+async def test_check_that_starts_redirecting_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     ways = iter(["status 200", "status 302, to /login", "status 302, to /login/7"])
@@ -305,10 +305,10 @@ async def test_a_check_that_begins_to_lead_elsewhere_is_told_of_once(
     assert "status 302, to /login;" in said
 
 
-# Our own lateness
+# Event loop stalls
 
 
-async def test_a_probe_that_takes_too_long_has_failed() -> None:
+async def test_slow_probe_fails() -> None:
     async with scene_of() as scene:
         scene.script.hold = asyncio.Event()
         scene.prober.update([subject(timeout="50ms")])
@@ -320,7 +320,7 @@ async def test_a_probe_that_takes_too_long_has_failed() -> None:
 
 
 @pytest.mark.parametrize("within", ["200ms", "50ms"])
-async def test_a_probe_that_timed_out_while_the_loop_was_away_is_no_failure(within: str) -> None:
+async def test_timeout_during_a_loop_stall_is_not_a_failure(within: str) -> None:
     async with scene_of() as scene:
         loop = asyncio.get_running_loop()
         hold = scene.script.hold = asyncio.Event()
@@ -332,14 +332,14 @@ async def test_a_probe_that_timed_out_while_the_loop_was_away_is_no_failure(with
 
 
 def block(seconds: float) -> None:
-    """Be away as a starved process is: no timer and no socket is looked at meanwhile."""
+    """Block the loop like a starved process, so that no timer or socket is handled."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         sum(range(1000))
 
 
 def be_away(seconds: float, act: Callable[[], None]) -> None:
-    """Act when we are back: an answer lay there all the time, and a few turns read it."""
+    """Act after the stall, like a response that was waiting and takes a few iterations to read."""
     block(seconds)
     in_turns(3, act)
 
@@ -348,7 +348,7 @@ def in_turns(count: int, act: Callable[[], None]) -> None:
     asyncio.get_running_loop().call_soon(*((in_turns, count - 1, act) if count else (act,)))
 
 
-async def test_a_limit_does_not_run_while_the_loop_is_away() -> None:
+async def test_timeout_pauses_during_a_loop_stall() -> None:
     loop = asyncio.get_running_loop()
     real = loop.time()
     async with Limit(loop, 0.8) as limit:
@@ -358,7 +358,7 @@ async def test_a_limit_does_not_run_while_the_loop_is_away() -> None:
     assert 0.2 < limit.spent < 0.8
 
 
-async def test_a_limit_whose_end_passes_while_the_loop_is_away_goes_on_for_a_moment() -> None:
+async def test_timeout_that_expires_during_a_stall_is_briefly_extended() -> None:
     loop = asyncio.get_running_loop()
     async with Limit(loop, 0.4):
         read = asyncio.Event()
@@ -373,7 +373,7 @@ async def _after(seconds: float) -> None:
     await future
 
 
-async def test_a_limit_is_kept() -> None:
+async def test_timeout_is_enforced() -> None:
     loop = asyncio.get_running_loop()
     with pytest.raises(TimeoutError):
         async with Limit(loop, 0.05):
@@ -382,7 +382,7 @@ async def test_a_limit_is_kept() -> None:
         pass
 
 
-async def test_a_limit_ends_though_the_loop_is_always_late() -> None:
+async def test_timeout_expires_even_if_the_loop_is_always_late() -> None:
     loop = asyncio.get_running_loop()
 
     def be_late() -> None:
@@ -395,10 +395,10 @@ async def test_a_limit_ends_though_the_loop_is_always_late() -> None:
             await loop.create_future()
 
 
-# What verdicts outlive
+# Retained state
 
 
-async def test_a_verdict_outlives_a_reload_that_leaves_its_check() -> None:
+async def test_status_survives_a_reload_that_keeps_its_check() -> None:
     async with scene_of() as scene:
         scene.prober.update([subject(fall=3)])
         await scene.until(lambda: scene.state() is Health.HEALTHY)
@@ -412,7 +412,7 @@ async def test_a_verdict_outlives_a_reload_that_leaves_its_check() -> None:
 @pytest.mark.parametrize(
     "fields", [{"path": "/other"}, {"port": 81}, {"type": "tcp"}, {"expect": "200"}, {"body": "x"}]
 )
-async def test_another_check_starts_anew(fields: dict[str, Any]) -> None:
+async def test_changed_check_resets_the_status(fields: dict[str, Any]) -> None:
     async with scene_of() as scene:
         scene.prober.update([subject()])
         await scene.until(lambda: scene.state() is Health.HEALTHY)
@@ -422,7 +422,7 @@ async def test_another_check_starts_anew(fields: dict[str, Any]) -> None:
         assert scene.known().last_check is None
 
 
-async def test_endpoints_that_leave_are_forgotten() -> None:
+async def test_removed_endpoints_are_forgotten() -> None:
     async with scene_of() as scene:
         scene.prober.update([subject(), subject("10.0.0.2:80")])
         await scene.until(lambda: scene.state() is Health.HEALTHY)
@@ -437,7 +437,7 @@ async def test_endpoints_that_leave_are_forgotten() -> None:
         assert scene.state() is Health.CHECKING
 
 
-async def test_verdicts_outlive_a_controller() -> None:
+async def test_status_survives_a_controller_restart() -> None:
     async with scene_of(Script(BAD)) as scene:
         scene.prober.update([subject(), subject("10.0.0.2:80")])
         await scene.until(lambda: scene.state() is Health.STARTING)
@@ -454,7 +454,7 @@ async def test_verdicts_outlive_a_controller() -> None:
         assert last["reason"] == "connection refused"
 
 
-async def test_an_endpoint_that_turns_up_later_has_its_verdict_too() -> None:
+async def test_status_is_restored_for_an_endpoint_that_appears_later() -> None:
     async with scene_of(Script(BAD)) as scene:
         scene.prober.update([subject()])
         await scene.until(lambda: scene.state() is Health.STARTING)
@@ -467,10 +467,10 @@ async def test_an_endpoint_that_turns_up_later_has_its_verdict_too() -> None:
         assert after.state() is Health.STARTING
 
 
-# Who is probed
+# Probe targets
 
 
-def test_subjects_are_the_endpoints_of_checked_upstreams() -> None:
+def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
     config = Config.model_validate(
         {
             "upstream": {
@@ -496,7 +496,7 @@ def test_subjects_are_the_endpoints_of_checked_upstreams() -> None:
     ]
 
 
-def test_a_write_makes_only_its_upstreams_subjects_anew() -> None:
+def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
     said = {"health": {"path": "/up"}, "backends": ["10.0.0.1:80"]}
     config = Config.model_validate({"upstream": {"one": said, "two": said}})
     subjects, changed = Subjects(), Changed(By(), 1, 0.0)
@@ -515,7 +515,7 @@ def test_a_write_makes_only_its_upstreams_subjects_anew() -> None:
     assert renewed[0] is not after[0]
 
 
-def test_two_names_of_one_address_are_checked_each() -> None:
+def test_two_names_of_one_address_are_checked_separately() -> None:
     config = Config.model_validate(
         {
             "upstream": {
@@ -546,7 +546,7 @@ def test_two_names_of_one_address_are_checked_each() -> None:
     ]
 
 
-def test_a_plain_port_beside_one_with_tls_is_checked_without() -> None:
+def test_check_can_disable_tls_for_an_https_backend() -> None:
     context = ssl.create_default_context()
     plain = {"https": {}, "plain": {"tls": False}}
     upstreams = {
@@ -572,7 +572,7 @@ def test_a_plain_port_beside_one_with_tls_is_checked_without() -> None:
         ("backend", {"host": "[::1]"}, "10.0.0.1"),
     ],
 )
-def test_tls_asks_for_the_site_that_is_checked(host: str, check: dict[str, str], name: str) -> None:
+def test_sni_matches_the_checked_host(host: str, check: dict[str, str], name: str) -> None:
     said = {
         "health": {"path": "/up", **check},
         "backends": ["https://10.0.0.1:443"],
@@ -601,7 +601,7 @@ async def test_an_endpoint_is_starting_until_it_has_been_healthy_in_service() ->
         after.prober.restore(plain)
         after.prober.update([subject(path="/changed")])
         assert after.state() is Health.UNHEALTHY
-        # It is disabled for a deployment, and enabled before the new release has started.
+        # The backend is disabled for a deployment, and enabled before the new release has started.
         after.prober.update([replace(subject(path="/changed"), in_service=False)])
         after.prober.update([subject(path="/changed")])
         assert after.state() is Health.STARTING

@@ -1,4 +1,4 @@
-"""The resolver: last good kept, one order, and no thread that anybody waits for."""
+"""The resolver keeps the last good result, orders endpoints stably and never blocks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lb.registry import Registry
 
 
 class Names:
-    """What DNS would say of each host; for how long, and what goes wrong, is set later."""
+    """Fake DNS results by host. Tests set TTLs and failures later."""
 
     def __init__(self, **hosts: list[str]) -> None:
         self.ttl = 60.0
@@ -34,7 +34,7 @@ class Names:
         return DnsAnswer(tuple(self.hosts[host]), self.ttl)
 
     async def asked_again(self) -> None:
-        """Wait for the next question, of those not waited for yet."""
+        """Wait for the next query that has not been awaited yet."""
         await self._questions.acquire()
 
 
@@ -57,7 +57,7 @@ class Changes:
         self._event.clear()
 
 
-async def test_names_become_endpoints_in_one_order() -> None:
+async def test_names_resolve_to_endpoints_in_a_stable_order() -> None:
     names = Names(app=["10.0.0.2", "::1", "10.0.0.1", "10.0.0.2", "fe80::1%eth0"])
     resolver = Resolver(Changes(), names)
     resolver.watch(["app:80", "app:81"])
@@ -78,7 +78,7 @@ async def test_a_failure_keeps_the_last_good_answer() -> None:
     await changes.next()
     await names.asked_again()
     good = names.hosts.pop("app")
-    # The second question from here on comes after the first one's failure.
+    # The second query from here on follows the failure of the first.
     await names.asked_again()
     await names.asked_again()
     assert resolver.errors == {"app": "Name or service not known"}
@@ -100,7 +100,7 @@ async def test_a_name_that_was_never_resolved_has_no_endpoints_and_a_reason() ->
     await resolver.close()
 
 
-async def test_names_that_leave_are_forgotten() -> None:
+async def test_removed_names_are_forgotten() -> None:
     changes = Changes()
     resolver = Resolver(changes, Names(app=["10.0.0.1"], api=["10.0.0.2"]))
     resolver.watch(["app:80", "api:80"])
@@ -110,7 +110,7 @@ async def test_names_that_leave_are_forgotten() -> None:
     await resolver.close()
 
 
-async def test_names_to_come_are_held_while_they_are_needed() -> None:
+async def test_upcoming_names_are_held_while_needed() -> None:
     resolver = Resolver(Changes(), Names(app=["10.0.0.1"], api=["10.0.0.2"]))
     resolver.watch(["app:80"])
     with resolver.holding(["api:80", "10.0.0.9:80"]):
@@ -122,7 +122,7 @@ async def test_names_to_come_are_held_while_they_are_needed() -> None:
     await resolver.close()
 
 
-async def test_answers_outlive_a_controller() -> None:
+async def test_results_survive_a_controller_restart() -> None:
     before = Resolver(Changes(), Names(app=["10.0.0.1"]))
     before.watch(["app:80"])
     assert await before.first_answers(5)
@@ -136,7 +136,7 @@ async def test_answers_outlive_a_controller() -> None:
     await after.close()
 
 
-async def test_a_lookup_that_hangs_holds_up_nobody() -> None:
+async def test_hanging_lookup_blocks_nothing() -> None:
     let_go = asyncio.Event()
 
     async def lookup(host: str) -> DnsAnswer:
@@ -153,7 +153,7 @@ async def test_a_lookup_that_hangs_holds_up_nobody() -> None:
     await resolver.close()
 
 
-async def test_a_name_is_asked_for_again_when_its_time_is_over(
+async def test_name_is_resolved_again_when_its_ttl_expires(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
@@ -166,7 +166,7 @@ async def test_a_name_is_asked_for_again_when_its_time_is_over(
     await resolver.close()
 
 
-async def test_that_there_is_no_such_name_is_believed_only_when_it_lasts(
+async def test_nxdomain_is_trusted_only_if_it_persists(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
@@ -185,8 +185,8 @@ async def test_that_there_is_no_such_name_is_believed_only_when_it_lasts(
     await resolver.close()
 
 
-async def test_an_outage_of_dns_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nor does its end: who has not read his zones yet says that there is no such name."""
+async def test_dns_outage_removes_no_endpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nor does recovery, when a server that has not loaded its zones returns NXDOMAIN."""
     monkeypatch.setattr(resolving, "TTL_MIN", 0.01)
     loop = asyncio.get_running_loop()
     passed, real = 0.0, loop.time
@@ -216,8 +216,8 @@ async def test_an_outage_of_dns_ends_nothing(monkeypatch: pytest.MonkeyPatch) ->
     await resolver.close()
 
 
-async def test_a_name_is_asked_for_again_after_what_nobody_foresaw() -> None:
-    """It stayed as it was for ever, and nothing said so."""
+async def test_name_is_resolved_again_after_an_unexpected_error() -> None:
+    """Regression: the name silently kept its old addresses forever."""
     reported: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     answers: list[Any] = [KeyError("items"), ["10.0.0.1"], ["no address"], ["10.0.0.2"]]
@@ -241,7 +241,7 @@ async def test_a_name_is_asked_for_again_after_what_nobody_foresaw() -> None:
     await resolver.close()
 
 
-async def test_services_bring_their_ports() -> None:
+async def test_services_provide_their_ports() -> None:
     service = "srv://_http._tcp.app"
     names = Names()
     names.hosts[service] = ["10.0.0.2:81", "[::1]:82", "10.0.0.2:80"]
@@ -252,7 +252,7 @@ async def test_services_bring_their_ports() -> None:
     await resolver.close()
 
 
-async def test_many_addresses_are_cut() -> None:
+async def test_long_address_list_is_truncated() -> None:
     many = [f"10.0.{index >> 8}.{index & 255}" for index in range(ADDRESSES_MAX + 1)]
     resolver = Resolver(Changes(), Names(app=many))
     resolver.watch(["app:80"])
@@ -262,8 +262,8 @@ async def test_many_addresses_are_cut() -> None:
     await resolver.close()
 
 
-async def test_what_comes_together_is_told_together() -> None:
-    """Each of a thousand answers had all names looked through: a start took minutes."""
+async def test_simultaneous_results_are_reported_together() -> None:
+    """Regression: each of a thousand results scanned all names, so startup took minutes."""
 
     async def lookup(_: str) -> DnsAnswer:
         return DnsAnswer(("10.0.0.1",), 60.0)
@@ -277,7 +277,7 @@ async def test_what_comes_together_is_told_together() -> None:
     await resolver.close()
 
 
-async def test_no_names_no_waiting() -> None:
+async def test_there_is_no_wait_without_names() -> None:
     resolver = Resolver(Changes(), Names())
     resolver.watch([])
     assert await resolver.first_answers(0.01)
@@ -286,7 +286,7 @@ async def test_no_names_no_waiting() -> None:
     await resolver.close()
 
 
-def test_the_names_of_a_config() -> None:
+def test_names_are_collected_from_a_config() -> None:
     config = Config.model_validate(
         {
             "upstream": {

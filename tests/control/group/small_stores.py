@@ -1,4 +1,4 @@
-"""Stores for tests: one in memory that can do to us all that a store may, and one of one file."""
+"""Test stores: an in-memory store with fault injection, and a single-file store."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simulator.virtual_loop import pass_time
 
 
 class Store:
-    """What is behind several journals, and what is wrong with it."""
+    """The state shared by several journals, and its injected faults."""
 
     def __init__(self) -> None:
         self.entries: list[JournalEntry] = []
@@ -25,10 +25,10 @@ class Store:
         self.position = 0
         self.away = self.full = self.deaf = self.silent = self.twice = False
         self.takes = 0.0  # Seconds for each write.
-        self.boxes: dict[int, Any] = {}  # Whoever began last, by member.
+        self.boxes: dict[int, Any] = {}  # The most recently started instance of each member.
 
     def restore(self, count: int) -> None:
-        """Go back to the first entries, as from a backup."""
+        """Keep only the first entries, as if restored from a backup."""
         self.entries = self.entries[:count]
         self.position = self.entries[-1].position if self.entries else 0
         self.tell()
@@ -39,13 +39,13 @@ class Store:
 
 
 class MemoryJournal:
-    """One member's way to it."""
+    """One member's connection to the store."""
 
     entry_bytes_max = 4_000
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.cut_off = False  # From a store that others reach.
+        self.cut_off = False  # Only this member cannot reach the store.
 
     async def open(self) -> None: ...
 
@@ -100,7 +100,7 @@ class MemoryJournal:
 
 
 class FileStore:
-    """A `Store` in a file, which is written before anything is answered: a restart finds it."""
+    """A `Store` that writes to a file before acknowledging, so it survives a restart."""
 
     def __init__(self, data_dir: Path, disk: Disk | None = None) -> None:
         self._disk, self._path = disk or Disk(), data_dir / "registry.json"

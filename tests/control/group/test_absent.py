@@ -1,4 +1,4 @@
-"""Members that run and are not with us: who may still vote is not lost, and everybody hears why."""
+"""Running members that do not participate report why, and are not lost while they can vote."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lb.raft.node import Config, Node
 from lb.registry import By, Changed, Member
 
 
-def test_who_has_decided_otherwise_than_its_leader_says_so_and_stops_if_most_have() -> None:
+def test_conflicting_commit_is_reported_and_halts_if_a_majority_differs() -> None:
     def message(kind: MessageType, frm: int, term: int, *entries: Entry) -> Message:
         before = 1 if entries else 0
         return Message(kind, frm, 2, term, log_index=before, log_term=before, entries=entries)
@@ -44,7 +44,7 @@ OURS = OwnPlace("g", None)
 
 
 def asking(answer: Any) -> Peers:
-    """Give this answer wherever somebody asks."""
+    """Return this response to every call."""
 
     async def call(address: str, method: str, *_: object) -> Any:
         assert (address, method) == (B.address, "who")
@@ -72,7 +72,9 @@ def asking(answer: Any) -> Peers:
         (PeerUnreachable("no name server answers", nameless=True), "may be running, but no", True),
     ],
 )
-async def test_who_runs_says_why_it_is_not_with_us(answer: Any, why: str, votes: bool) -> None:
+async def test_running_member_reports_why_it_does_not_participate(
+    answer: Any, why: str, votes: bool
+) -> None:
     sign = await look_for(asking(answer), B, OURS)
 
     assert sign is not None
@@ -84,17 +86,17 @@ async def test_who_runs_says_why_it_is_not_with_us(answer: Any, why: str, votes:
 @pytest.mark.parametrize(
     "answer", [PeerUnreachable("refused"), PeerTimeout("silent"), {"name": "another"}]
 )
-async def test_nobody_is_where_nobody_answers_for_it(answer: Any) -> None:
+async def test_member_is_not_found_without_a_matching_response(answer: Any) -> None:
     assert await look_for(asking(answer), B, OURS) is None
 
 
-def test_those_who_give_one_reason_are_named_together() -> None:
+def test_members_with_the_same_reason_are_listed_together() -> None:
     signs = {"c": Sign("its clock is wrong"), "b": Sign("its clock is wrong"), "d": Sign("")}
 
     assert in_words(signs) == "b, c: its clock is wrong"
 
 
-def test_a_recovery_is_proposed_only_if_nobody_who_runs_can_vote() -> None:
+def test_recovery_is_suggested_only_if_no_running_member_can_vote() -> None:
     stuck, votes = Sign("damaged", votes=False, stuck=True), Sign("its clock is wrong")
 
     assert "recover --lost b,c" in without_quorum({"b": stuck}, ["c", "b"])

@@ -1,4 +1,4 @@
-"""An instance whose log, disk or group is damaged: what it serves, and how it goes on."""
+"""Serving and recovery with a damaged log, disk or cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from lb.registry import (
 )
 
 
-async def test_a_damaged_log_leaves_traffic_alone_and_decides_nothing(tmp_path: Path) -> None:
+async def test_damaged_log_keeps_serving_and_commits_nothing(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         await group.propose(put("10.0.0.2:80"))
@@ -38,12 +38,12 @@ async def test_a_damaged_log_leaves_traffic_alone_and_decides_nothing(tmp_path: 
     data = bytearray(log.read_bytes())
     data[600] ^= 1
     log.write_bytes(data)
-    os.utime(tmp_path / "d" / "last-good.json", (900, 900))  # It is 1,000 now.
+    os.utime(tmp_path / "d" / "last-good.json", (900, 900))  # The current time is 1,000.
 
     async with alone(tmp_path / "d") as group:
         standing = GroupOperations(group).standing()
         assert standing.state == standing.role == "damaged"
-        assert 100 <= standing.age_s < 200  # Not since the start: since it was written.
+        assert 100 <= standing.age_s < 200  # Measured from the write, not from startup.
         assert "wal-0000000001, byte " in standing.detail
         assert "remove raft/ from its data_dir" in standing.detail
         assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
@@ -51,7 +51,7 @@ async def test_a_damaged_log_leaves_traffic_alone_and_decides_nothing(tmp_path: 
             await group.propose(put("10.0.0.3:80"))
 
 
-async def test_a_disk_that_failed_is_not_read_again(tmp_path: Path) -> None:
+async def test_failed_disk_is_not_read_again(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
     async with alone(tmp_path / "d", "the disk failed") as group:
@@ -61,7 +61,7 @@ async def test_a_disk_that_failed_is_not_read_again(tmp_path: Path) -> None:
 
 @pytest.fixture
 def own_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of one's own."""
+    """A private file system."""
     command = ["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", str(tmp_path)]
     if os.geteuid() != 0 or subprocess.run(command, capture_output=True, check=False).returncode:
         pytest.skip("only root can mount a file system of its own, and not everywhere")
@@ -70,12 +70,12 @@ def own_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def to_be_read_only(disk: Path) -> None:
-    """Do what the kernel does to a disk that fails."""
+    """Make the disk read-only, as the kernel does after a failure."""
     subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
 
 
-async def test_who_serves_goes_on_beside_a_disk_that_can_only_be_read(own_disk: Path) -> None:
-    """Else there would be nobody to probe backends, or to be asked, until it is mended."""
+async def test_serving_instance_continues_on_a_read_only_disk(own_disk: Path) -> None:
+    """Otherwise health checks and the admin API would be down until the disk is fixed."""
     folder = own_disk / "d"
     lock_data_dir(folder, wait=0).release()
     async with alone(folder) as group:
@@ -93,11 +93,12 @@ async def test_who_serves_goes_on_beside_a_disk_that_can_only_be_read(own_disk: 
             assert "Read-only" in standing.detail
 
 
-@pytest.mark.parametrize("told", ["", "the disk failed"])  # By a note in the log; by others.
-async def test_what_was_synced_before_a_sync_failed_outlives_the_log(
+# Detected by a marker in the log, or by other members.
+@pytest.mark.parametrize("told", ["", "the disk failed"])
+async def test_data_synced_before_a_failed_sync_outlives_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: str
 ) -> None:
-    """`last-good.json` is written a while after each change, and the process ended before."""
+    """`last-good.json` is written some time after a change, and the process exited first."""
     addresses = [f"10.0.0.{number}:80" for number in range(1, 7)]
     with monkeypatch.context() as patch:
         patch.setattr(LastGood, "keep", lambda *_: None)
@@ -110,13 +111,13 @@ async def test_what_was_synced_before_a_sync_failed_outlives_the_log(
     async with alone(tmp_path / "d", told) as group:
         assert GroupOperations(group).standing().state == "damaged"
         assert backends(group) == set(addresses)
-    shutil.rmtree(tmp_path / "d" / "raft")  # As it was told to.
+    shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
     async with alone(tmp_path / "d") as group:
         assert backends(group) == set(addresses)
         await group.propose(put("10.0.0.9:80"))
 
 
-async def test_who_is_wiped_founds_anew_from_the_last_good_registry(tmp_path: Path) -> None:
+async def test_wiped_member_bootstraps_from_the_last_good_registry(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         before = group.registry
@@ -131,8 +132,8 @@ async def test_who_is_wiped_founds_anew_from_the_last_good_registry(tmp_path: Pa
         await group.propose(put("10.0.0.2:80"))
 
 
-async def test_what_was_cut_off_a_log_is_none(tmp_path: Path) -> None:
-    """Whoever removes the files of a log may leave the copy of a torn write behind."""
+async def test_torn_write_copy_does_not_count_as_a_log(tmp_path: Path) -> None:
+    """An operator who removes the log files may leave the copy of a torn write behind."""
     async with alone(tmp_path) as group:
         await group.propose(file("10.0.0.1:80"))
     for name in os.listdir(tmp_path / "raft"):
@@ -143,7 +144,7 @@ async def test_what_was_cut_off_a_log_is_none(tmp_path: Path) -> None:
         await group.propose(put("10.0.0.2:80"))
 
 
-async def test_what_is_left_of_a_group_becomes_a_new_group_of_one(tmp_path: Path) -> None:
+async def test_surviving_member_becomes_a_single_member_cluster(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         before = group.registry
@@ -159,8 +160,8 @@ async def test_what_is_left_of_a_group_becomes_a_new_group_of_one(tmp_path: Path
         assert (tmp_path / "d" / "raft.lost-1").is_dir()
 
 
-async def test_what_is_left_is_all_that_was_served(tmp_path: Path) -> None:
-    """After a restart without the others a log may not know that its newest entries are agreed."""
+async def test_recovery_keeps_everything_that_was_served(tmp_path: Path) -> None:
+    """After restarting alone, a member may not know that its newest entries are committed."""
     old, new = tmp_path / "old", tmp_path / "new"
     async with alone(old) as group:
         await group.propose(file("10.0.0.1:80"))
@@ -174,10 +175,10 @@ async def test_what_is_left_is_all_that_was_served(tmp_path: Path) -> None:
         assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
 
 
-async def test_a_log_that_went_back_is_found_out_by_what_was_kept_beside_it(
+async def test_rolled_back_log_is_detected_by_the_last_good_registry(
     tmp_path: Path,
 ) -> None:
-    """Alone, what was kept is all there is to know: nothing of it vanishes later."""
+    """A single member has no other source, so none of the saved state may be lost later."""
     old, new = tmp_path / "old", tmp_path / "new"
     async with alone(old) as group:
         await group.propose(file("10.0.0.1:80"))
@@ -195,7 +196,7 @@ async def test_a_log_that_went_back_is_found_out_by_what_was_kept_beside_it(
         assert (old / "raft.older-1").is_dir()
 
 
-async def test_a_member_whose_log_went_back_does_not_vote(tmp_path: Path) -> None:
+async def test_member_with_a_rolled_back_log_does_not_vote(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         assert group.identity is not None
@@ -203,7 +204,7 @@ async def test_a_member_whose_log_went_back_does_not_vote(tmp_path: Path) -> Non
     other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
     kept = replace(kept, revision=99, members={**kept.members, 2: other})
     LastGood(tmp_path / "d").write(kept, ("log", 1_000, 1))
-    for _ in range(2):  # A restart does not forget it.
+    for _ in range(2):  # The state survives a restart.
         async with alone(tmp_path / "d") as group:
             standing = GroupOperations(group).standing()
             assert standing.state == "stopped-apply"
@@ -213,8 +214,8 @@ async def test_a_member_whose_log_went_back_does_not_vote(tmp_path: Path) -> Non
             assert group.registry == kept
 
 
-async def test_who_joined_anew_may_be_restarted_before_it_has_caught_up(tmp_path: Path) -> None:
-    """What was kept is of its former self's log, and says nothing of the new one."""
+async def test_rejoined_member_may_restart_before_catching_up(tmp_path: Path) -> None:
+    """The saved registry belongs to its previous log and says nothing about the new one."""
     stamp = Changed(BY, 0, 0.0)
     before = {n: Member(n, name, "", voter=True, changed=stamp) for n, name in ((1, "a"), (2, "b"))}
     kept = Registry(id="0" * 32, revision=99, members=before)
@@ -226,7 +227,7 @@ async def test_who_joined_anew_may_be_restarted_before_it_has_caught_up(tmp_path
         assert group.registry == kept
 
 
-async def test_who_cannot_be_recovered_is_the_member_it_was(
+async def test_member_keeps_working_if_recovery_finds_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -242,7 +243,7 @@ async def test_who_cannot_be_recovered_is_the_member_it_was(
         await group.propose(put("10.0.0.2:80"))
 
 
-async def test_whoever_gives_up_waiting_leaves_no_half_of_a_recovery(tmp_path: Path) -> None:
+async def test_cancelled_caller_leaves_no_partial_recovery(tmp_path: Path) -> None:
     async with alone(tmp_path) as group:
         await group.propose(file("10.0.0.1:80"))
         before = group.registry.id
@@ -253,8 +254,8 @@ async def test_whoever_gives_up_waiting_leaves_no_half_of_a_recovery(tmp_path: P
         await group.propose(put("10.0.0.2:80"))
 
 
-async def test_a_recovery_under_way_is_over_before_the_end(tmp_path: Path) -> None:
-    """Else a log would be begun whose lock is gone, and its threads would keep the process."""
+async def test_shutdown_waits_for_a_running_recovery(tmp_path: Path) -> None:
+    """Otherwise a log would be opened without its lock, and its threads would block exit."""
     async with alone(tmp_path) as group:
         await group.propose(file("10.0.0.1:80"))
         recovery = asyncio.create_task(GroupOperations(group).recover((), BY))
@@ -264,10 +265,10 @@ async def test_a_recovery_under_way_is_over_before_the_end(tmp_path: Path) -> No
     assert (await recovery)["cluster"] == group.registry.id
 
 
-async def test_a_group_is_recovered_once_however_often_that_is_asked(
+async def test_repeated_recovery_requests_recover_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever got no answer yet asks again, and would tear the new group apart."""
+    """A caller that retries before getting a response must not break up the new cluster."""
 
     async def look_for(*_: object) -> None:
         await asyncio.wait_for(asked.wait(), 5)

@@ -1,4 +1,4 @@
-"""When new kinds of commands may be used."""
+"""Feature levels, which control when new command types may be used."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STAMP = Changed(By(), 1, 0.0)
 
 
 class Newcomer:
-    """Stands in for a group's replica that has not followed the log yet."""
+    """A fake replica that has not applied the log yet."""
 
     def __init__(self) -> None:
         self.registry = Registry("g")
@@ -36,7 +36,7 @@ class Newcomer:
 
 
 def others_of(replica: Newcomer, say: Callable[[], int] = lambda: LEVEL) -> OtherMembers:
-    """Return what `c` knows of `a` and `b`; `say` is the level that `b` has when it is asked."""
+    """Return the view that `c` has of `a` and `b`; `say` is the level that `b` reports."""
 
     class Others(OtherMembers):
         async def ask(self) -> None:
@@ -46,8 +46,8 @@ def others_of(replica: Newcomer, say: Callable[[], int] = lambda: LEVEL) -> Othe
     return Others(cast(Group, group))
 
 
-def test_who_has_just_joined_does_not_take_the_group_for_its_own() -> None:
-    """Of the version before, the others would stop at what it proposes."""
+def test_new_member_does_not_assume_it_is_alone() -> None:
+    """Members on the previous version would halt on its proposal."""
 
     async def work() -> None:
         replica = Newcomer()
@@ -61,7 +61,7 @@ def test_who_has_just_joined_does_not_take_the_group_for_its_own() -> None:
 
 
 @pytest.mark.parametrize("put_back", [True, False])
-def test_members_are_asked_afresh_before_there_is_no_way_back(put_back: bool) -> None:
+def test_members_are_queried_again_before_raising_the_level(put_back: bool) -> None:
     async def work() -> None:
         replica = Newcomer()
         others = others_of(replica, lambda: LEVEL if put_back else NEXT)

@@ -1,4 +1,4 @@
-"""Founding, joining and disasters where things are not as they should be."""
+"""Bootstrap, joining and recovery under abnormal conditions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CONFIG = GroupConfig.model_validate(
 async def forming(
     folder: Path, answers: dict[str, WhoReply]
 ) -> AsyncIterator[tuple[Group, Formation]]:
-    """An instance that has found no place yet, and what others answer to it."""
+    """An instance that has not joined a cluster yet, and its peers' responses."""
     folder.mkdir()  # noqa: ASYNC240  # A test has nobody to hold up.
     group = Group(folder, "a", lambda: CONFIG, lambda: 1_000.0)
     await group.open()
@@ -51,7 +51,7 @@ async def forming(
         await group.close()
 
 
-async def test_no_group_is_forced_beside_one_that_has_no_leader_just_now(tmp_path: Path) -> None:
+async def test_bootstrap_is_rejected_if_a_leaderless_cluster_exists(tmp_path: Path) -> None:
     answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
     async with forming(tmp_path / "d", answers) as (group, formation):
         formation._now = True
@@ -60,12 +60,12 @@ async def test_no_group_is_forced_beside_one_that_has_no_leader_just_now(tmp_pat
         assert formation.waiting.for_ == ("the cluster leader",)
 
 
-def test_an_order_to_found_outlasts_a_round_of_questions() -> None:
-    """It is looked at when all have answered, or have not: dead name servers must not refuse it."""
+def test_bootstrap_request_outlasts_a_discovery_round() -> None:
+    """It is handled when the round ends, so dead name servers must not make it fail."""
     assert LOOKUP_SECONDS_MAX + ASK_SECONDS_MAX + ASK_EVERY < FOUND_SECONDS_MAX
 
 
-async def test_an_order_to_found_that_was_refused_is_not_done_later(
+async def test_rejected_bootstrap_request_does_not_run_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
@@ -79,7 +79,7 @@ async def test_an_order_to_found_that_was_refused_is_not_done_later(
         assert formation.waiting.for_ == ("b",)
 
 
-async def test_who_is_in_the_middle_of_a_recovery_still_says_that_it_holds_a_group(
+async def test_recovering_member_still_reports_that_it_has_a_cluster(
     tmp_path: Path,
 ) -> None:
     async with alone(tmp_path / "d") as group:
@@ -90,7 +90,7 @@ async def test_who_is_in_the_middle_of_a_recovery_still_says_that_it_holds_a_gro
         assert said["group"] == group.registry.id
 
 
-async def test_a_recovery_that_fails_leaves_the_member_as_it_was(
+async def test_failed_recovery_leaves_the_member_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with alone(tmp_path / "d") as group:
@@ -111,14 +111,14 @@ async def test_a_recovery_that_fails_leaves_the_member_as_it_was(
         assert told["cluster"] != before
 
 
-async def test_nobody_recovers_from_a_member_that_has_stopped(tmp_path: Path) -> None:
+async def test_halted_member_cannot_be_used_for_recovery(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         group.trouble = Trouble("stopped-apply", "an entry is not known")
         with pytest.raises(RefusedError, match="not participating"):
             await GroupOperations(group).recover((), BY)
 
 
-async def test_a_new_group_is_shown_at_once_after_a_recovery(tmp_path: Path) -> None:
+async def test_new_cluster_is_shown_immediately_after_recovery(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         shown: list[int] = []
@@ -128,8 +128,8 @@ async def test_a_new_group_is_shown_at_once_after_a_recovery(tmp_path: Path) -> 
         assert shown[-1] == told["revision"]
 
 
-async def test_a_log_that_is_not_the_seats_own_is_not_used(tmp_path: Path) -> None:
-    """Somebody has brought a raft/ from another box."""
+async def test_log_of_another_member_is_not_used(tmp_path: Path) -> None:
+    """The raft/ directory was copied from another machine."""
     for name in ("d", "e"):
         async with alone(tmp_path / name) as group:
             await group.propose(file("10.0.0.1:80"))
@@ -142,8 +142,8 @@ async def test_a_log_that_is_not_the_seats_own_is_not_used(tmp_path: Path) -> No
         assert backends(group) == {"10.0.0.1:80"}
 
 
-async def test_a_log_without_its_seat_is_gone_on_with(tmp_path: Path) -> None:
-    """Its id is in the log: to take another would be to lose what this member promised."""
+async def test_log_without_a_member_file_is_reused(tmp_path: Path) -> None:
+    """The member ID is in the log. A new ID would lose this member's votes and acknowledgements."""
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         id_, member = group.registry.id, group.identity and group.identity.member
@@ -155,7 +155,7 @@ async def test_a_log_without_its_seat_is_gone_on_with(tmp_path: Path) -> None:
         await group.propose(put("10.0.0.2:80"))
 
 
-async def test_what_is_left_of_a_log_without_any_segment_is_no_log(
+async def test_log_directory_without_segments_is_not_a_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with alone(tmp_path / "d") as group:
@@ -171,11 +171,11 @@ async def test_what_is_left_of_a_log_without_any_segment_is_no_log(
 
 
 @pytest.mark.parametrize("first", [None, "raft", "paxos"])
-async def test_a_group_keeps_the_rule_of_election_that_it_was_founded_with(
+async def test_cluster_keeps_its_initial_election_algorithm(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, first: str | None
 ) -> None:
     async def rule_with(told: str | None) -> str:
-        """Start with what a file says; return the rule in the registry, which the core goes by."""
+        """Start with a configured algorithm, and return the effective one from the registry."""
         address = "127.0.0.1:1"
         said = {"listen": address, "members": {"a": address}, "election": told}
         config = GroupConfig.model_validate(said)

@@ -1,4 +1,4 @@
-"""An instance's part in its group, over its data_dir: alone, after damage, after disasters."""
+"""An instance's cluster membership over its data_dir: alone, after damage and after disasters."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ BY = By(member="a", source="api")
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what no one rings for; `run` bounds it."""
+    """Poll a condition that has no notification; `run` applies the timeout."""
     while not condition():  # noqa: ASYNC110  # Whatever it is waits for the loop.
         await asyncio.sleep(0)
 
@@ -72,7 +72,7 @@ async def alone(
         await group.close()
 
 
-async def test_a_mistake_of_who_writes_it_down_keeps_nobody_from_routing_by_it(
+async def test_failing_subscriber_does_not_block_registry_updates(
     tmp_path: Path,
 ) -> None:
     def fails(_: object) -> None:
@@ -104,7 +104,7 @@ def backends(group: Group) -> set[str]:
     return set(group.registry.upstreams["app"].backends)
 
 
-async def test_an_instance_alone_is_a_group_of_one_that_decides_at_once(tmp_path: Path) -> None:
+async def test_single_instance_is_a_cluster_that_commits_immediately(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         standing = GroupOperations(group).standing()
         assert (standing.role, standing.leader, standing.state) == ("leader", "a", "ok")
@@ -121,7 +121,7 @@ def lock(name: str) -> TakeLock:
     return TakeLock(lock=name, owner="a", ttl=30.0, idempotency_key=name, by=BY, at=1.0)
 
 
-async def test_a_new_kind_of_write_is_for_good_from_its_first_use_on(tmp_path: Path) -> None:
+async def test_first_use_of_a_new_command_raises_the_level_permanently(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         with next_version():
             await group.propose(file("10.0.0.1:80"))
@@ -130,10 +130,10 @@ async def test_a_new_kind_of_write_is_for_good_from_its_first_use_on(tmp_path: P
             assert group.registry.level == NEXT
 
 
-async def test_the_last_one_that_is_upgraded_waits_to_hear_that_it_is(
+async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the first use of what is new would be refused just after an upgrade."""
+    """Otherwise the first use of a new feature right after an upgrade would be rejected."""
     async with alone(tmp_path / "d") as group:
         assert isinstance(group.replica, Replica)
         before = group.replica.machine.registry
@@ -151,17 +151,17 @@ async def test_the_last_one_that_is_upgraded_waits_to_hear_that_it_is(
             assert group.registry.level == NEXT
 
 
-async def test_who_comes_back_without_its_group_says_so_in_the_log(
+async def test_restart_without_a_quorum_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As after a power cut that most voters have not come back from: there never was a leader."""
+    """As after a power cut with most voters still down, when no leader is ever seen."""
     monkeypatch.setattr(leader_log, "LEADERLESS_S", 0.05)
     IdentityFiles(tmp_path).join(MemberIdentity("0" * 32, 7, MemberStage.JOINING))
     async with alone(tmp_path):
         await until(lambda: "has had no leader" in caplog.text)
 
 
-async def test_who_has_to_wait_for_others_holds_no_traffic_up(tmp_path: Path) -> None:
+async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) -> None:
     members = {"a": "127.0.0.1:9", "b": "127.0.0.2:9"}
     config = GroupConfig(listen="127.0.0.1:9", members=members)
     folder = tmp_path / "d"
@@ -175,10 +175,10 @@ async def test_who_has_to_wait_for_others_holds_no_traffic_up(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("others", ["is nearly full", ""])
-async def test_a_write_that_no_leader_would_take_is_refused_wherever_it_is_asked_for(
+async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others: str
 ) -> None:
-    """A leader that is full drops it, and here nobody would know what came of it."""
+    """A full leader drops the write, and this member would never learn the outcome."""
     async with alone(tmp_path) as group:
         assert isinstance(group.replica, Replica)
         other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
@@ -197,7 +197,7 @@ async def test_a_write_that_no_leader_would_take_is_refused_wherever_it_is_asked
 
 
 @pytest.mark.parametrize(("known", "raised"), [(1, False), (70, True)])
-async def test_a_leader_goes_on_above_what_any_member_remembers(
+async def test_leader_continues_above_the_revisions_of_all_members(
     tmp_path: Path, known: int, raised: bool
 ) -> None:
     async with alone(tmp_path / "d") as group:
@@ -214,7 +214,7 @@ async def test_a_leader_goes_on_above_what_any_member_remembers(
         assert group.registry.revision == once
 
 
-async def test_the_rule_of_election_changes_once_the_files_of_all_members_name_another(
+async def test_election_algorithm_changes_once_all_members_configure_it(
     tmp_path: Path,
 ) -> None:
     address = "127.0.0.1:1"
@@ -238,14 +238,14 @@ async def test_the_rule_of_election_changes_once_the_files_of_all_members_name_a
         assert group.replica.node.config.election == "raft"
 
 
-async def test_nobody_is_declared_lost_by_mistake(tmp_path: Path) -> None:
+async def test_recovery_rejects_a_wrong_list_of_lost_members(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         with pytest.raises(RefusedError, match="--lost must list all other voters"):
             await GroupOperations(group).recover(("b",), BY)
         await group.propose(file("10.0.0.1:80"))
 
 
-async def test_a_founding_that_was_cut_short_is_begun_again(tmp_path: Path) -> None:
+async def test_interrupted_bootstrap_is_restarted(tmp_path: Path) -> None:
     async with alone(tmp_path / "d"):
         pass
     identity = tmp_path / "d" / "member.json"
@@ -259,7 +259,7 @@ async def test_a_founding_that_was_cut_short_is_begun_again(tmp_path: Path) -> N
         assert again.registry.id != kept.group
 
 
-async def test_a_member_file_that_cannot_be_read_says_what_to_do(tmp_path: Path) -> None:
+async def test_unreadable_member_file_gives_a_hint(tmp_path: Path) -> None:
     async with alone(tmp_path / "d"):
         pass
     (tmp_path / "d" / "member.json").write_text("{}")
@@ -283,7 +283,7 @@ asyncio.run(main())
 """
 
 
-async def test_killed_at_any_moment_what_was_answered_is_there(tmp_path: Path) -> None:
+async def test_acknowledged_writes_survive_a_kill_at_any_moment(tmp_path: Path) -> None:
     folder = tmp_path / "d"
     tests = Path(__file__).parents[2]
     command = [sys.executable, "-c", CHILD, str(folder), str(tests), str(tests.parent)]
@@ -296,7 +296,7 @@ async def test_killed_at_any_moment_what_was_answered_is_there(tmp_path: Path) -
         assert answered[-1] <= group.registry.revision <= answered[-1] + 1
 
 
-async def test_who_stopped_for_a_registry_that_differs_stays_stopped_after_a_restart(
+async def test_member_halted_for_divergence_stays_halted_after_restart(
     tmp_path: Path,
 ) -> None:
     why = "its registry differs from the leader's as of revision 1000; remove raft/"
@@ -307,17 +307,17 @@ async def test_who_stopped_for_a_registry_that_differs_stays_stopped_after_a_res
     async with alone(tmp_path / "d") as group:
         standing = GroupOperations(group).standing()
         assert (standing.state, standing.detail) == ("stopped-apply", why)
-        assert backends(group) == {"10.0.0.1:80"}  # Traffic goes on by the last good one.
+        assert backends(group) == {"10.0.0.1:80"}  # Traffic continues with the last good registry.
         with pytest.raises(NoQuorum, match="not participating"):
             await group.propose(put("10.0.0.3:80"))
-    shutil.rmtree(tmp_path / "d" / "raft")  # As it was told to.
+    shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
     async with alone(tmp_path / "d") as group:
         assert GroupOperations(group).standing().state == "ok"
         await group.propose(put("10.0.0.3:80"))
 
 
 async def _hashed(group: Group) -> DivergenceCheck:
-    """Have the registry named by a hash: nothing was written from one look to the next."""
+    """Trigger the registry hash, which needs two checks without a write between them."""
     await group.propose(file("10.0.0.1:80"))
     for _ in range(2):
         assert not group.others.divergence.to_plain()
@@ -330,16 +330,16 @@ async def _hashed(group: Group) -> DivergenceCheck:
     ("others", "outvoted", "undecided"),
     [
         ({"b": "ours", "c": "ours"}, 0, 0),
-        ({"b": "another", "c": "another"}, 1, 0),  # Whoever leads.
-        ({"b": "another", "c": "ours"}, 0, 0),  # It is for b to stop.
-        ({"b": "another"}, 0, 1),  # One of three is away: who is wrong can't be told yet.
+        ({"b": "another", "c": "another"}, 1, 0),  # Regardless of which member leads.
+        ({"b": "another", "c": "ours"}, 0, 0),  # Member b must halt.
+        ({"b": "another"}, 0, 1),  # One of three is unreachable, so there is no majority yet.
         ({"b": "another", "c": "a third"}, 0, 1),
         ({"b": "ours", "c": "ours", "learner": "another"}, 0, 0),
         ({"b": "ours", "learner": "another"}, 0, 0),
         ({"learner": "another"}, 0, 1),
     ],
 )
-async def test_who_differs_from_most_voters_is_wrong_and_nobody_else(
+async def test_only_a_member_that_differs_from_the_majority_is_diverged(
     tmp_path: Path,
     others: dict[str, str],
     outvoted: int,
@@ -357,7 +357,7 @@ async def test_who_differs_from_most_voters_is_wrong_and_nobody_else(
         assert set(found.others) == (differ if outvoted or undecided else set())
 
 
-async def test_a_member_that_is_outvoted_stops_for_good_though_it_leads(tmp_path: Path) -> None:
+async def test_outvoted_member_halts_permanently_even_as_leader(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         [[index, _]] = (await _hashed(group)).to_plain()
         voters = {
@@ -383,7 +383,7 @@ async def test_a_member_that_is_outvoted_stops_for_good_though_it_leads(tmp_path
         assert again.stopped == group.identity.stopped
 
 
-async def test_members_that_use_another_log_outvote_nobody(tmp_path: Path) -> None:
+async def test_members_on_another_log_do_not_count_for_divergence(tmp_path: Path) -> None:
     """During a move to a store, some members still use the old log: its indexes are unrelated."""
     async with alone(tmp_path / "d") as group:
         [[index, _]] = (await _hashed(group)).to_plain()
@@ -404,10 +404,10 @@ async def test_members_that_use_another_log_outvote_nobody(tmp_path: Path) -> No
         assert "differs from that of most voters" in GroupOperations(group).standing().detail
 
 
-async def test_a_lease_that_the_leader_has_not_applied_yet_is_not_denied(
+async def test_lease_not_yet_applied_by_the_leader_is_not_denied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower has answered the registration already: the leader's own disk is slower."""
+    """A follower already acknowledged the registration, but the leader's disk is slower."""
     async with alone(tmp_path / "d") as group:
         await group.propose(file("10.0.0.1:80"))
         before = group.registry
@@ -427,8 +427,8 @@ async def test_a_lease_that_the_leader_has_not_applied_yet_is_not_denied(
             await GroupOperations(group).renew("app", "10.0.0.1:80", BY)
 
 
-async def test_what_is_too_much_for_the_log_is_refused_as_such(tmp_path: Path) -> None:
-    """The fault is the caller's, and trying again would not help."""
+async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Path) -> None:
+    """This is a client error, and a retry would not help."""
     noise = random.Random(1).randbytes(2 << 20).hex()
     upstreams = {"app": {"noise": noise}}
     restore = Restore(upstream="", by=BY, at=1.0, content={"upstreams": upstreams})
@@ -438,7 +438,7 @@ async def test_what_is_too_much_for_the_log_is_refused_as_such(tmp_path: Path) -
         assert as_problem(refused.value).status == 413
 
 
-async def test_reloads_in_a_row_look_for_one_place_once(
+async def test_consecutive_reloads_connect_to_a_new_store_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked: list[Attachment] = []
@@ -475,10 +475,10 @@ async def test_reloads_in_a_row_look_for_one_place_once(
     assert looked.count(cast("Attachment", group.formation)) == 1
 
 
-async def test_who_serves_waits_for_certificates_that_cannot_be_read(
+async def test_serving_instance_waits_for_unreadable_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after a renewal whose key is root's alone. A controller that ended would probe nobody."""
+    """As after a renewal with a root-only key. Exiting would stop the health checks."""
     monkeypatch.setattr("lb.control.group.group.FILES_EVERY", 0.01)
     files = Files(tmp_path, "a")
     files.key.rename(tmp_path / "away")
@@ -499,7 +499,7 @@ async def test_who_serves_waits_for_certificates_that_cannot_be_read(
     await group.close()
 
 
-async def test_who_is_closing_looks_for_no_place(tmp_path: Path) -> None:
+async def test_no_task_starts_after_close(tmp_path: Path) -> None:
     tasks = RestartingTasks()
     await tasks.close()
     begun = []
@@ -512,7 +512,7 @@ async def test_who_is_closing_looks_for_no_place(tmp_path: Path) -> None:
     assert not begun
 
 
-async def test_a_place_that_a_reload_has_left_is_not_taken(
+async def test_store_removed_by_a_reload_is_not_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = Store()
@@ -532,7 +532,7 @@ async def test_a_place_that_a_reload_has_left_is_not_taken(
     await group.close()
 
 
-async def test_no_group_is_founded_after_a_reload_has_named_a_store(
+async def test_no_bootstrap_after_a_reload_configures_a_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = GroupConfig(listen="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
@@ -549,7 +549,7 @@ async def test_no_group_is_founded_after_a_reload_has_named_a_store(
     await group.close()
 
 
-async def test_a_registry_moves_to_one_place_at_a_time(tmp_path: Path) -> None:
+async def test_registry_migrates_to_one_store_at_a_time(tmp_path: Path) -> None:
     async with alone(tmp_path / "d") as group:
         await group.propose(MoveRegistry(by=BY, at=1.0, to="etcd://127.0.0.1:1/a"))
         with pytest.raises(RefusedError, match="was migrated to etcd"):

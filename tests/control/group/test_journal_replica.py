@@ -1,4 +1,4 @@
-"""Members by way of a store, here one in memory that can do all that a store may do to us."""
+"""Replication through an external store, using an in-memory store with fault injection."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
 
 BY = By(member="a", source="api")
 PATIENCE = 60.0
-LOOP_FACTORY = VirtualLoop  # Where the machine was busy, another member led.
+LOOP_FACTORY = VirtualLoop  # With real time, a busy machine could elect a different leader.
 
 
 class Box:
-    """One instance: what its replica told it."""
+    """One instance and the notifications from its replica."""
 
     def __init__(self, store: Store, id_: int) -> None:
         self.applied: list[Applied] = []
@@ -83,7 +83,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[Box]]:
-    """Let there be so many members, one of which leads."""
+    """Start the given number of members, with one as leader."""
     made = [Box(store, id_) for id_ in range(1, count + 1)]
     try:
         for box in made:
@@ -107,7 +107,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_replica, "TRUST_SECONDS", 0.05)
 
 
-async def test_all_come_to_the_same() -> None:
+async def test_all_members_converge() -> None:
     async with boxes(Store(), 3) as (a, b, c):
         await asyncio.gather(*(box.write(f"u{n}{box.id}") for n in range(50) for box in (a, b)))
         await c.replica.confirm()
@@ -118,7 +118,7 @@ async def test_all_come_to_the_same() -> None:
             await a.write("x" * 5_000)
 
 
-def test_those_who_write_all_the_time_share_each_entry() -> None:
+def test_continuous_writers_share_each_entry() -> None:
     async def work() -> None:
         store = Store()
         store.takes = 0.01
@@ -131,25 +131,27 @@ def test_those_who_write_all_the_time_share_each_entry() -> None:
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(write("first"))
-            await pass_time(store.takes / 2)  # It is under way when the others begin.
+            # The first write is in progress when the others start.
+            await pass_time(store.takes / 2)
             for number in range(9):
                 tasks.create_task(write(f"other{number}"))
         assert len(box.upstreams) == 100
-        assert len(store.entries) == 11  # Else 20: the first, then the rest, in turn.
+        # Without sharing it is 20: the first write, then the rest, alternating.
+        assert len(store.entries) == 11
         await box.replica.close()
 
     run_virtually(work())
 
 
 def shared_store() -> Store:
-    """Return one where members share entries, as they write more than a few at once."""
+    """Return a store for which members combine their writes into shared entries under load."""
     store = Store()
     store.takes = 0.001
     return store
 
 
 async def write_much(made: Sequence[Box]) -> None:
-    """Write a hundred on each, ten at a time, and see that all have them, each once."""
+    """Make 100 writes per member, ten at a time, and check that all apply each exactly once."""
 
     async def write(box: Box, writer: int) -> None:
         for number in range(10):
@@ -173,7 +175,7 @@ async def test_members_share_entries() -> None:
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_what_the_leader_does_not_append_its_sender_does(
+async def test_sender_appends_what_the_leader_does_not(
     monkeypatch: pytest.MonkeyPatch, late: bool
 ) -> None:
     monkeypatch.setattr(journal_replica, "HANDED_SECONDS_MAX", 0.02)
@@ -192,7 +194,7 @@ async def test_what_the_leader_does_not_append_its_sender_does(
             assert sum(each.command is not None for each in leader.applied) == 301
 
 
-async def test_a_leader_that_ends_leaves_nobody_waiting_for_what_it_was_handed(
+async def test_stopping_leader_releases_forwarded_writes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_replica, "HANDED_SECONDS_MAX", PATIENCE)
@@ -210,7 +212,7 @@ async def test_a_leader_that_ends_leaves_nobody_waiting_for_what_it_was_handed(
         await writing
 
 
-async def test_a_member_that_knows_the_store_to_be_full_says_so(
+async def test_member_reports_a_store_known_to_be_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_replica, "ALONE_SECONDS", 0.0)
@@ -225,7 +227,7 @@ async def test_a_member_that_knows_the_store_to_be_full_says_so(
         assert {type(each) for each in said} == {NotStored}
 
 
-async def test_what_nobody_can_read_is_not_taken_from_another_member() -> None:
+async def test_unreadable_batch_from_another_member_is_rejected() -> None:
     store = shared_store()
     async with boxes(store, 1) as (a,):
         for data in (b"\x01", b"\x63" + bytes(16), bytes(5_000)):
@@ -238,17 +240,17 @@ async def test_what_nobody_can_read_is_not_taken_from_another_member() -> None:
 
 
 @pytest.mark.parametrize("fault", ["twice", "deaf"])
-async def test_an_entry_that_is_there_twice_acts_once(fault: str) -> None:
+async def test_duplicate_entry_is_applied_once(fault: str) -> None:
     store = Store()
     async with boxes(store) as (a, b):
         setattr(store, fault, True)
         await a.write("one")
         setattr(store, fault, False)
         await b.replica.confirm()
-        assert sum(each.changed for each in b.applied) == 3  # Two members came before.
+        assert sum(each.changed for each in b.applied) == 3  # Two member additions came first.
 
 
-async def test_a_store_that_is_away_or_full_is_said_and_comes_back(
+async def test_unreachable_or_full_store_is_reported_and_recovers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 0.2)
@@ -273,7 +275,7 @@ async def test_a_store_that_is_away_or_full_is_said_and_comes_back(
         assert a.upstreams == {"three"}
 
 
-async def test_a_write_of_which_nothing_is_heard_has_an_unknown_outcome(
+async def test_unacknowledged_write_has_an_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 0.2)
@@ -287,25 +289,26 @@ async def test_a_write_of_which_nothing_is_heard_has_an_unknown_outcome(
         await until(lambda: "one" in b.upstreams)
 
 
-async def test_a_silent_line_is_read_anew() -> None:
+async def test_silent_watch_is_read_again() -> None:
     store = Store()
     async with boxes(store) as (a, b):
         store.silent = True
         writing = asyncio.ensure_future(a.write("one"))
         await until(lambda: len(store.entries) > 3)
-        store.silent = False  # And nobody tells them.
+        store.silent = False  # The members get no notification.
         await writing
         await until(lambda: "one" in b.upstreams)
 
 
-async def test_whoever_leads_no_more_is_replaced_and_does_nothing_late() -> None:
+async def test_former_leader_is_replaced_and_has_no_late_effects() -> None:
     store = Store()
     async with boxes(store) as (a, b):
         old, new = (a, b) if a.replica.leads else (b, a)
         term = old.replica.term
         await old.write("in-time", term)
         new.reached = set()
-        await until(lambda: ItemKind.HERE in said(store))  # It was asked for, and answers.
+        # The member responds to the liveness query.
+        await until(lambda: ItemKind.HERE in said(store))
         assert old.replica.leads
         await old.replica.close()
         await until(lambda: new.replica.leads)
@@ -314,11 +317,11 @@ async def test_whoever_leads_no_more_is_replaced_and_does_nothing_late() -> None
             await new.write("late", term)
 
 
-async def test_whoever_was_away_for_long_goes_on_from_a_snapshot(
+async def test_long_absent_member_resumes_from_a_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_snapshots, "SNAPSHOT_ENTRIES", 20)
-    store = shared_store()  # Time passes, in which a second snapshot is due.
+    store = shared_store()  # Enough time passes for a second snapshot.
     async with boxes(store) as (a, b):
         for n in range(80):
             await a.write(f"u{n}")
@@ -332,7 +335,7 @@ async def test_whoever_was_away_for_long_goes_on_from_a_snapshot(
         assert b.replica.registry == a.replica.registry
 
 
-async def test_another_history_is_not_followed() -> None:
+async def test_diverged_history_is_not_followed() -> None:
     store = Store()
     async with boxes(store) as (a, b):
         await a.write("one")
@@ -345,7 +348,7 @@ async def test_another_history_is_not_followed() -> None:
             await a.write("two")
 
 
-async def test_what_was_given_up_as_undone_does_not_come_later(
+async def test_write_reported_as_failed_is_not_applied_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store = Store()
@@ -365,7 +368,7 @@ async def test_what_was_given_up_as_undone_does_not_come_later(
         assert a.upstreams == {"waiting"}
 
 
-async def test_a_full_store_may_have_taken_what_it_did_not_answer() -> None:
+async def test_full_store_may_have_accepted_an_unacknowledged_write() -> None:
     store = Store()
     async with boxes(store) as (a, _):
         store.silent = store.deaf = True
@@ -377,7 +380,7 @@ async def test_a_full_store_may_have_taken_what_it_did_not_answer() -> None:
             await write
 
 
-async def test_a_leader_that_nobody_reaches_but_by_the_store_goes_on(
+async def test_leader_reachable_only_through_the_store_keeps_leading(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_replica, "ASKED_SECONDS", PATIENCE)
@@ -392,7 +395,7 @@ async def test_a_leader_that_nobody_reaches_but_by_the_store_goes_on(
         assert old.replica.term == term
 
 
-async def test_a_leader_that_does_not_reach_the_store_has_another_lead(
+async def test_leader_cut_off_from_the_store_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_replica, "CUT_OFF_SECONDS", 0.05)
@@ -406,8 +409,8 @@ async def test_a_leader_that_does_not_reach_the_store_has_another_lead(
         assert old.replica.term == term + 1
 
 
-async def test_who_asks_while_it_is_closed_hears_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    """To be cancelled would end whoever asks, for good."""
+async def test_call_during_close_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A cancellation would stop the calling task permanently."""
     asked = asyncio.Event()
 
     async def newest(_: MemoryJournal) -> int:
@@ -423,7 +426,7 @@ async def test_who_asks_while_it_is_closed_hears_so(monkeypatch: pytest.MonkeyPa
             await asking
 
 
-async def test_a_store_that_was_left_is_asked_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_abandoned_store_gets_no_more_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     async def newest(_: MemoryJournal) -> int:
         raise RuntimeError("this journal is closed")
 
@@ -438,7 +441,7 @@ async def test_a_store_that_was_left_is_asked_no_more(monkeypatch: pytest.Monkey
             await asking
 
 
-def test_who_waits_for_entries_while_it_is_closed_hears_so_at_once() -> None:
+def test_wait_for_entries_fails_immediately_on_close() -> None:
     async def work() -> None:
         store, loop = Store(), asyncio.get_running_loop()
         replica = await Box(store, 1).start()

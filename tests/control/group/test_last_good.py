@@ -1,4 +1,4 @@
-"""What is routed by without a group: written soon, and never all the time."""
+"""The last good registry, used without a cluster, is saved promptly but not continuously."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lb.registry import Registry
 
 
 class SlowDisk(Disk):
-    """Takes its time, as packing a large registry does."""
+    """A slow disk, which stands for serializing a large registry."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,7 +29,7 @@ class SlowDisk(Disk):
 
 
 @pytest.mark.parametrize(("costs", "writes"), [(0.0, 3), (20.0, 1)])
-async def test_the_longer_a_write_takes_the_fewer_there_are(
+async def test_slower_writes_happen_less_often(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, costs: float, writes: int
 ) -> None:
     monkeypatch.setattr(last_good, "WRITE_EVERY", 0.01)
@@ -51,10 +51,10 @@ async def test_the_longer_a_write_takes_the_fewer_there_are(
     assert (tmp_path / LAST_GOOD_FILE).exists()
 
 
-async def test_what_found_no_room_is_written_once_there_is_some(
+async def test_write_is_retried_when_disk_space_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next change may be months away, and the log may be lost before."""
+    """The next change may be months away, and the log may be lost before then."""
     monkeypatch.setattr(last_good, "WRITE_EVERY", 0.01)
     disk, refused = Disk(), asyncio.Event()
     loop = asyncio.get_running_loop()

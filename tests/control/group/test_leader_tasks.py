@@ -1,4 +1,4 @@
-"""A leader's duties, beside a replica that does as it is told."""
+"""The leader's background tasks, tested with a fake replica."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def leased(ttl: float = 5.0) -> Registry:
 
 
 class Clock:
-    """Time that passes as the loop's does, and leaps when it is told to."""
+    """A clock that follows the event loop and can jump."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -69,7 +69,7 @@ class Clock:
 
 
 class Stage:
-    """Stands in for a replica that leads."""
+    """A fake leader replica."""
 
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
@@ -138,7 +138,7 @@ def learner(stage: Stage) -> None:
     stage.peers = {2: SimpleNamespace(caught_up=True, match=9)}
 
 
-def test_where_a_store_decides_nobody_waits_for_a_vote() -> None:
+def test_external_store_needs_no_polling_to_promote_learners() -> None:
     async def work() -> None:
         looks = []
         for own_log in (True, False):
@@ -161,13 +161,13 @@ def drain(at: float) -> PatchBackend:
 
 
 @pytest.mark.parametrize("apart", [3_600.0, -3_600.0])
-def test_a_drain_lasts_as_long_as_was_said_whatever_the_clock_of_who_was_asked(
+def test_drain_duration_ignores_the_clock_of_the_receiving_member(
     apart: float,
 ) -> None:
     async def work() -> None:
         stage = Stage(leased(ttl=1e6))
         async with leader_tasks(stage) as (made, _):
-            await pass_time(3.0)  # It has to know first that it has missed nothing.
+            await pass_time(3.0)  # The leader must first confirm that it is up to date.
             stage.say(made, drain(at=1.0 + apart))
             await pass_time(9.0)
             assert not stage.proposed
@@ -177,7 +177,7 @@ def test_a_drain_lasts_as_long_as_was_said_whatever_the_clock_of_who_was_asked(
     run_virtually(work())
 
 
-def test_a_drain_of_while_we_were_away_does_not_begin_anew() -> None:
+def test_drain_started_during_an_absence_does_not_restart() -> None:
     async def work() -> None:
         stage = Stage(leased(ttl=1e6))
         async with leader_tasks(stage) as (made, _):
@@ -185,25 +185,25 @@ def test_a_drain_of_while_we_were_away_does_not_begin_anew() -> None:
             stage.decides = False
             await pass_time(3.0)
             stage.decides = True
-            stage.say(made, drain(at=-9.0))  # It is over by now.
+            stage.say(made, drain(at=-9.0))  # This drain has already expired.
             await pass_time(3.0)
             assert isinstance(stage.proposed[0], EndIntents)
 
     run_virtually(work())
 
 
-def test_an_upgrade_can_be_taken_back_until_all_have_run_it_for_an_hour() -> None:
+def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
     async def work() -> None:
         stage = Stage(replace(leased(), level=LEVEL))
         learner(stage)
-        other = Wish(False, LEVEL, up_s=1e6)  # Of the version before.
+        other = Wish(False, LEVEL, up_s=1e6)  # On the previous version.
         async with leader_tasks(stage, lambda: {"b": other}) as (made, clock):
             clock.ahead = 4_000.0
             known, stage.registry = stage.registry, replace(stage.registry, members={})
             assert made.step_back_left() == 3_600.0, "who has just joined knows nobody"
             stage.registry = known
             assert made.step_back_left() == 3_600.0
-            other = Wish(False, NEXT, up_s=600.0)  # Upgraded, and ten minutes ago.
+            other = Wish(False, NEXT, up_s=600.0)  # Upgraded ten minutes ago.
             assert made.step_back_left() == 3_000.0
             await pass_time(10.0)
             assert not [each for each in stage.proposed if isinstance(each, RaiseLevel)]
@@ -216,7 +216,7 @@ def test_an_upgrade_can_be_taken_back_until_all_have_run_it_for_an_hour() -> Non
         run_virtually(work())
 
 
-def test_who_is_put_back_to_the_version_before_in_the_last_moment_is_heard() -> None:
+def test_last_moment_downgrade_is_noticed() -> None:
     async def work() -> None:
         stage = Stage(leased(ttl=1e6))
         learner(stage)
@@ -239,8 +239,8 @@ def test_who_is_put_back_to_the_version_before_in_the_last_moment_is_heard() -> 
 
 
 @pytest.mark.parametrize("leads_again", [False, True])
-async def test_a_renewal_that_the_next_leader_confirmed_is_not_one(*, leads_again: bool) -> None:
-    """Nor is it one if we lead again by then: who led in between knew nothing of it."""
+async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bool) -> None:
+    """This holds even if this member leads again: the leader in between never saw the renewal."""
     stage = Stage(leased())
     async with leader_tasks(stage) as (made, _):
         await until(lambda: bool(made._clocks.term))
@@ -258,16 +258,16 @@ async def test_a_renewal_that_the_next_leader_confirmed_is_not_one(*, leads_agai
             await made.renew_lock("nightly", 7)
 
 
-async def test_a_change_of_members_that_waits_holds_no_lease_up() -> None:
+async def test_pending_membership_change_does_not_delay_leases() -> None:
     stage = Stage(leased(ttl=0.3))
     learner(stage)
     async with leader_tasks(stage, lambda: {"b": Wish(True, 1)}):
-        await stage.changing.wait()  # And nobody decides it.
+        await stage.changing.wait()  # The change never commits.
         await until(lambda: bool(stage.proposed))
         assert isinstance(stage.proposed[0], ExpireLeases)
 
 
-async def test_no_lease_ends_for_the_time_in_which_we_stood_still() -> None:
+async def test_leader_pause_does_not_expire_leases() -> None:
     stage = Stage(leased())
     async with leader_tasks(stage) as (made, clock):
         await until(lambda: bool(made._clocks.term))
@@ -279,7 +279,7 @@ async def test_no_lease_ends_for_the_time_in_which_we_stood_still() -> None:
         assert not stage.proposed
 
 
-async def test_a_mistake_in_one_duty_is_seen_and_the_duty_goes_on() -> None:
+async def test_bug_in_a_task_is_reported_and_the_task_continues() -> None:
     stage = Stage(leased())
     learner(stage)
     seen: list[dict[str, Any]] = []
@@ -300,7 +300,7 @@ async def test_a_mistake_in_one_duty_is_seen_and_the_duty_goes_on() -> None:
 
 
 @pytest.mark.parametrize(("voter", "changes"), [("auto", ["d", "c"]), (False, ["c"])])
-async def test_who_replaces_a_voter_has_its_vote_before_that_one_goes(
+async def test_replacement_is_promoted_before_the_old_voter_is_removed(
     voter: bool | str, changes: list[str]
 ) -> None:
     stage = Stage(leased())
@@ -315,9 +315,9 @@ async def test_who_replaces_a_voter_has_its_vote_before_that_one_goes(
     assert stage.changed == [others[{"c": 3, "d": 4}[name]].id for name in changes]
 
 
-async def test_leadership_goes_to_nobody_whose_disk_is_full_too() -> None:
+async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> None:
     stage = Stage(leased())
-    stage.up_to_date = False  # A disk that hangs since the election leaves it so.
+    stage.up_to_date = False  # As with a disk that has hung since the election.
     stage.disk_trouble = "is nearly full"
     stage.conf = ConfState(frozenset({1, 2, 3}))
     others = {n: Member(n, name, "", True, STAMP) for n, name in ((2, "b"), (3, "c"))}
@@ -333,8 +333,8 @@ async def test_leadership_goes_to_nobody_whose_disk_is_full_too() -> None:
         assert made.successor() is not None
 
 
-async def test_a_lock_that_was_given_up_elsewhere_is_not_renewed_here() -> None:
-    """Whoever gave it up was answered by another member, which had applied that before us."""
+async def test_lock_released_on_another_member_is_not_renewed() -> None:
+    """Another member applied and acknowledged the release before this one."""
     stage = Stage(leased())
     held = Lock(Asker("backup", 30.0, "request", BY), 7, 1.0)
     stage.registry = replace(stage.registry, locks={"nightly": held})
@@ -348,7 +348,7 @@ async def test_a_lock_that_was_given_up_elsewhere_is_not_renewed_here() -> None:
         assert not await made.renew_lock("nightly", 7)
 
 
-async def test_where_no_write_is_taken_any_more_no_lease_is_ended() -> None:
+async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None:
     stage = Stage(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
     async with leader_tasks(stage) as (made, clock):
         await until(

@@ -1,11 +1,11 @@
-"""What follows from what members say of themselves."""
+"""Conclusions drawn from the status that members report."""
 
 from __future__ import annotations
 
 from lb.control.group.other_members import clocks_apart
 
 
-def test_clocks_that_differ_are_named() -> None:
+def test_clock_skew_is_reported() -> None:
     news = {"c": {"at": 4_600.0}, "b": {"at": 940.0}, "d": {"at": 998.0}, "old": {}}
 
     told = clocks_apart(news, 1_000.0)

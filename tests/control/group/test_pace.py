@@ -1,4 +1,4 @@
-"""Ticks that are slept through: as many pass as did, and none is late that anybody waits for."""
+"""Tick pacing: ticks skipped while idle are counted, and needed ticks are never late."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def passed(seconds: float) -> None:
     await until(lambda: asyncio.get_running_loop().time() >= until_when)
 
 
-def test_ticks_that_were_slept_through_pass_before_the_last() -> None:
+def test_skipped_ticks_are_counted_except_the_last() -> None:
     pace = Pace(0.02, 100.0)
     pace.rest(5)
 
@@ -28,7 +28,7 @@ def test_ticks_that_were_slept_through_pass_before_the_last() -> None:
     assert pace.passed(100.01) == 0
     assert pace.passed(100.05) == 2
     assert pace.passed(100.05) == 0
-    assert pace.passed(100.11) == 2  # The last is for who wakes.
+    assert pace.passed(100.11) == 2  # The last tick is left for the wake-up.
     pace.woke(100.11)
     assert pace.due == pytest.approx(100.12)
 
@@ -37,13 +37,11 @@ def test_ticks_that_were_slept_through_pass_before_the_last() -> None:
     ("messages", "seconds", "pause"),
     [(1, 0.002, 0.0), (4, 1.0, 0.0), (5, 0.002, 0.004), (300, 0.5, PAUSE_SECONDS_MAX)],
 )
-def test_under_load_a_member_lets_messages_gather(
-    messages: int, seconds: float, pause: float
-) -> None:
+def test_member_batches_messages_under_load(messages: int, seconds: float, pause: float) -> None:
     assert pause_after(messages, seconds) == pytest.approx(pause)
 
 
-def test_a_sleep_that_is_cut_short_goes_on_from_the_last_tick() -> None:
+def test_interrupted_sleep_continues_from_the_last_tick() -> None:
     pace = Pace(0.02, 100.0)
     pace.rest(5)
 
@@ -54,7 +52,7 @@ def test_a_sleep_that_is_cut_short_goes_on_from_the_last_tick() -> None:
     assert pace.passed(100.09) == 0
 
 
-def test_time_in_which_we_stood_still_is_not_made_up_for() -> None:
+def test_ticks_missed_during_a_pause_are_dropped() -> None:
     pace = Pace(0.02, 100.0)
     pace.rest(5)
 
@@ -66,10 +64,10 @@ def test_time_in_which_we_stood_still_is_not_made_up_for() -> None:
     assert pace.due == pytest.approx(160.02)
 
 
-async def test_at_rest_a_member_wakes_seldom_and_counts_every_tick(
+async def test_idle_member_rarely_wakes_and_counts_every_tick(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader's heartbeats come as if it had looked at each tick."""
+    """The leader sends heartbeats as if it had woken at every tick."""
     wakes: dict[int, int] = {}
     beats: list[float] = []
     ticked = Replica._tick
@@ -90,7 +88,7 @@ async def test_at_rest_a_member_wakes_seldom_and_counts_every_tick(
     async with group_of(tmp_path, 3) as boxes:
         loop = asyncio.get_running_loop()
         nodes: list[Node] = [box.replica.node for box in boxes]
-        await passed(0.3)  # Until all of them have heard of each other.
+        await passed(0.3)  # Let all members make contact.
         before = [node.ledger.ticks for node in nodes]
         began = loop.time()
         wakes.clear()
@@ -99,7 +97,7 @@ async def test_at_rest_a_member_wakes_seldom_and_counts_every_tick(
         ticks = (loop.time() - began) / TICK
         assert max(wakes.values()) <= ticks / HEARTBEAT_TICKS + 2
         for node, was in zip(nodes, before, strict=True):
-            # A sleep before, and one after, whose ticks are not counted yet.
+            # Allow for the uncounted ticks of one sleep before and one after.
             assert ticks * 0.8 - 2 * HEARTBEAT_TICKS <= node.ledger.ticks - was
             assert node.ledger.ticks - was <= ticks + 2 * HEARTBEAT_TICKS + 2
         assert len(beats) >= 10
@@ -108,7 +106,7 @@ async def test_at_rest_a_member_wakes_seldom_and_counts_every_tick(
         assert [node.role for node in nodes].count(Role.LEADER) == 1
 
 
-async def test_who_hears_no_leader_counts_each_tick_again(tmp_path: Path) -> None:
+async def test_member_without_a_leader_wakes_at_every_tick(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         loop = asyncio.get_running_loop()
         await passed(0.3)

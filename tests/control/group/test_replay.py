@@ -1,4 +1,4 @@
-"""What a store's entries come to: once each, in their writer's order, and by the right leader."""
+"""Replay of store entries: exactly once, in each writer's order, and under the right leader."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Reader:
         self.replay = Replay(Registry(id="g"))
 
     def take(self, *items: Item, writer: int = 1, number: int = 0) -> list[bool]:
-        """Read a batch, the next of its writer; for each item say whether it did anything."""
+        """Replay the writer's next batch, and return whether each item had an effect."""
         position = self.replay.position + 3
         batch = Batch(writer, number or position, items)
         return [done is not None for done in self.replay.take(position, batch)]
@@ -47,18 +47,18 @@ class Reader:
         return set(self.replay.registry.upstreams)
 
 
-def test_a_batch_is_what_it_was() -> None:
+def test_batch_round_trips() -> None:
     batch = Batch(2**53 - 1, 7, (upstream("a"), lead(5, 3), Item(ItemKind.HERE)))
     assert decode_batch(batch.encode()) == batch
 
 
-def test_a_long_batch_is_packed() -> None:
+def test_long_batch_is_compressed() -> None:
     batch = Batch(5, 7, tuple(upstream(f"a{number}") for number in range(20)))
     assert len(batch.encode()) < sum(item.size for item in batch.items) / 4
     assert decode_batch(batch.encode()) == batch
 
 
-def test_batches_of_other_members_follow_the_one_that_brings_them() -> None:
+def test_nested_batches_follow_their_carrier_batch() -> None:
     others = [Batch(writer, 7, (upstream(f"u{writer}"), lead(5, 3))) for writer in (2, 3)]
     brought = (Item(ItemKind.BATCH, each.encode()) for each in others)
     batch = Batch(1, 7, (upstream("u1"), *brought, upstream("u4")))
@@ -68,42 +68,43 @@ def test_batches_of_other_members_follow_the_one_that_brings_them() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"\x03" + bytes(16), bytes([1]) + bytes(17)])
-def test_what_cannot_be_read_stops_the_reading(data: bytes) -> None:
+def test_unreadable_entry_stops_the_replay(data: bytes) -> None:
     with pytest.raises(CannotApplyError):
         decode_batch(data)
 
 
 @pytest.mark.parametrize(("items", "packed"), [(1, False), (20, True)])
-def test_a_batch_that_is_cut_short_stops_the_reading(items: int, packed: bool) -> None:
+def test_truncated_batch_stops_the_replay(items: int, packed: bool) -> None:
     whole = Batch(1, 1, (upstream("a"),) * items).encode()
     for length in range(17 + (not packed), len(whole)):
         with pytest.raises(CannotApplyError):
             decode_batch(whole[:length])
 
 
-def test_what_comes_twice_or_after_its_sender_has_gone_on_does_nothing() -> None:
+def test_duplicate_or_late_batch_has_no_effect() -> None:
     reader = Reader()
     assert reader.take(upstream("one"), number=5) == [True]
     assert reader.take(upstream("one"), number=5) == []
     assert reader.take(upstream("late"), number=4) == []
     assert reader.take(upstream("late"), number=4) == []
-    assert reader.take(upstream("again"), number=5) == []  # Nor does a late one make room for it.
+    # A late batch does not allow the duplicate either.
+    assert reader.take(upstream("again"), number=5) == []
     assert reader.take(upstream("other"), writer=2, number=1) == [True]
     assert reader.take(upstream("two"), number=6) == [True]
     assert reader.upstreams() == {"one", "other", "two"}
 
 
-def test_of_two_who_would_lead_the_first_does() -> None:
+def test_first_of_two_leadership_claims_wins() -> None:
     reader = Reader()
     assert reader.take(lead(1, 0)) == [False]
-    assert reader.replay.leader == NOBODY  # It is no member.
+    assert reader.replay.leader == NOBODY  # The claimant is not a member.
     reader.take(member(1), member(2))
     reader.take(lead(1, 0))
     reader.take(lead(2, 0))
     assert (reader.replay.leader, reader.replay.term) == (1, 1)
 
 
-def test_what_a_leader_meant_to_do_is_not_done_after_it() -> None:
+def test_commands_of_a_former_leader_are_ignored() -> None:
     reader = Reader()
     reader.take(member(1), member(2), lead(1, 0))
     assert reader.take(upstream("in-time", term=1)) == [True]
@@ -112,7 +113,7 @@ def test_what_a_leader_meant_to_do_is_not_done_after_it() -> None:
     assert reader.upstreams() == {"in-time", "anybodys"}
 
 
-def test_a_leader_that_is_asked_for_may_answer() -> None:
+def test_leader_can_answer_a_liveness_query() -> None:
     reader = Reader()
     reader.take(member(1), lead(1, 0), Item(ItemKind.ASK, term=1))
     assert reader.replay.doubted
@@ -120,14 +121,14 @@ def test_a_leader_that_is_asked_for_may_answer() -> None:
     assert not reader.replay.doubted
 
 
-def test_a_leader_that_was_removed_leads_no_more() -> None:
+def test_removed_leader_loses_leadership() -> None:
     reader = Reader()
     reader.take(member(1), lead(1, 0))
     reader.take(member(1, MemberChange.REMOVE))
     assert reader.replay.leader == NOBODY
 
 
-def test_a_snapshot_goes_on_where_it_was_made() -> None:
+def test_replay_resumes_from_a_snapshot() -> None:
     reader = Reader()
     reader.take(member(1), lead(1, 0), upstream("one"), Item(ItemKind.ASK), number=3)
     frozen = reader.replay.frozen()
@@ -143,7 +144,7 @@ def test_a_snapshot_goes_on_where_it_was_made() -> None:
     assert other.replay.index == reader.replay.index
 
 
-def test_writers_are_forgotten_when_there_are_many_later_ones() -> None:
+def test_old_writers_are_evicted_by_many_newer_ones() -> None:
     reader = Reader()
     for writer in range(1, WRITERS_MAX + 2):
         reader.take(writer=writer, number=1)

@@ -1,4 +1,4 @@
-"""A member at work: real cores, real disks, real threads; only the wires between are short."""
+"""Replicas with real consensus cores, disks and threads, and an in-process network."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 class Wires:
-    """Carries messages between replicas of one loop; a member that is cut off hears nothing."""
+    """Delivers messages between replicas on one loop. A partitioned member receives nothing."""
 
     def __init__(self) -> None:
         self.replicas: dict[int, Replica] = {}
@@ -98,7 +98,7 @@ class Box:
         return self.replica
 
     async def lead_alone(self) -> Replica:
-        """Found a group of one, and return once it leads."""
+        """Bootstrap a single-member cluster, and wait until it has a leader."""
         self.found()
         replica = self.start()
         await until(lambda: replica.up_to_date)
@@ -132,7 +132,7 @@ def backends(replica: Replica) -> set[str]:
 
 @asynccontextmanager
 async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[Box]]:
-    """A group of voters, founded by the first and joined by the others."""
+    """A cluster of voters, bootstrapped by the first and joined by the others."""
     wires = Wires()
     boxes = [Box(tmp_path / str(n), wires, n) for n in range(1, count + 1)]
     first = await boxes[0].lead_alone()
@@ -151,7 +151,7 @@ async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[Box]]:
                 await box.stop()
 
 
-async def test_a_member_alone_leads_at_once_and_keeps_what_it_answered(tmp_path: Path) -> None:
+async def test_single_member_leads_immediately_and_persists_its_writes(tmp_path: Path) -> None:
     box = Box(tmp_path / "a", Wires(), 7)
     box.found()
     replica = box.start()
@@ -167,8 +167,8 @@ async def test_a_member_alone_leads_at_once_and_keeps_what_it_answered(tmp_path:
     assert backends(again) == {"10.0.0.1:80", "10.0.0.2:80"}
     assert state_hash(again.registry) == before
     changed = [each.replayed for each in box.applied if each.changed]
-    assert changed[:2] == [False, False]  # As they were written,
-    assert changed[2]  # and when the log was read again.
+    assert changed[:2] == [False, False]  # When first written.
+    assert changed[2]  # When the log is replayed.
     await box.stop()
 
 
@@ -184,7 +184,7 @@ async def test_a_write_on_any_member_is_applied_on_all(tmp_path: Path) -> None:
         assert names == ["1", "2", "3"]
 
 
-async def test_writes_go_on_when_the_leader_is_gone(tmp_path: Path) -> None:
+async def test_writes_continue_after_the_leader_is_lost(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         await boxes[0].stop()
@@ -194,7 +194,7 @@ async def test_writes_go_on_when_the_leader_is_gone(tmp_path: Path) -> None:
         await until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
 
 
-async def test_a_write_without_a_quorum_is_refused_and_done_by_nobody(tmp_path: Path) -> None:
+async def test_write_without_a_quorum_is_rejected_and_never_applied(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         await boxes[0].stop()
@@ -213,7 +213,7 @@ async def test_a_write_without_a_quorum_is_refused_and_done_by_nobody(tmp_path: 
         assert backends(boxes[2].replica) == {"10.0.0.1:80"}
 
 
-async def test_a_read_that_was_confirmed_sees_every_write_before_it(tmp_path: Path) -> None:
+async def test_confirmed_read_sees_every_earlier_write(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         for number in range(20):
@@ -223,7 +223,7 @@ async def test_a_read_that_was_confirmed_sees_every_write_before_it(tmp_path: Pa
             assert f"10.0.1.{number}:80" in backends(reader)
 
 
-async def test_a_key_that_is_repeated_acts_once(tmp_path: Path) -> None:
+async def test_repeated_idempotency_key_is_applied_once(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         first = await boxes[1].replica.propose(put("10.0.0.2:80"))
@@ -234,7 +234,7 @@ async def test_a_key_that_is_repeated_acts_once(tmp_path: Path) -> None:
         assert again.revision == first.revision
 
 
-async def test_leadership_is_handed_over_in_order(tmp_path: Path) -> None:
+async def test_leadership_is_transferred_cleanly(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         boxes[0].replica.transfer(2)
         await until(lambda: boxes[1].replica.up_to_date)
@@ -242,8 +242,8 @@ async def test_leadership_is_handed_over_in_order(tmp_path: Path) -> None:
         assert not boxes[0].replica.leads
 
 
-async def test_a_write_waits_while_leadership_is_handed_over(tmp_path: Path) -> None:
-    """Here to one who is not heard, so that it takes as long as it may."""
+async def test_write_waits_during_a_leadership_transfer(tmp_path: Path) -> None:
+    """The target is unreachable, so the transfer lasts until its timeout."""
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         boxes[0]._wires.cut.add(2)
@@ -256,7 +256,7 @@ async def test_a_write_waits_while_leadership_is_handed_over(tmp_path: Path) -> 
         await until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
 
 
-async def test_who_joins_late_is_sent_a_snapshot_with_all_members(tmp_path: Path) -> None:
+async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> None:
     async with group_of(tmp_path, 2) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         late = Box(tmp_path / "9", boxes[0]._wires, 9)
@@ -272,7 +272,7 @@ async def test_who_joins_late_is_sent_a_snapshot_with_all_members(tmp_path: Path
         await late.stop()
 
 
-async def test_many_writes_at_once_share_the_disks_work(tmp_path: Path) -> None:
+async def test_concurrent_writes_share_disk_syncs(tmp_path: Path) -> None:
     async with group_of(tmp_path, 3) as boxes:
         await boxes[0].replica.propose(file("10.0.0.1:80"))
         replies = await asyncio.gather(

@@ -1,4 +1,4 @@
-"""A member that meets what should not be: it stops as a whole, says so, and guesses nothing."""
+"""On an unexpected fault, a replica halts completely and reports it instead of guessing."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from lb.raft.messages import (
 from lb.registry import By, Fields, PatchBackend, Registry
 
 
-def test_a_change_of_members_that_is_not_known_ends_the_applying() -> None:
+def test_unknown_membership_change_stops_applying() -> None:
     machine = StateMachine(Registry(id="g"))
     data = ConfChange(MemberChange.ADD_LEARNER, 5, b"of a version to come").encode()
 
@@ -38,7 +38,7 @@ def test_a_change_of_members_that_is_not_known_ends_the_applying() -> None:
     assert machine.registry == Registry(id="g")
 
 
-async def test_a_member_with_a_change_of_members_that_it_does_not_know_stops(
+async def test_unknown_membership_change_halts_the_member(
     tmp_path: Path,
 ) -> None:
     wires = Wires()
@@ -54,7 +54,7 @@ async def test_a_member_with_a_change_of_members_that_it_does_not_know_stops(
     await box.stop()
 
 
-async def test_a_bug_in_applying_is_seen_and_ends_the_member(
+async def test_bug_in_apply_is_reported_and_halts_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     wires = Wires()
@@ -76,10 +76,10 @@ async def test_a_bug_in_applying_is_seen_and_ends_the_member(
     await box.stop()
 
 
-async def test_what_may_have_been_done_is_never_said_not_to_be(
+async def test_possibly_applied_write_is_never_reported_as_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first try is lost on its way, and there is no room for the second."""
+    """The first attempt is lost in transit, and there is no room for the second."""
     box = Box(tmp_path / "a", Wires(), 7)
     replica = await box.lead_alone()
     tries: list[bytes] = []
@@ -97,7 +97,7 @@ async def test_what_may_have_been_done_is_never_said_not_to_be(
     await box.stop()
 
 
-async def test_a_snapshot_that_fails_or_finds_no_room_is_told_and_tried_again(
+async def test_failed_snapshot_is_reported_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     box = Box(tmp_path / "a", Wires(), 7)
@@ -134,7 +134,7 @@ async def test_a_snapshot_that_fails_or_finds_no_room_is_told_and_tried_again(
 async def test_large_writes_leave_a_small_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However few they are: a snapshot stands for them, in memory and on the disk."""
+    """Even a few large writes trigger a snapshot that replaces them in memory and on disk."""
     monkeypatch.setattr("lb.control.group.snapshots.SNAPSHOT_BYTES", 100 << 10)
     monkeypatch.setattr("lb.control.group.snapshots.TRAILING_BYTES", 50 << 10)
     monkeypatch.setattr(
@@ -157,7 +157,7 @@ async def test_large_writes_leave_a_small_log(
     await box.stop()
 
 
-async def test_a_full_disk_is_relieved_of_all_that_a_snapshot_can_stand_for(
+async def test_full_disk_triggers_compaction_up_to_the_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     box = Box(tmp_path / "a", Wires(), 7)
@@ -171,7 +171,7 @@ async def test_a_full_disk_is_relieved_of_all_that_a_snapshot_can_stand_for(
     await box.stop()
 
 
-async def test_a_leader_without_room_takes_no_writes_of_others(
+async def test_leader_with_a_full_disk_rejects_forwarded_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with group_of(tmp_path, 2) as boxes:
@@ -190,9 +190,7 @@ async def test_a_leader_without_room_takes_no_writes_of_others(
         await leader.propose(put("10.0.0.2:80"))
 
 
-async def test_of_two_snapshots_the_later_one_stays(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_later_of_two_snapshots_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is unpacked in a thread, and the first may take longer."""
     box = Box(tmp_path / "a", Wires(), 7)
     replica = await box.lead_alone()
@@ -211,7 +209,7 @@ async def test_of_two_snapshots_the_later_one_stays(
     await box.stop()
 
 
-async def test_no_snapshot_is_taken_in_after_the_end(
+async def test_no_snapshot_is_installed_after_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     box = Box(tmp_path / "a", Wires(), 7)
@@ -234,13 +232,13 @@ async def test_no_snapshot_is_taken_in_after_the_end(
     assert not box.restored
 
 
-async def test_what_nobody_waits_for_takes_no_room() -> None:
+async def test_abandoned_waiters_are_freed() -> None:
     waiting = PendingProposals()
     for number in range(10):
         ctx = waiting.new_ctx()
         answer = waiting.proposed(ctx)
         waiting.place(Placed(ctx, 100 + number // 2, 3), 0)
         assert len(waiting)
-        answer.cancel()  # Its time is up, and the log never came so far.
+        answer.cancel()  # The wait timed out before the log reached that index.
         waiting.forget(ctx)
     assert len(waiting) == 0

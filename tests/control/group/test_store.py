@@ -1,4 +1,4 @@
-"""Small files that are whole or refused, and the data_dir: locked, and named."""
+"""Checksummed atomic files, and the data_dir's lock and node name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lb.registry import Registry, to_plain
 
 
 class WatchedDisk(Disk):
-    """Says which system calls were made, in order, and on what."""
+    """Records system calls and their targets, in order."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, str]] = []
@@ -31,7 +31,7 @@ class WatchedDisk(Disk):
         super().rename(source, target)
 
 
-def test_data_is_on_the_disk_before_its_name_is(tmp_path: Path) -> None:
+def test_data_is_synced_before_the_rename(tmp_path: Path) -> None:
     disk = WatchedDisk()
 
     disk.replace(tmp_path / "x", b"data")
@@ -47,14 +47,14 @@ def test_data_is_on_the_disk_before_its_name_is(tmp_path: Path) -> None:
 WHOLE = seal(1, to_plain(Registry(id="g", revision=7)))
 
 
-def test_a_file_cut_anywhere_is_refused() -> None:
+def test_file_truncated_anywhere_is_rejected() -> None:
     assert unseal(WHOLE)[0] == 1
     for length in range(len(WHOLE)):
         with pytest.raises(DamagedError, match=r"truncated|empty|not written by"):
             unseal(WHOLE[:length])
 
 
-def test_a_file_changed_anywhere_is_refused() -> None:
+def test_file_corrupted_anywhere_is_rejected() -> None:
     for place in range(len(WHOLE)):
         for flip in (1, 0x20):
             changed = bytearray(WHOLE)
@@ -71,12 +71,12 @@ def test_a_file_changed_anywhere_is_refused() -> None:
         (b"{}", "not written by Accord"),
     ],
 )
-def test_the_reason_is_said(data: bytes, reason: str) -> None:
+def test_damage_reason_is_reported(data: bytes, reason: str) -> None:
     with pytest.raises(DamagedError, match=reason):
         unseal(data)
 
 
-def test_seals() -> None:
+def test_sealed_data_round_trips_and_detects_changes() -> None:
     body = {"text": 'ends in "}\n', "n": [1, 2.5, None]}
     data = seal(3, body)
 
@@ -90,7 +90,7 @@ def test_seals() -> None:
 # --- The data_dir -----------------------------------------------------------------------------
 
 
-def test_a_data_dir_is_made_and_locked(tmp_path: Path) -> None:
+def test_data_dir_is_created_and_locked(tmp_path: Path) -> None:
     path = tmp_path / "var" / "lib"
     with lock_data_dir(path):
         assert path.stat().st_mode & 0o777 == 0o700
@@ -102,12 +102,12 @@ def test_a_data_dir_is_made_and_locked(tmp_path: Path) -> None:
     lock_data_dir(path, wait=0).release()
 
 
-def test_what_another_user_left_there_is_named(
+def test_files_of_another_user_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after one start by root: the service's own user could write the folder, and not this."""
+    """As after one start as root: the service user can write the directory but not this file."""
     (tmp_path / "raft").mkdir()
-    may = os.access  # Who runs the tests may be root, who may everything.
+    may = os.access  # The tests may run as root, which passes every access check.
     monkeypatch.setattr(os, "access", lambda path, mode: path.name != "raft" and may(path, mode))
 
     with pytest.raises(StartError, match="raft belongs to another user") as caught:
@@ -116,7 +116,7 @@ def test_what_another_user_left_there_is_named(
     assert caught.value.hint == f"chown -R {os.geteuid()} {tmp_path}"
 
 
-def test_a_start_waits_for_who_is_leaving(tmp_path: Path) -> None:
+def test_startup_waits_for_an_exiting_process(tmp_path: Path) -> None:
     first = lock_data_dir(tmp_path)
     got: list[bool] = []
 
@@ -132,7 +132,7 @@ def test_a_start_waits_for_who_is_leaving(tmp_path: Path) -> None:
     assert got
 
 
-def test_a_lock_ends_with_its_process(tmp_path: Path) -> None:
+def test_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
     code = (
         "import sys\n"
         "from lb.control.storage.data_dir import lock_data_dir\n"
@@ -153,7 +153,7 @@ def test_a_lock_ends_with_its_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["file", "file/below", "/proc/nowhere"])
-def test_a_data_dir_that_cannot_be_is_said(tmp_path: Path, place: str) -> None:
+def test_unusable_data_dir_is_reported(tmp_path: Path, place: str) -> None:
     (tmp_path / "file").touch()
 
     with pytest.raises(StartError, match=r"data_dir .* cannot be used: ") as caught:
@@ -162,7 +162,7 @@ def test_a_data_dir_that_cannot_be_is_said(tmp_path: Path, place: str) -> None:
     assert "node.data_dir" in caught.value.hint
 
 
-def test_a_read_only_data_dir_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_data_dir_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "access", lambda *_: False)  # Root may write anywhere.
 
     with pytest.raises(StartError, match="is not writable"):
@@ -180,7 +180,7 @@ def test_the_name_in_the_data_dir_wins(tmp_path: Path) -> None:
     assert 'not "b"' in warning
 
 
-def test_a_damaged_name_is_said(tmp_path: Path) -> None:
+def test_damaged_name_is_reported(tmp_path: Path) -> None:
     settle_name(tmp_path, "a")
     (tmp_path / "node.json").write_bytes(b"{")
 

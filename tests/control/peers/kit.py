@@ -1,4 +1,4 @@
-"""Instances that talk to each other over loopback, and strangers and wires that do them harm."""
+"""Peer transports on loopback, with hostile clients and proxies to test them."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ Result = TypeVar("Result")
 
 
 def run(work: Coroutine[Any, Any, Result]) -> Result:
-    """Run one test on the loop that the controller has."""
+    """Run one test on the controller's type of event loop."""
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         return runner.run(work)
 
 
 async def until(condition: Callable[[], object], seconds: float = PATIENCE) -> None:
-    """Wait until something is so."""
+    """Wait until a condition is true."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "it never came to be"
@@ -68,14 +68,14 @@ def address_of(sock: socket.socket) -> str:
 
 @dataclass
 class Instance:
-    """One instance: its transport, and what came through it."""
+    """One instance's transport and what it received."""
 
     claim: Claim
     security: Security
     peers: Peers = field(init=False)
     heard: list[tuple[int, bytes]] = field(default_factory=list)
-    gone: list[int] = field(default_factory=list)  # Where nobody listened.
-    turned_down: str = ""  # Why it admits nobody.
+    gone: list[int] = field(default_factory=list)  # Members whose addresses had no listener.
+    turned_down: str = ""  # The reason for rejecting all peers.
     methods: dict[str, Method] = field(default_factory=dict)
     on_heard: Callable[[int, bytes], None] | None = None
 
@@ -121,7 +121,7 @@ class Instance:
             self.on_heard(frm, data)
 
     def meet(self, *others: Instance, by: Mapping[str, str] | None = None) -> None:
-        """Be connected to others; `by` has other addresses for some of their names."""
+        """Connect to other instances; `by` overrides addresses by name."""
         by = by or {}
         self.peers.meet({each.id: (each.name, by.get(each.name, each.address)) for each in others})
 
@@ -131,7 +131,7 @@ class Instance:
 
 @asynccontextmanager
 async def instances(*made: Instance) -> AsyncIterator[None]:
-    """Start instances, and see that nothing is left of them."""
+    """Start instances, and check for leaks afterwards."""
     before = open_sockets(), asyncio.all_tasks()
     try:
         for each in made:
@@ -145,16 +145,16 @@ async def instances(*made: Instance) -> AsyncIterator[None]:
 
 
 def open_sockets() -> set[str]:
-    """Return this process's; other descriptors a loop opens once, when it likes."""
+    """Return this process's sockets. Other descriptors are ignored: the loop opens them lazily."""
     found = set()
     for fd in Path("/proc/self/fd").iterdir():
-        with suppress(FileNotFoundError):  # The one that lists them.
+        with suppress(FileNotFoundError):  # The descriptor of the listing itself.
             found.add(os.readlink(fd))
     return {name for name in found if name.startswith("socket:")}
 
 
 def some(count: int, security: Callable[[], Security]) -> list[Instance]:
-    """Return instances of one group: a, b, c.., with ids 1, 2, 3.."""
+    """Return instances of one cluster, named a, b, c, ... with IDs 1, 2, 3, ..."""
     return [
         Instance(claim_of(name, number), security())
         for number, name in enumerate("abcdefg"[:count], 1)
@@ -166,14 +166,14 @@ def with_secret() -> Security:
 
 
 def anybody() -> ssl.SSLContext:
-    """Return what TLS is spoken with by who believes every certificate."""
+    """Return a TLS context that accepts any certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
 
 
 class Stranger:
-    """A socket that says what it likes to an instance: plain, or through TLS once `secured`."""
+    """A raw client that sends arbitrary bytes, in plaintext or over TLS after `secured`."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
@@ -194,7 +194,7 @@ class Stranger:
     async def secured(
         self, context: ssl.SSLContext | None = None, *, answers: bool = False
     ) -> Self:
-        """Speak TLS from here on; ssl.SSLError: the other side does not. Any may be at its end."""
+        """Start TLS with any peer. Raises ssl.SSLError if the peer does not use TLS."""
         made = context or anybody()
         self.tls = made.wrap_bio(self._in, self._out, server_side=answers)
         await self._through(self.tls.do_handshake)
@@ -202,7 +202,7 @@ class Stranger:
 
     @property
     def certificate(self) -> bytes:
-        """The fingerprint of what the other side showed."""
+        """The fingerprint of the peer's certificate."""
         assert self.tls is not None
         return fingerprint_of(self.tls.getpeercert(binary_form=True) or b"")
 
@@ -235,13 +235,13 @@ class Stranger:
             await self._through(lambda: tls.write(data))
 
     def sealed(self, data: bytes) -> bytes:
-        """Return what TLS makes of it on this connection, without sending it."""
+        """Return the data as TLS records for this connection, without sending it."""
         assert self.tls is not None
         self.tls.write(data)
         return self._out.read()
 
     async def hear(self, seconds: float = PATIENCE) -> bytes:
-        """Return the next bytes; none when the other side has closed."""
+        """Return the next bytes, which are empty once the peer has closed."""
         tls = self.tls
         async with asyncio.timeout(seconds):
             if tls is None:
@@ -255,14 +255,14 @@ class Stranger:
         return data
 
     async def is_left(self, seconds: float = PATIENCE) -> None:
-        """Wait until the other side closes."""
+        """Wait until the peer closes the connection."""
         while await self.hear(seconds):
             pass
         self.sock.close()
 
 
 class Member(Stranger):
-    """A stranger who knows the handshake; what it does afterwards is for the test."""
+    """A raw client that can complete the handshake; the test controls what follows."""
 
     reader: FrameReader
     dialer: Dialer
@@ -270,7 +270,7 @@ class Member(Stranger):
     async def prepare(
         self, claim: Claim, secret: bytes = SECRET, mode: Mode = Mode.SECRET
     ) -> Member:
-        """Speak TLS, and know whom to claim to be."""
+        """Start TLS and choose the identity to claim."""
         nonce, boot = os.urandom(32), os.urandom(8)
         self.dialer = Dialer(Ourselves(claim, mode, (secret,), boot, nonce))
         self.reader = FrameReader()
@@ -285,7 +285,7 @@ class Member(Stranger):
         return frame_of(FrameKind.HELLO, self.dialer.hello(purpose, self.certificate))
 
     async def shake_hands(self, purpose: Purpose = Purpose.LINK) -> None:
-        """Go through all of it; then both sides are ready."""
+        """Complete the handshake."""
         await self.say(self.hello(purpose))
         ((kind, body),) = await self.frames()
         assert kind == FrameKind.WELCOME, body
@@ -304,13 +304,13 @@ class Member(Stranger):
 
 
 class Wire:
-    """What lies between a dialer and an instance: it hands on, changes, holds, and remembers."""
+    """A TCP proxy that can forward, modify, hold and record traffic."""
 
     def __init__(self, target: str) -> None:
         self.target = target
         self.sock = listening()
         self.address = address_of(self.sock)
-        self.dialled: list[bytearray] = []  # What each dialer has said.
+        self.dialled: list[bytearray] = []  # The bytes sent by each dialer.
         self.answered: list[bytearray] = []
         self.change: Callable[[bool, bytes], bytes] = lambda there, data: data
         self._flowing = {True: asyncio.Event(), False: asyncio.Event()}
@@ -318,13 +318,13 @@ class Wire:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def hold(self, *, there: bool = True, back: bool = True) -> None:
-        """Hand nothing on, of what dialers say or of what is answered, and tell nobody."""
+        """Silently stop forwarding in one direction."""
         for held, way in ((there, True), (back, False)):
             if held:
                 self._flowing[way].clear()
 
     def release(self) -> None:
-        """Hand on again."""
+        """Resume forwarding."""
         for way in self._flowing.values():
             way.set()
 
@@ -379,7 +379,7 @@ class Wire:
 
 
 class Middle(Wire):
-    """Somebody in between who speaks TLS with both by a certificate of its own, and reads along."""
+    """A man in the middle that terminates TLS with its own certificate and reads the traffic."""
 
     async def _carry(self, near: socket.socket) -> None:
         own = Security.secret((b"not theirs",)).contexts.server

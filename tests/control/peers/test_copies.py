@@ -1,4 +1,4 @@
-"""A data_dir that was copied to another box: two processes would vote as one member."""
+"""A data_dir copied to another machine must not let two processes vote as one member."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lb.control.peers.peers import Security
 
 
 @pytest.mark.parametrize("copy_comes_first", [False, True])
-async def test_a_copy_of_a_member_that_runs_is_let_in_nowhere(
+async def test_copy_of_a_running_member_is_rejected_everywhere(
     copy_comes_first: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b = some(2, with_secret)
@@ -38,7 +38,7 @@ async def test_a_copy_of_a_member_that_runs_is_let_in_nowhere(
         await until(lambda: b.heard == [(1, message(1, 2, 7))])
 
 
-def test_a_copy_that_is_gone_is_told_of_no_more() -> None:
+def test_stopped_copy_is_no_longer_reported() -> None:
     now = [100.0]
     copies = Copies(lambda: now[0])
 
@@ -48,7 +48,7 @@ def test_a_copy_that_is_gone_is_told_of_no_more() -> None:
     assert copies.refused_lately() == ""
 
 
-async def test_a_member_that_has_moved_is_let_in_when_it_runs_no_more_where_it_was() -> None:
+async def test_moved_member_is_accepted_once_the_original_has_stopped() -> None:
     a, b = some(2, with_secret)
     moved = Instance(claim_of("a", 1), with_secret())
     async with instances(a, b, moved):
@@ -60,10 +60,10 @@ async def test_a_member_that_has_moved_is_let_in_when_it_runs_no_more_where_it_w
         await until(lambda: moved.reaches(b))
 
 
-async def test_a_stranger_behind_a_member_s_address_is_told_of_once(
+async def test_unknown_client_at_a_member_address_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What ends the silence about a member does not end that about whoever shares its host."""
+    """Resetting a member's log throttle must not reset it for other clients on the same host."""
     monkeypatch.setattr(peers, "STOOD", 0.3)
     a, b = some(2, with_secret)
     stranger = Instance(claim_of("x", 9), another_secret())

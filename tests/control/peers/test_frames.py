@@ -1,4 +1,4 @@
-"""Frames between members: whole and in order, however the stream is cut, or refused."""
+"""Peer frames arrive whole and in order however the stream is split, or are rejected."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def stream_of(said: Frames) -> bytes:
 
 
 def read(*pieces: bytes) -> tuple[Frames, str]:
-    """Return what is handed on of some pieces, and why no more is."""
+    """Return the frames decoded from some chunks, and the reason that decoding stopped."""
     made = FrameReader()
     made.open_up()
     got: Frames = []
@@ -39,12 +39,12 @@ def read(*pieces: bytes) -> tuple[Frames, str]:
     return got, ""
 
 
-def test_the_bytes_are_those_of_the_page() -> None:
-    """docs/reference/peer-protocol.md says what they are."""
+def test_frame_bytes_match_the_protocol_reference() -> None:
+    """These bytes are specified in docs/reference/peer-protocol.md."""
     assert frame_of(17, b"hi") == b"\x03\0\0\0\x11hi"
 
 
-def test_however_the_stream_is_cut() -> None:
+def test_frames_survive_any_split_of_the_stream() -> None:
     stream = stream_of(SAID)
 
     assert read(stream) == (SAID, "")
@@ -57,7 +57,7 @@ def test_however_the_stream_is_cut() -> None:
     st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=600)), max_size=8),
     st.lists(st.integers(1, 700), max_size=12),
 )
-def test_what_goes_in_comes_out(said: Frames, sizes: list[int]) -> None:
+def test_frames_round_trip(said: Frames, sizes: list[int]) -> None:
     stream, pieces = stream_of(said), []
     for size in sizes:
         pieces.append(stream[:size])
@@ -76,8 +76,8 @@ def test_what_goes_in_comes_out(said: Frames, sizes: list[int]) -> None:
         (0xFFFFFFFF, False),
     ],
 )
-def test_a_length_is_judged_before_what_it_speaks_of(length: int, fits: bool) -> None:
-    """Four bytes are enough, in one piece or not."""
+def test_length_is_validated_before_the_payload_arrives(length: int, fits: bool) -> None:
+    """The four length bytes are enough, even if they are split."""
     head = struct.pack("<I", length)
     for pieces in ((head,), (head[:3], head[3:])):
         got, why = read(*pieces)
@@ -94,7 +94,7 @@ def test_before_the_handshake_frames_are_small() -> None:
         feed(GREETING_BYTES_MAX + 1)
 
 
-def test_they_may_be_large_from_the_next_frame_on_also_within_one_read() -> None:
+def test_larger_limit_applies_from_the_next_frame_within_one_read() -> None:
     made, large = FrameReader(), (16, b"x" * (GREETING_BYTES_MAX + 1))
     stream = made.feed(stream_of([(3, b"proof"), large]))
 
@@ -105,7 +105,7 @@ def test_they_may_be_large_from_the_next_frame_on_also_within_one_read() -> None
 
 @given(st.lists(st.binary(max_size=80), max_size=6))
 @example([b"\1\0\0\0\x10"])
-def test_garbage_is_refused_or_waited_on(pieces: list[bytes]) -> None:
+def test_garbage_is_rejected_or_treated_as_incomplete(pieces: list[bytes]) -> None:
     made = FrameReader()
     with suppress(BadFrameError):
         for piece in pieces:

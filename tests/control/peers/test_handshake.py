@@ -1,4 +1,4 @@
-"""How members make sure of each other: every step, and everything that must not get through."""
+"""The peers' mutual authentication handshake, and the attacks that it must reject."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from lb.control.peers.handshake import (
     read_refusal,
 )
 
-SHOWN = b"f" * 32  # The fingerprint of the certificate that an answerer shows.
+SHOWN = b"f" * 32  # The fingerprint of the accepting side's certificate.
 NEW, OLD, OTHER = b"the new secret", b"the old secret", b"another group's"
 A, B = claim_of("a", 1), claim_of("b", 2)
 
 
 def side(claim: Claim, *secrets: bytes, mode: Mode = Mode.SECRET, draw: int = 0) -> Ourselves:
-    """Return what a side is made of; `draw` stands for what it drew by chance."""
+    """Return one side's parameters; `draw` replaces its random values."""
     drawn = claim.name.encode()[0] + draw
     return Ourselves(claim, mode, secrets or (b"",), bytes([drawn]) * 8, bytes([drawn]) * 32)
 
@@ -47,7 +47,7 @@ def code_of(work: Any) -> str:
 
 
 @pytest.mark.parametrize("mode", Mode)
-def test_both_learn_who_the_other_is(mode: Mode) -> None:
+def test_both_sides_learn_the_identity_of_the_other(mode: Mode) -> None:
     secrets = (NEW,) if mode is Mode.SECRET else ()
     dialer = Dialer(side(A, *secrets, mode=mode))
     answerer = Answerer(side(B, *secrets, mode=mode), SHOWN)
@@ -58,7 +58,7 @@ def test_both_learn_who_the_other_is(mode: Mode) -> None:
     assert dialer.protocol == answerer.protocol == 1
 
 
-def test_the_bytes_are_those_of_the_page() -> None:
+def test_handshake_bytes_match_the_protocol_reference() -> None:
     """These bytes are specified in docs/reference/peer-protocol.md, and must not change."""
     dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
     hello = dialer.hello(Purpose.LINK, SHOWN)
@@ -78,8 +78,8 @@ def test_the_bytes_are_those_of_the_page() -> None:
     assert answer == hmac.digest(NEW, b"accord members 1: answerer" + seen, "sha256")
 
 
-def test_a_certificate_of_somebody_in_between() -> None:
-    """The dialer saw another than the answerer shows: then neither gets a proof that fits."""
+def test_man_in_the_middle_certificate_fails_the_handshake() -> None:
+    """If the two sides see different certificates, neither proof verifies."""
     dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
     proof = dialer.welcomed(answerer.greeted(dialer.hello(Purpose.LINK, b"m" * 32)))
 
@@ -93,15 +93,17 @@ def test_a_certificate_of_somebody_in_between() -> None:
     ("dials", "answers", "code"),
     [
         ([NEW], [NEW], ""),
-        ([NEW, OLD], [OLD, NEW], ""),  # In the middle of a change, either way round.
+        ([NEW, OLD], [OLD, NEW], ""),  # During a rotation, in either order.
         ([OLD, NEW], [NEW, OLD], ""),
         ([NEW], [NEW, OLD], ""),
         ([OLD], [NEW], "wrong-secret"),
         ([NEW], [OTHER], "wrong-secret"),
-        ([OTHER, NEW], [NEW], "wrong-secret"),  # The first is what counts for a dialer.
+        ([OTHER, NEW], [NEW], "wrong-secret"),  # A dialer uses only its first secret.
     ],
 )
-def test_secrets_while_they_change(dials: list[bytes], answers: list[bytes], code: str) -> None:
+def test_handshake_works_during_secret_rotation(
+    dials: list[bytes], answers: list[bytes], code: str
+) -> None:
     dialer, answerer = Dialer(side(A, *dials)), Answerer(side(B, *answers), SHOWN)
 
     if code:
@@ -112,7 +114,7 @@ def test_secrets_while_they_change(dials: list[bytes], answers: list[bytes], cod
         assert dialer.secret == answerer.secret == dials[0]
 
 
-def test_a_proof_is_good_once() -> None:
+def test_proof_cannot_be_replayed() -> None:
     dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
     hello = dialer.hello(Purpose.LINK, SHOWN)
     proof = dialer.welcomed(answerer.greeted(hello))
@@ -123,7 +125,7 @@ def test_a_proof_is_good_once() -> None:
     assert code_of(lambda: later.proved(proof)) == "wrong-secret"
 
 
-def test_an_answer_is_good_once() -> None:
+def test_response_cannot_be_replayed() -> None:
     dialer, answerer = Dialer(side(A, NEW)), Answerer(side(B, NEW), SHOWN)
     welcome = answerer.greeted(dialer.hello(Purpose.LINK, SHOWN))
     answer = answerer.proved(dialer.welcomed(welcome))
@@ -134,7 +136,7 @@ def test_an_answer_is_good_once() -> None:
     assert code_of(lambda: later.proved(answer)) == "wrong-secret"
 
 
-def test_what_we_say_cannot_be_sent_back_to_us() -> None:
+def test_messages_cannot_be_reflected() -> None:
     dialer = Dialer(side(A, NEW))
     hello = dialer.hello(Purpose.LINK, SHOWN)
     assert code_of(lambda: dialer.welcomed(hello)) == "ourselves"
@@ -146,8 +148,8 @@ def test_what_we_say_cannot_be_sent_back_to_us() -> None:
     assert code_of(lambda: dialer.proved(proof)) == "wrong-secret"
 
 
-def test_a_proof_does_not_go_between_two_others() -> None:
-    """Somebody who answers as b cannot use what a proved to c."""
+def test_proof_cannot_be_relayed_to_another_peer() -> None:
+    """An attacker who poses as b cannot use the proof that a gave to c."""
     dialer, b, c = (
         Dialer(side(A, NEW)),
         Answerer(side(B, NEW), SHOWN),
@@ -160,7 +162,7 @@ def test_a_proof_does_not_go_between_two_others() -> None:
     assert code_of(lambda: c.proved(proof)) == "wrong-secret"
 
 
-def test_nobody_can_change_a_word_on_the_way() -> None:
+def test_tampered_message_is_rejected() -> None:
     hello = Dialer(side(A, NEW)).hello(Purpose.LINK, SHOWN)
     for place in range(len(hello)):
         for bit in (1, 0x20):
@@ -183,7 +185,7 @@ def test_nobody_can_change_a_word_on_the_way() -> None:
     ("ours", "theirs", "agreed"),
     [((1, 1), (1, 1), 1), ((1, 2), (1, 1), 1), ((2, 4), (3, 5), 4), ((1, 1), (2, 3), 0)],
 )
-def test_protocols_meet_at_the_newest_of_both(
+def test_newest_common_protocol_version_is_chosen(
     ours: tuple[int, int], theirs: tuple[int, int], agreed: int
 ) -> None:
     dialer = Dialer(side(replace(A, protocol=ours), NEW))
@@ -197,13 +199,13 @@ def test_protocols_meet_at_the_newest_of_both(
 
 
 @pytest.mark.parametrize("theirs", [Mode.NONE, Mode.CERTIFICATES])
-def test_one_with_a_secret_does_not_talk_without(theirs: Mode) -> None:
+def test_peer_with_a_secret_rejects_a_peer_without_one(theirs: Mode) -> None:
     dialer, answerer = Dialer(side(A, mode=theirs)), Answerer(side(B, NEW), SHOWN)
 
     assert code_of(lambda: shake(dialer, answerer)) == "security"
 
 
-def test_a_copy_of_a_data_dir_is_found_out() -> None:
+def test_copied_data_dir_is_detected() -> None:
     dialer, answerer = Dialer(side(A, NEW)), Answerer(side(replace(B, member=1), NEW), SHOWN)
 
     assert code_of(lambda: shake(dialer, answerer)) == "same-member"
@@ -223,7 +225,7 @@ def test_a_copy_of_a_data_dir_is_found_out() -> None:
         replace(A, level=1 << 20),
     ],
 )
-def test_claims_out_of_bounds(claim: Claim) -> None:
+def test_out_of_range_claims_are_rejected(claim: Claim) -> None:
     answerer = Answerer(side(B, NEW), SHOWN)
     drawn = Ourselves(claim, Mode.SECRET, (NEW,), b"x" * 8, b"x" * 32)
 
@@ -231,13 +233,13 @@ def test_claims_out_of_bounds(claim: Claim) -> None:
 
 
 @given(st.binary(max_size=300))
-def test_garbage_is_no_greeting(data: bytes) -> None:
+def test_garbage_greeting_is_rejected(data: bytes) -> None:
     with pytest.raises(Refusal):
         Answerer(side(B, NEW), SHOWN).greeted(data)
 
 
 @given(st.data())
-def test_a_greeting_that_was_bent_is_refused_or_read(data: st.DataObject) -> None:
+def test_corrupted_greeting_is_rejected_or_parsed(data: st.DataObject) -> None:
     hello = bytearray(Dialer(side(A, NEW)).hello(Purpose.LINK, SHOWN))
     for _ in range(data.draw(st.integers(1, 4))):
         place = data.draw(st.integers(0, len(hello) - 1))
@@ -251,7 +253,7 @@ def test_a_greeting_that_was_bent_is_refused_or_read(data: st.DataObject) -> Non
     assert claim.protocol[0] <= claim.protocol[1]
 
 
-def test_a_newer_version_may_claim_more() -> None:
+def test_newer_version_may_add_claim_fields() -> None:
     hello = Dialer(side(A, NEW)).hello(Purpose.LINK, SHOWN)
     text = claim_of("a", 1).to_bytes()[:-1] + b',"colour":"blue"}'
     longer = hello[:54] + len(text).to_bytes(2, "little") + text
@@ -260,11 +262,11 @@ def test_a_newer_version_may_claim_more() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_any_refusal_can_be_read(data: bytes) -> None:
+def test_any_refusal_can_be_parsed(data: bytes) -> None:
     assert read_refusal(data).heard
 
 
-def test_a_refusal_keeps_its_words() -> None:
+def test_refusal_keeps_its_message() -> None:
     refusal = read_refusal(Refusal("removed", "b was removed", "empty it").to_bytes())
 
     assert (refusal.code, refusal.message, refusal.hint) == ("removed", "b was removed", "empty it")

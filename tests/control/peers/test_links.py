@@ -1,4 +1,4 @@
-"""Members connected over loopback: who sends on what, calls, silence, and the end of it."""
+"""Peer connections over loopback: message routing, calls, timeouts and shutdown."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def set_without(all_of: list[Instance], one: Instance) -> list[Instance]:
 
 
 @SECURITIES
-async def test_large_messages_and_many_in_one_turn(security: Callable[[], Security]) -> None:
+async def test_large_messages_and_bursts_are_delivered(security: Callable[[], Security]) -> None:
     a, b = some(2, security)
     async with instances(a, b):
         a.meet(b)
@@ -81,7 +81,7 @@ async def test_large_messages_and_many_in_one_turn(security: Callable[[], Securi
 
 
 async def test_packets_are_small_enough_for_every_path() -> None:
-    """A tunnel on the way may lose larger ones, and nobody says so."""
+    """A tunnel on the path may silently drop larger packets."""
     [a] = some(1, with_secret)
     async with instances(a):
         stranger = await Stranger.to(a.address)
@@ -90,8 +90,8 @@ async def test_packets_are_small_enough_for_every_path() -> None:
         assert 0 < largest <= listener.SEGMENT_BYTES
 
 
-async def test_what_is_sent_in_one_turn_is_handed_on_in_one() -> None:
-    """The first leaves at once, so it may be one turn ahead of all the others."""
+async def test_messages_sent_together_are_delivered_together() -> None:
+    """The first is sent immediately, so it may arrive one loop iteration before the rest."""
     a, b = some(2, with_secret)
     turns: list[int] = []
     turn = 0
@@ -113,8 +113,8 @@ async def test_what_is_sent_in_one_turn_is_handed_on_in_one() -> None:
         assert len(set(turns[1:])) == 1
 
 
-async def test_we_answer_on_their_connection_until_ours_stands() -> None:
-    """A member that has been away knows no address of a leader who joined meanwhile."""
+async def test_inbound_connection_is_used_until_the_outbound_one_is_up() -> None:
+    """A returning member has no address for a leader that joined during its absence."""
     a, b = some(2, with_secret)
     async with instances(a, b):
         a.meet(b)
@@ -128,17 +128,17 @@ async def test_we_answer_on_their_connection_until_ours_stands() -> None:
         a.meet()
         await until(lambda: links_of(b) == 1)
 
-        assert a.reaches(b)  # On b's.
+        assert a.reaches(b)  # Over b's connection.
         assert a.peers.send(2, message(1, 2, 3))
         await until(lambda: len(b.heard) == 1)
 
 
 def links_of(instance: Instance) -> int:
-    """How many connections an instance uses; there is no public word for it."""
+    """Return the number of connections in use, which has no public accessor."""
     return sum(not each.is_closed() for each in instance.peers._all)
 
 
-async def test_a_mistake_in_dialling_is_told_and_not_the_end_of_it(
+async def test_bug_in_dialling_is_logged_and_dialling_continues(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b = some(2, with_secret)
@@ -176,7 +176,7 @@ async def test_a_call_is_answered_by_id_and_by_address() -> None:
         assert refused.value.code == "ourselves"
 
 
-async def test_who_is_no_member_may_ask_two_things_only() -> None:
+async def test_non_member_may_call_only_two_methods() -> None:
     (a,) = some(1, with_secret)
     fresh = Instance(claim_of("new"), with_secret())
     stray = Instance(claim_of("stray", 7, "beef" * 8), with_secret())
@@ -191,7 +191,7 @@ async def test_who_is_no_member_may_ask_two_things_only() -> None:
         assert said["name"] == "stray"
 
 
-async def test_a_call_that_takes_too_long_and_one_whose_peer_dies() -> None:
+async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
     a, b = some(2, with_secret)
     started, released = asyncio.Event(), asyncio.Event()
 
@@ -206,7 +206,7 @@ async def test_a_call_that_takes_too_long_and_one_whose_peer_dies() -> None:
         await until(lambda: a.reaches(b))
         with pytest.raises(PeerTimeout, match="b did not respond to the slow call"):
             await a.peers.call(2, "slow", {}, 0.05)
-        released.set()  # The answer that comes now is nobody's.
+        released.set()  # No caller waits for this response any more.
         assert await a.peers.call(2, "who", {}, PATIENCE)
         released.clear()
         started.clear()
@@ -219,7 +219,7 @@ async def test_a_call_that_takes_too_long_and_one_whose_peer_dies() -> None:
             assert gone.value.sent
 
 
-async def test_calls_under_way_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "RUNNING_MAX", 3)
     monkeypatch.setattr(connection, "CALLS_MAX", 5)
     a, b = some(2, with_secret)
@@ -267,7 +267,7 @@ async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptur
     ]
 
 
-async def test_what_is_sent_back_too_large_is_refused() -> None:
+async def test_oversized_response_is_rejected() -> None:
     a, b = some(2, with_secret)
 
     async def large(claim: Claim, params: Plain) -> Plain:
@@ -285,7 +285,7 @@ async def test_what_is_sent_back_too_large_is_refused() -> None:
 
 @pytest.mark.parametrize(("there", "back"), [(True, True), (True, False), (False, True)])
 async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool) -> None:
-    """Nothing comes through, and nobody says so: as with SIGSTOP, or a cable pulled."""
+    """Traffic stops without an error, as with SIGSTOP or an unplugged cable."""
     a, b = some(2, with_secret)
     async with instances(a, b), Wire(b.address) as wire:
         a.meet(b, by={"b": wire.address})
@@ -301,7 +301,7 @@ async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool)
         await until(lambda: b.heard)
 
 
-async def test_our_own_absence_is_nobodys_silence() -> None:
+async def test_local_pause_does_not_time_out_peers() -> None:
     a, b = some(2, with_secret)
     async with instances(a, b):
         a.meet(b)
@@ -309,15 +309,15 @@ async def test_our_own_absence_is_nobodys_silence() -> None:
         before = links_of(a), next(iter(a.peers._all))
         deadline = time.monotonic() + 2.5
         while time.monotonic() < deadline:
-            pass  # The loop stands still, as when the process is stopped.
+            pass  # Block the loop, as if the process were stopped.
         seen = a.peers._looked_at
         await until(lambda: a.peers._looked_at > seen + 1.0)
 
         assert (links_of(a), next(iter(a.peers._all))) == before
 
 
-async def test_a_peer_that_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What waits for it has a bound, and after a while it is let go."""
+async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its send queue is limited, and the connection is closed after a timeout."""
     monkeypatch.setattr(peers, "STUCK_SECONDS", 0.5)
     monkeypatch.setattr(connection, "QUEUE_BYTES_MAX", 1 << 20)
     (a,) = some(1, with_secret)
@@ -336,7 +336,7 @@ async def test_a_peer_that_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
         deaf.sock.close()
 
 
-async def test_who_comes_again_is_dialled_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_returning_member_is_dialled_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "RETRY_FIRST", 60.0)
     monkeypatch.setattr(peers, "RETRY_MAX", 60.0)
     a, b = some(2, with_secret)
@@ -344,7 +344,7 @@ async def test_who_comes_again_is_dialled_at_once(monkeypatch: pytest.MonkeyPatc
         place = b.address
         await b.peers.close()
         a.meet(b)
-        await until(lambda: a.peers._logged)  # It knows that nobody is there.
+        await until(lambda: a.peers._logged)  # The failed connection has been noticed.
         await b.start()
         b.meet(a, by={})
         a.peers.meet({2: ("b", b.address)})
@@ -354,7 +354,7 @@ async def test_who_comes_again_is_dialled_at_once(monkeypatch: pytest.MonkeyPatc
         await until(lambda: links_of(a) == 1)
 
 
-async def test_a_dialler_who_waits_is_nudged_by_who_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_inbound_connection_ends_the_dial_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "RETRY_FIRST", 60.0)
     monkeypatch.setattr(peers, "RETRY_MAX", 60.0)
     a, b = some(2, with_secret)
@@ -367,7 +367,7 @@ async def test_a_dialler_who_waits_is_nudged_by_who_comes(monkeypatch: pytest.Mo
         await until(lambda: a.reaches(b) and not a.peers.refusals)
 
 
-async def test_an_outage_is_told_once_each_time(caplog: pytest.LogCaptureFixture) -> None:
+async def test_each_outage_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     a, b = some(2, with_secret)
     async with instances(a, b):
         async with Wire(b.address) as wire:
@@ -377,12 +377,12 @@ async def test_an_outage_is_told_once_each_time(caplog: pytest.LogCaptureFixture
         dials = warned(caplog, "cannot reach b")
         await until(lambda: warned(caplog, "cannot reach b") > dials)
         seen = a.peers._looked_at
-        await until(lambda: a.peers._looked_at > seen + 0.7)  # Several tries.
+        await until(lambda: a.peers._looked_at > seen + 0.7)  # Several attempts.
 
     assert warned(caplog, "cannot reach b") == 1
 
 
-async def test_what_was_told_is_news_again_after_a_while(
+async def test_log_throttle_expires(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers, "STOOD", 0.3)
@@ -404,7 +404,7 @@ def warned(caplog: pytest.LogCaptureFixture, text: str) -> int:
     )
 
 
-async def test_members_who_are_dropped_or_refused_later() -> None:
+async def test_connected_members_can_be_dropped_or_rejected_later() -> None:
     a, b, c = some(3, with_secret)
     async with instances(a, b, c):
         a.meet(b, c)
@@ -419,8 +419,8 @@ async def test_members_who_are_dropped_or_refused_later() -> None:
         assert (refusal.code, refusal.message) == ("not-admitted", "b was removed from the group")
 
 
-async def test_who_joins_is_connected_anew_under_its_new_name() -> None:
-    """What a connection was made under holds for its whole life; so a new id needs a new one."""
+async def test_joining_member_reconnects_with_its_new_identity() -> None:
+    """A connection's identity is fixed, so a new ID needs a new connection."""
     (a,) = some(1, with_secret)
     new = Instance(claim_of("new"), with_secret())
     async with instances(a, new):
@@ -436,8 +436,9 @@ async def test_who_joins_is_connected_anew_under_its_new_name() -> None:
         await until(lambda: 6 in a.peers.connected)
 
 
-async def test_the_newer_connection_of_a_member_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "SILENCE", 2 * PATIENCE)  # Not by that is the older one known.
+async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The older connection must not be detected by the idle timeout.
+    monkeypatch.setattr(peers, "SILENCE", 2 * PATIENCE)
     (a,) = some(1, with_secret)
     async with instances(a):
         first = await (await Member.to(a.address)).prepare(claim_of("b", 2))
@@ -451,15 +452,15 @@ async def test_the_newer_connection_of_a_member_counts(monkeypatch: pytest.Monke
         await first.is_left()
         assert list(a.peers.connected) == [2]
         third = await (await Member.to(a.address)).prepare(claim_of("b", 2))
-        await third.shake_hands(Purpose.CALLS)  # Only to ask something.
+        await third.shake_hands(Purpose.CALLS)  # A connection for calls only.
         await second.send(message(2, 1, 3))
         await until(lambda: len(a.heard) == 3)
         for each in (second, third):
             each.sock.close()
 
 
-async def test_closing_in_the_middle_of_everything() -> None:
-    """The fixture counts descriptors and tasks afterwards; here they are at work."""
+async def test_close_during_activity_leaks_nothing() -> None:
+    """The fixture counts descriptors and tasks afterwards."""
     a, b, c = some(3, with_secret)
 
     async def slow(claim: Claim, params: Plain) -> Plain:

@@ -1,4 +1,4 @@
-"""Members known by host names: name servers may be slow, and a name may lead to several places."""
+"""Members addressed by host name, with slow DNS or several addresses per name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lb.control.peers.places import Places
 
 
 class Names:
-    """The loop, with name servers that take their time."""
+    """An event loop with slow name resolution."""
 
     def __init__(self, seconds: float, hosts: Sequence[str] = ("127.0.0.1",)) -> None:
         self.asked = 0
@@ -43,24 +43,24 @@ def named(instance: Instance) -> str:
     return f"lb-b.example:{instance.address.rpartition(':')[2]}"
 
 
-async def test_members_meet_though_each_lookup_takes_longer_than_a_dial(
+async def test_members_connect_though_lookups_outlast_the_dial_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As with the first of two name servers down."""
+    """As when the first of two name servers is down."""
     monkeypatch.setattr(peers, "DIAL_SECONDS", 1.0)
     a, b = some(2, with_secret)
     async with instances(a, b):
         names = Names(1.5)
         names.serve(a)
         a.meet(b, by={"b": named(b)})
-        # Whoever is not heard in time may be given up as lost: the name server is not meant.
+        # Slow name resolution must not make a member count as lost.
         assert (await a.peers.call(named(b), "who", {}, 1.2))["name"] == "b"
         await until(lambda: a.reaches(b))
         assert names.asked == 1, "one lookup is for all who ask"
 
 
-async def test_a_silent_address_leaves_time_for_the_next() -> None:
-    """As where a name has an address of IPv6 too, and a firewall on the way drops that."""
+async def test_unresponsive_address_leaves_time_for_the_next() -> None:
+    """As when a name also has an IPv6 address that a firewall drops."""
     a, b = some(2, with_secret)
     async with instances(a, b):
         port = int(b.address.rpartition(":")[2])
@@ -71,7 +71,7 @@ async def test_a_silent_address_leaves_time_for_the_next() -> None:
 
 
 @pytest.mark.parametrize(("code", "nameless"), [("EAI_AGAIN", True), ("EAI_NONAME", False)])
-async def test_whose_name_nobody_looks_up_is_not_said_to_be_gone(
+async def test_member_with_a_failing_lookup_is_not_reported_as_gone(
     monkeypatch: pytest.MonkeyPatch, code: str, nameless: bool
 ) -> None:
     places, names = Places(), Names(0.0)
@@ -87,7 +87,7 @@ async def test_whose_name_nobody_looks_up_is_not_said_to_be_gone(
     await places.close()
 
 
-async def test_a_lookup_outlives_who_asked_and_is_out_of_date_soon(
+async def test_lookup_outlives_its_caller_and_expires_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     places, names = Places(), Names(0.1)

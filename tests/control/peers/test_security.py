@@ -1,4 +1,4 @@
-"""TLS between members, secrets that change while members are connected, and files that do."""
+"""TLS between members, and rotation of secrets and certificates while connected."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ NEW, OLD = b"the new secret", b"the old secret"
 
 
 class Files:
-    """A member's files; `put` writes others."""
+    """A member's TLS files; `put` replaces them."""
 
     def __init__(self, folder: Path, name: str, ca: trustme.CA = CA) -> None:
         self.cert, self.key = folder / f"{name}.pem", folder / f"{name}.key"
@@ -65,7 +65,7 @@ def members(folder: Path, *names: str) -> list[Instance]:
     ]
 
 
-async def test_members_with_certificates_of_their_group(tmp_path: Path) -> None:
+async def test_members_with_cluster_certificates_connect(tmp_path: Path) -> None:
     a, b = members(tmp_path, "a", "b")
     async with instances(a, b), Wire(b.address) as wire:
         a.meet(b, by={"b": wire.address})
@@ -83,11 +83,12 @@ async def test_members_with_certificates_of_their_group(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("shows", "by", "why"),
     [
-        ("c", CA, "the certificate is for c, not b"),  # A claim that is not its name.
-        ("b", OTHER_CA, ""),  # Another authority: it does not get as far as a claim.
+        # The claimed name differs from the certificate.
+        ("c", CA, "the certificate is for c, not b"),
+        ("b", OTHER_CA, ""),  # Another CA: TLS fails before any claim is made.
     ],
 )
-async def test_a_certificate_that_does_not_fit(
+async def test_mismatched_certificate_is_rejected(
     shows: str, by: trustme.CA, why: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (a,) = members(tmp_path, "a")
@@ -130,11 +131,11 @@ def client_context(**changes: Any) -> ssl.SSLContext:
     return context
 
 
-async def test_no_certificate_and_old_tls_and_none_at_all(tmp_path: Path) -> None:
+async def test_missing_certificate_old_tls_and_plaintext_are_rejected(tmp_path: Path) -> None:
     (a,) = members(tmp_path, "a")
     async with instances(a):
         host, port = a.address.split(":")
-        # With TLS 1.3 a client hears of it only after its own side of the handshake.
+        # With TLS 1.3, the client sees the rejection only after its side of the handshake.
         reader, writer = await asyncio.open_connection(host, int(port), ssl=client_context())
         with suppress(ssl.SSLError, ConnectionResetError):
             assert not await reader.read(100)
@@ -154,7 +155,7 @@ async def test_no_certificate_and_old_tls_and_none_at_all(tmp_path: Path) -> Non
                     await asks.peers.call(other.address, "who", {}, PATIENCE)
 
 
-async def test_a_new_certificate_and_a_new_authority_are_taken_up(
+async def test_new_certificate_and_ca_are_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(peers, "FILES_EVERY", 0.05)
@@ -181,10 +182,10 @@ async def test_a_new_certificate_and_a_new_authority_are_taken_up(
     assert sum("keeping the previous ones" in text for text in said(caplog)) == 1
 
 
-async def test_a_member_that_never_reads_tls(
+async def test_tls_peer_that_never_reads_is_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What waits is bounded there too, and what was let go is really gone."""
+    """The send queue is limited with TLS too, and the connection is fully closed."""
     monkeypatch.setattr(peers, "STUCK_SECONDS", 0.5)
     monkeypatch.setattr(connection, "QUEUE_BYTES_MAX", 1 << 20)
     a, b = members(tmp_path, "a", "b")
@@ -203,7 +204,7 @@ async def test_a_member_that_never_reads_tls(
         assert way.reason is None
 
 
-def test_reload_tells_what_is_wrong_and_keeps_what_was(tmp_path: Path) -> None:
+def test_failed_reload_reports_the_error_and_keeps_the_old_state(tmp_path: Path) -> None:
     files = Files(tmp_path, "a")
     security = files.security()
     before = security.contexts
@@ -231,14 +232,14 @@ def test_contexts_are_strict(tmp_path: Path) -> None:
         assert len(context.get_ca_certs()) == 1, "the group's own and none of the system's"
 
 
-def test_each_start_draws_another_certificate() -> None:
+def test_each_start_generates_a_new_certificate() -> None:
     assert with_secret().contexts.fingerprint != with_secret().contexts.fingerprint
 
 
 async def test_secrets_change_while_members_are_connected() -> None:
     """
-    Both everywhere, the other one first everywhere, then one: at every step they are connected,
-    and what was opened with a secret that is gone is opened anew.
+    Add the new secret, make it first, then remove the old one. Members stay connected at each step,
+    and connections that used the removed secret are reopened.
     """
     a, b = some(2, lambda: Security.secret((OLD,)))
     async with instances(a, b):
@@ -271,7 +272,9 @@ def only_new(instance: Instance) -> bool:
 @pytest.mark.parametrize(
     "other", [Security.none, lambda: Security.secret((b"one", b"two", b"three"))]
 )
-def test_what_cannot_change(other: Callable[[], Security]) -> None:
+def test_incompatible_or_empty_security_settings_are_rejected(
+    other: Callable[[], Security],
+) -> None:
     security = with_secret()
     with pytest.raises(OperatorError):
         security.adopt(other())
@@ -285,7 +288,7 @@ def test_secrets_are_never_shown() -> None:
     assert "battery" not in repr(with_secret())
 
 
-def test_names_of_a_certificate() -> None:
+def test_names_are_read_from_a_certificate() -> None:
     certificate = {
         "subject": ((("organizationName", "x"),), (("commonName", "a"),)),
         "subjectAltName": (("DNS", "a"), ("DNS", "a.example"), ("IP Address", "127.0.0.1")),

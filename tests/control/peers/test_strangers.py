@@ -1,4 +1,4 @@
-"""What reaches a member's port without being one of us, and members who do not keep the rules."""
+"""Unauthenticated clients on the peer port, and members that violate the protocol."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ BODIES = [
     b'\1\0\0\0\3who{"x":1e999}',
     b'\1\0\0\0{"code":1}',
     b'{"code":"x","detail":"y"}',
-    b"\0\0\0\0\0\0\xf0\xff",  # As a time: minus infinity.
+    b"\0\0\0\0\0\0\xf0\xff",  # Minus infinity, if read as a time.
 ]
 
 
@@ -67,14 +67,14 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     [
         b"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"x" * 500,  # TLS.
-        b"\xff\xff\xff\xff",  # Four bytes suffice: nothing is made room for.
+        b"\xff\xff\xff\xff",  # Rejected after four bytes, without allocating a buffer.
         b"\0\0\0\0",
         b"\1\0\0\0\x10",  # A message before any handshake.
         b"\x05\0\0\0\1abcd",
-        b"\x02\0\0\0\3x",  # A proof of nothing.
+        b"\x02\0\0\0\3x",  # A proof without a greeting.
     ],
 )
-async def test_who_does_not_speak_as_members_do(
+async def test_client_with_another_protocol_is_rejected(
     said: bytes, secured: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     (a,) = some(1, with_secret)
@@ -84,7 +84,7 @@ async def test_who_does_not_speak_as_members_do(
             if secured:
                 await stranger.secured()
             await stranger.say(said)
-            if not secured:  # Half a beginning of TLS is waited on.
+            if not secured:  # An incomplete start of TLS is awaited.
                 stranger.sock.shutdown(socket.SHUT_WR)
             await stranger.is_left()
         assert a.heard == []
@@ -95,8 +95,8 @@ async def test_who_does_not_speak_as_members_do(
 
 @settings(max_examples=60)
 @given(st.lists(st.binary(min_size=1, max_size=120), max_size=5))
-def test_any_garbage(pieces: list[bytes]) -> None:
-    """Refused, or waited on: a half frame is not held against anybody until its time is over."""
+def test_arbitrary_garbage_is_handled(pieces: list[bytes]) -> None:
+    """It is rejected or awaited: a partial frame is not an error until the timeout."""
 
     async def test() -> None:
         (a,) = some(1, with_secret)
@@ -106,14 +106,14 @@ def test_any_garbage(pieces: list[bytes]) -> None:
                 for piece in pieces:
                     await stranger.say(piece)
             except OSError:
-                pieces.clear()  # It has closed already.
+                pieces.clear()  # The server has already closed the connection.
             stranger.sock.close()
             assert a.heard == []
 
     run(test())
 
 
-async def test_who_says_nothing_or_half_is_timed_out(
+async def test_silent_or_partial_handshake_times_out(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(listener, "GREETING_SECONDS", 2.0)
@@ -130,7 +130,7 @@ async def test_who_says_nothing_or_half_is_timed_out(
     assert len(warnings_in(caplog)) == 1
 
 
-async def test_one_who_says_it_byte_by_byte_has_no_more_time(
+async def test_byte_by_byte_handshake_gets_no_extra_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(listener, "GREETING_SECONDS", 2.0)
@@ -153,7 +153,7 @@ async def test_one_who_says_it_byte_by_byte_has_no_more_time(
         await left
 
 
-async def test_the_unknown_are_bounded_and_members_come_in_all_the_same(
+async def test_unauthenticated_connections_are_limited_and_members_get_in(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     (a,) = some(1, with_secret)
@@ -161,7 +161,7 @@ async def test_the_unknown_are_bounded_and_members_come_in_all_the_same(
         held = [await Stranger.to(a.address, f"127.0.0.{2 + number % 2}") for number in range(32)]
         await until(lambda: len(a.peers._listener._unknown) == 32)
         member = await (await Member.to(a.address, "127.0.0.4")).prepare(claim_of("b", 2))
-        await held[0].is_left()  # The oldest of those who have most.
+        await held[0].is_left()  # The oldest of the source with the most connections.
         more = [await Stranger.to(a.address, "127.0.0.2") for _ in range(32)]
         await member.shake_hands()
         await until(lambda: 2 in a.peers.connected)
@@ -173,7 +173,7 @@ async def test_the_unknown_are_bounded_and_members_come_in_all_the_same(
     assert ["rejecting idle cluster connections" in text for text in warnings_in(caplog)] == [True]
 
 
-async def test_new_connections_have_a_rate(
+async def test_new_connections_are_rate_limited(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(listener, "BURST_MAX", 5)
@@ -193,7 +193,7 @@ async def test_new_connections_have_a_rate(
     assert ["per second" in text for text in warnings_in(caplog)] == [True]
 
 
-async def test_another_secret(caplog: pytest.LogCaptureFixture) -> None:
+async def test_wrong_secret_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     (a,) = some(1, with_secret)
     b = Instance(claim_of("b", 2), Security.secret((b"another",)))
     async with instances(a, b):
@@ -206,15 +206,15 @@ async def test_another_secret(caplog: pytest.LogCaptureFixture) -> None:
                 assert refused.value.code == "wrong-secret"
         assert not a.peers.connected
         assert not a.peers.refusals, "what nobody proved is not to be believed"
-        said = warnings_in(caplog)  # Now: who stops first is then one that can't be reached.
+        said = warnings_in(caplog)  # Read now, because shutdown logs unreachable peers.
 
-    # Each side: it refused 127.0.0.1, and the address that it dialled refused it.
+    # Each side logs that it rejected 127.0.0.1 and that the dialled address rejected it.
     assert len(said) == 4
     assert sum("127.0.0.1, which claims to be b is refused" in text for text in said) == 1
 
 
 @pytest.mark.parametrize("theirs", [Security.none, lambda: Security.secret((b"x",))])
-async def test_one_side_guarded_otherwise(theirs: Callable[[], Security]) -> None:
+async def test_mismatched_security_modes_are_rejected(theirs: Callable[[], Security]) -> None:
     (a,) = some(1, with_secret)
     b = Instance(claim_of("b", 2), theirs())
     async with instances(a, b):
@@ -224,7 +224,7 @@ async def test_one_side_guarded_otherwise(theirs: Callable[[], Security]) -> Non
             assert refused.value.code in ("security", "wrong-secret")
 
 
-async def test_a_handshake_that_was_overheard_is_of_no_use() -> None:
+async def test_recorded_handshake_cannot_be_replayed() -> None:
     a, b = some(2, with_secret)
     async with instances(a, b):
         async with Wire(b.address) as wire:
@@ -242,10 +242,10 @@ async def test_a_handshake_that_was_overheard_is_of_no_use() -> None:
         assert not b.peers.connected
 
 
-async def test_somebody_in_between_has_another_certificate(
+async def test_man_in_the_middle_is_detected_by_its_certificate(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It can read the greetings and hand on the proofs, which neither side then believes."""
+    """It can read the greetings and forward the proofs, but neither side accepts them."""
     a, b = some(2, with_secret)
     async with instances(a, b), Middle(b.address) as middle:
         with pytest.raises(PeerRefused) as refused:
@@ -262,12 +262,12 @@ async def test_somebody_in_between_has_another_certificate(
 
 
 @pytest.mark.parametrize("place", [8, 10, 12, 13], ids=["oldest", "newest", "guard", "purpose"])
-async def test_nobody_talks_us_into_less(place: int) -> None:
-    """A greeting bent by somebody in between: an old protocol, no secret, another purpose."""
+async def test_handshake_cannot_be_downgraded(place: int) -> None:
+    """An attacker changes the greeting's protocol version, security mode or purpose."""
     a, b = some(2, with_secret)
 
     def bend(there: bool, data: bytes) -> bytes:
-        at = 5 + place  # After the frame's own head.
+        at = 5 + place  # After the frame header.
         greeting = data[5:13] == b"accrdgrp"
         return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] if greeting else data
 
@@ -279,7 +279,7 @@ async def test_nobody_talks_us_into_less(place: int) -> None:
         assert not b.heard
 
 
-async def test_who_only_connects_gets_nothing_to_try_guesses_on() -> None:
+async def test_connecting_client_gets_nothing_for_offline_guessing() -> None:
     (a,) = some(1, with_secret)
     async with instances(a):
         member = await (await Member.to(a.address)).prepare(claim_of("b", 2), secret=b"a guess")
@@ -291,8 +291,8 @@ async def test_who_only_connects_gets_nothing_to_try_guesses_on() -> None:
         await member.is_left()
 
 
-async def test_a_dialler_is_not_fooled_by_its_own_words() -> None:
-    """Whoever answers with our own words, or an old answer and our own proof, gets nothing."""
+async def test_dialler_rejects_reflected_messages() -> None:
+    """Neither a reflected greeting nor an old response with a reflected proof is accepted."""
     a, b = some(2, with_secret)
     async with instances(a, b):
         async with Wire(a.address) as wire:
@@ -301,7 +301,7 @@ async def test_a_dialler_is_not_fooled_by_its_own_words() -> None:
             assert refused.value.code == "ourselves"
         member = await (await Member.to(b.address)).prepare(claim_of("a", 1))
         await member.say(member.hello())
-        old = await member.hear()  # A welcome as b says it.
+        old = await member.hear()  # A real welcome from b.
         member.sock.close()
         sock = listening()
         sock.setblocking(False)
@@ -324,7 +324,7 @@ async def test_a_dialler_is_not_fooled_by_its_own_words() -> None:
 
 
 @pytest.mark.parametrize("guard", [with_secret, Security.none])
-async def test_no_older_tls(guard: Callable[[], Security]) -> None:
+async def test_older_tls_versions_are_rejected(guard: Callable[[], Security]) -> None:
     (a,) = some(1, guard)
     old = anybody()
     old.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -356,16 +356,18 @@ def flip(data: bytes) -> bytes:
     "bend",
     [
         flip,
-        lambda data: data + data,  # Said again.
-        lambda data: data[len(data) // 2 :] + data[: len(data) // 2],  # In another order.
-        lambda data: data[len(data) // 2 :],  # One is missing.
+        lambda data: data + data,  # Duplicated.
+        lambda data: data[len(data) // 2 :] + data[: len(data) // 2],  # Reordered.
+        lambda data: data[len(data) // 2 :],  # One is dropped.
         lambda data: b"\xff" * 4 + data[4:],
-        lambda data: data[:4] + b"\x13" + data[5:],  # Another kind.
+        lambda data: data[:4] + b"\x13" + data[5:],  # A different type.
         lambda data: os.urandom(len(data)),
     ],
 )
-async def test_frames_bent_on_the_way(bend: Bend, caplog: pytest.LogCaptureFixture) -> None:
-    """The wire is asked twice for the same, so that it shows one line and not one a try."""
+async def test_frames_tampered_with_in_transit_are_rejected(
+    bend: Bend, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The tampering is repeated to check that it is logged once, not once per attempt."""
     a, b = some(2, with_secret)
     async with instances(a, b), Wire(b.address) as wire:
         a.peers._loop.time()
@@ -384,7 +386,9 @@ async def test_frames_bent_on_the_way(bend: Bend, caplog: pytest.LogCaptureFixtu
     assert len(warnings_in(caplog)) == 1
 
 
-async def test_frames_of_one_connection_put_into_another(caplog: pytest.LogCaptureFixture) -> None:
+async def test_frames_from_another_connection_are_rejected(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     (a,) = some(1, with_secret)
     async with instances(a):
         b = await (await Member.to(a.address)).prepare(claim_of("b", 2))
@@ -404,8 +408,8 @@ async def test_frames_of_one_connection_put_into_another(caplog: pytest.LogCaptu
 @pytest.mark.parametrize(
     "frames",
     [
-        [(FrameKind.RAFT, message(3, 1))],  # In another's name.
-        [(FrameKind.RAFT, message(2, 3))],  # To another.
+        [(FrameKind.RAFT, message(3, 1))],  # A forged sender.
+        [(FrameKind.RAFT, message(2, 3))],  # A wrong recipient.
         [(FrameKind.RAFT, b"")],
         [(FrameKind.RAFT, message(2, 1)[:40])],
         [(FrameKind.HELLO, b"")],
@@ -416,7 +420,7 @@ async def test_frames_of_one_connection_put_into_another(caplog: pytest.LogCaptu
         [(99, b"")],
     ],
 )
-async def test_a_member_that_does_not_keep_the_rules(
+async def test_member_that_violates_the_protocol_is_disconnected(
     frames: list[tuple[int, bytes]], caplog: pytest.LogCaptureFixture
 ) -> None:
     (a,) = some(1, with_secret)
@@ -443,8 +447,8 @@ async def test_a_member_that_does_not_keep_the_rules(
         max_size=6,
     )
 )
-def test_whatever_a_member_says_is_foreseen(frames: list[tuple[int, bytes]]) -> None:
-    """It is heard, passed over or ends the connection: nothing of it is a bug of ours."""
+def test_arbitrary_member_input_causes_no_internal_error(frames: list[tuple[int, bytes]]) -> None:
+    """Input is handled, ignored or closes the connection."""
     bugs: list[dict[str, object]] = []
 
     async def test() -> None:
@@ -484,7 +488,7 @@ async def test_a_connection_for_calls_carries_no_messages(caplog: pytest.LogCapt
     assert len(warnings_in(caplog)) == 1
 
 
-async def test_answers_that_nobody_waits_for_are_passed_over() -> None:
+async def test_unexpected_responses_are_ignored() -> None:
     (a,) = some(1, with_secret)
     async with instances(a):
         member = await (await Member.to(a.address)).prepare(claim_of("b", 2))
@@ -513,7 +517,7 @@ async def test_a_message_that_the_replica_cannot_read_ends_the_connection() -> N
         assert len(a.heard) == 1
 
 
-async def test_another_group_and_ids_that_are_not_who_they_were(
+async def test_wrong_cluster_and_mismatched_ids_are_rejected(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     (a,) = some(1, with_secret)
@@ -531,7 +535,7 @@ async def test_another_group_and_ids_that_are_not_who_they_were(
     assert "is member c (ID 4), but c (ID 3) was expected" in said
 
 
-async def test_a_removed_member_is_told_so() -> None:
+async def test_removed_member_is_notified() -> None:
     a, b = some(2, with_secret)
     a.turned_down = "b (id 2) was removed from the group"
     async with instances(a, b):
@@ -542,7 +546,7 @@ async def test_a_removed_member_is_told_so() -> None:
             await b.peers.call(a.address, "standing", {}, PATIENCE)
 
 
-async def test_without_tls_or_secret_nobody_goes_beyond_this_machine() -> None:
+async def test_without_tls_or_secret_only_local_peers_are_allowed() -> None:
     (a,) = some(1, Security.none)
     async with instances(a):
         with pytest.raises(OperatorError, match="without TLS or a secret"):
@@ -578,7 +582,7 @@ async def test_callers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert await fresh.peers.call(a.address, "who", {}, PATIENCE)
 
 
-async def test_an_address_where_nobody_answers() -> None:
+async def test_call_to_an_unreachable_address_fails() -> None:
     (a,) = some(1, with_secret)
     deaf = listening()
     async with instances(a):

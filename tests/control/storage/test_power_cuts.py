@@ -1,9 +1,10 @@
-"""The power goes between any two system calls, and what was promised is there afterwards.
+"""
+Acknowledged data survives a power cut between any two system calls.
 
-One script writes, overwrites, goes on to new segments, takes snapshots, is sent one, and
-compacts (hazard 22). It is run once for each system call it makes, the power cut before that
-call, and then what the disk kept is compared with what was promised: all of it, and of the step
-under way all or nothing. Afterwards the same is done to the start that cleans up.
+One script appends, overwrites, rotates segments, takes and receives snapshots, and compacts (hazard
+22). It runs once per system call, with the power cut before that call. The disk must then hold
+everything acknowledged, and all or nothing of the step in progress. The same sweep is then applied
+to the recovery at startup.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ LATER = ConfState(frozenset({7}), frozenset())
 
 
 class Promises:
-    """What a member's log must say, in the simplest form."""
+    """A simple model of what the log must contain."""
 
     def __init__(self) -> None:
         self.hard = HardState()
@@ -50,7 +51,9 @@ class Promises:
         self.hard = HardState(self.hard.term, self.hard.vote, max(self.hard.commit, index))
 
     def kept_by(self, recovered: Recovered) -> bool:
-        """Whether all this was found, and nothing else; entries in the snapshot may be gone."""
+        """
+        Whether the recovered state matches exactly, except for entries covered by the snapshot.
+        """
         wanted = {i: e for i, e in self.entries.items() if i > recovered.base_index}
         return (
             recovered.hard == self.hard
@@ -63,11 +66,11 @@ class Promises:
 
 
 class Story:
-    """The script, and how far it has come."""
+    """The script and its progress."""
 
     def __init__(self) -> None:
-        self.sure: Promises | None = None  # None: not even a log was promised.
-        self.maybe: Promises | None = Promises()  # With the step under way.
+        self.sure: Promises | None = None  # None until the log's creation is acknowledged.
+        self.maybe: Promises | None = Promises()  # Includes the step in progress.
 
     def run(self, disk: FakeDisk) -> None:
         storage = Storage.create(disk, PATH, GROUP, CONF, TINY)
@@ -111,7 +114,7 @@ class Story:
         self.maybe.take(one)
 
     def judge(self, disk: FakeDisk) -> None:
-        """Fail unless the disk has what was promised, and at most one step more."""
+        """Fail unless the disk has all acknowledged data and at most one more step."""
         try:
             recovered = read_log(disk, PATH).recovered
         except NoLogError:
@@ -133,7 +136,7 @@ def calls_of(story: Story) -> int:
 
 
 def cut_story(call: int, seed: int, keep: float) -> tuple[Story, FakeDisk]:
-    """Run the script until the power goes before that call."""
+    """Run the script, cutting the power before the given call."""
     story, disk = Story(), fake_disk(seed)
     disk.keep = keep
     disk.stop_before(call)
@@ -163,7 +166,7 @@ def sweep() -> None:
             story.judge(disk)
 
 
-def test_the_script_goes_everywhere() -> None:
+def test_script_covers_every_kind_of_step() -> None:
     story, disk = Story(), fake_disk()
     disk.trace = []
     story.run(disk)
@@ -180,11 +183,11 @@ def test_the_script_goes_everywhere() -> None:
 
 
 def test_power_cut_before_every_system_call() -> None:
-    """T60: rotation, snapshot, rename, compaction, the reserve: there is no wrong moment."""
+    """T60: covers rotation, snapshots, renames, compaction and the disk reserve."""
     sweep()
 
 
-def test_power_cut_while_the_last_one_is_being_made_good() -> None:
+def test_power_cut_during_recovery_loses_nothing() -> None:
     cuts = 0
     for call in range(0, CALLS, 2):
         for again in range(0, 16, 3):
@@ -204,8 +207,8 @@ def test_power_cut_while_the_last_one_is_being_made_good() -> None:
     assert cuts > CALLS
 
 
-def test_the_process_ends_at_every_system_call() -> None:
-    """The machine stays up, so the page cache may hold what is not on the disk: it is synced."""
+def test_process_crash_at_any_system_call_loses_nothing() -> None:
+    """The machine stays up, so recovery must sync data that is only in the page cache."""
     for call in range(CALLS):
         story, disk = Story(), fake_disk()
         disk.keep = 0.0
@@ -222,15 +225,15 @@ def test_the_process_ends_at_every_system_call() -> None:
 
 
 def no_sync(storage: Storage, file: object) -> None:
-    """Promise without waiting for the disk."""
+    """Acknowledge without syncing."""
 
 
 def no_directory_sync(storage: Storage) -> None:
-    """Take names for sure at once."""
+    """Treat directory entries as durable without syncing."""
 
 
 def release_first(storage: Storage, snapshot: Snapshot) -> None:
-    """Make room for a snapshot before it is there."""
+    """Release the log before the snapshot is written."""
     storage._mark = snapshot.meta
     storage._sound_index = snapshot.meta.index
     storage.compact(snapshot.meta.index)
@@ -248,7 +251,7 @@ SAVE = Storage.put_snapshot
         ("put_snapshot", release_first),
     ],
 )
-def test_the_sweep_finds_mistakes(
+def test_sweep_detects_injected_bugs(
     method: str, mistake: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Storage, method, mistake)

@@ -1,4 +1,4 @@
-"""Storage on a disk that fails, fills up and is looked at closely; and on the kernel's."""
+"""Log storage on a simulated disk that fails or fills up, and on a real file system."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def snapshot(index: int, term: int = 1, data: bytes = b"") -> Snapshot:
 
 
 def fill(storage: Storage, first: int, last: int, size: int = 700) -> None:
-    """Write entries, each in a frame of its own, all but the last committed."""
+    """Write one entry per frame, and commit all but the last."""
     for index in range(first, last + 1):
         storage.write([persist(entry(index, data=b"x" * size), hard=(1, 7, index - 1))])
         storage.tend()
@@ -54,10 +54,10 @@ def snapshots(disk: FakeDisk) -> list[int]:
     return [int(name[-16:]) for name in names if name.startswith("snap-") and "." not in name]
 
 
-# --- The order of calls -----------------------------------------------------------------------
+# --- System call order ------------------------------------------------------------------------
 
 
-def test_a_group_of_writes_is_one_write_and_one_sync() -> None:
+def test_batch_needs_one_write_and_one_sync() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     disk.trace = []
@@ -69,7 +69,7 @@ def test_a_group_of_writes_is_one_write_and_one_sync() -> None:
     assert read_back(disk).hard == HardState(1, 7, 7)
 
 
-def test_a_later_write_of_a_group_may_write_over_an_earlier_one() -> None:
+def test_later_write_in_a_batch_may_overwrite_an_earlier_one() -> None:
     disk = fake_disk()
     storage = new_log(disk)
 
@@ -78,7 +78,7 @@ def test_a_later_write_of_a_group_may_write_over_an_earlier_one() -> None:
     assert [(e.index, e.term) for e in read_back(disk).entries] == [(1, 1), (2, 2)]
 
 
-def test_what_need_not_be_sure_waits_for_what_must() -> None:
+def test_optional_sync_is_deferred_to_the_next_required_one() -> None:
     disk = fake_disk()
     storage = new_log(disk, persist(entry(1), hard=(1, 7, 0)))
     disk.trace = []
@@ -89,14 +89,14 @@ def test_what_need_not_be_sure_waits_for_what_must() -> None:
     assert read_back(disk).hard.commit == 1
 
 
-def test_a_promise_cannot_be_declared_unimportant() -> None:
+def test_required_sync_cannot_be_skipped() -> None:
     storage = new_log(fake_disk(), persist(entry(1), hard=(1, 7, 0)))
 
     with pytest.raises(AssertionError, match="must be durable"):
         storage.write([persist(hard=(2, 0, 0), must_sync=False)])
 
 
-def test_the_order_of_a_new_segment() -> None:
+def test_new_segment_uses_the_expected_system_call_order() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 7)
@@ -118,7 +118,7 @@ def test_the_order_of_a_new_segment() -> None:
     ]
 
 
-def test_the_order_of_a_snapshot() -> None:
+def test_snapshot_uses_the_expected_system_call_order() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 17)
@@ -137,7 +137,7 @@ def test_the_order_of_a_snapshot() -> None:
         f"sync {file}.tmp",
         f"rename {file}",
         "sync_directory raft",
-        "pwrite wal-0000000003",  # The mark.
+        "pwrite wal-0000000003",  # The snapshot marker.
         "sync wal-0000000003",
         "unlink snap-0000000000000001-0000000000000005",
         "unlink wal-0000000001",
@@ -169,7 +169,7 @@ def test_two_snapshots_are_kept_and_the_log_starts_where_it_was_released() -> No
     assert recovered.base_term == 1
 
 
-def test_nothing_is_released_that_no_snapshot_stands_for() -> None:
+def test_only_entries_covered_by_a_snapshot_are_released() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 30)
@@ -179,7 +179,7 @@ def test_nothing_is_released_that_no_snapshot_stands_for() -> None:
     assert indexes(read_back(disk)) == list(range(1, 31))
 
 
-def test_a_snapshot_that_was_sent_replaces_the_log() -> None:
+def test_received_snapshot_replaces_the_log() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 20)
@@ -196,14 +196,14 @@ def test_a_snapshot_that_was_sent_replaces_the_log() -> None:
     assert f"{PATH}/wal-0000000001" not in segments(disk)
 
 
-def test_a_snapshot_is_put_before_it_is_named() -> None:
+def test_snapshot_is_stored_before_it_is_referenced() -> None:
     storage = new_log(fake_disk())
 
     with pytest.raises(AssertionError, match="must be stored before the log refers to it"):
         storage.write([persist(hard=(3, 0, 50), snapshot=SnapMeta(50, 3, CONF))])
 
 
-def test_a_snapshot_that_was_never_marked_counts_for_nothing() -> None:
+def test_snapshot_without_a_marker_is_ignored() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 5)
@@ -214,7 +214,7 @@ def test_a_snapshot_that_was_never_marked_counts_for_nothing() -> None:
     assert snapshots(disk) == []
 
 
-def test_one_of_our_own_that_comes_late_does_not_undo_one_that_was_sent() -> None:
+def test_late_local_snapshot_does_not_undo_a_received_one() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 5)
@@ -238,7 +238,7 @@ def with_two_snapshots(compacted: int) -> tuple[FakeDisk, str]:
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "gone"])
-def test_the_older_snapshot_serves_where_the_log_leads_on_from_it(damage: str) -> None:
+def test_older_snapshot_is_used_if_the_log_continues_from_it(damage: str) -> None:
     disk, file = with_two_snapshots(compacted=5)
     if damage == "flip":
         disk.flip(file, len(disk.read(file)) - 1)
@@ -254,7 +254,7 @@ def test_the_older_snapshot_serves_where_the_log_leads_on_from_it(damage: str) -
     assert set(range(11, 41)) <= set(indexes(recovered))
     assert recovered.hard.commit == 39
     assert any("used snap-" in note for note in recovered.notes)
-    storage.compact(40)  # Its mark is at 30, but nothing that is whole stands for that.
+    storage.compact(40)  # The marker is at 30, but no intact snapshot covers it.
     assert read_log(disk, PATH).recovered.snapshot.index == 10
     storage.save_snapshot(snapshot(35))
     storage.compact(35)
@@ -272,7 +272,7 @@ def test_a_damaged_snapshot_without_the_log_before_it_is_damage() -> None:
     assert caught.value.file == file
 
 
-def test_each_byte_of_a_snapshot_flipped_is_found() -> None:
+def test_any_flipped_byte_in_a_snapshot_is_detected() -> None:
     disk, file = with_two_snapshots(compacted=25)
     for offset in range(len(disk.read(file))):
         disk.flip(file, offset, 0x10)
@@ -292,12 +292,12 @@ def test_snapshots_without_a_log_are_damage_not_a_first_start() -> None:
         Storage.open(disk, PATH, SMALL)
 
 
-def test_no_log_is_not_a_log_that_says_nothing() -> None:
+def test_missing_log_is_an_error_rather_than_an_empty_log() -> None:
     with pytest.raises(NoLogError):
         Storage.open(fake_disk(), PATH, SMALL)
 
 
-# --- A disk that fails ------------------------------------------------------------------------
+# --- Disk errors ------------------------------------------------------------------------------
 
 
 def work(storage: Storage) -> None:
@@ -308,7 +308,7 @@ def work(storage: Storage) -> None:
 
 
 def calls_of_work() -> tuple[list[str], int]:
-    """All system calls of a start and of work, and how many of them are the start's."""
+    """Return all system calls of startup and a workload, and the number made by startup."""
     disk = fake_disk()
     disk.trace = []
     storage = new_log(disk)
@@ -321,21 +321,21 @@ CALLS, START = calls_of_work()
 
 
 def failing_disk(number: int) -> FakeDisk:
-    """A disk whose call of that number fails, and all others go well."""
+    """A disk on which only the call with the given number fails."""
     disk = fake_disk()
     disk.fault = lambda _call, _path: errno.EIO if disk.calls == number + 1 else 0
     return disk
 
 
 @pytest.mark.parametrize("number", range(START))
-def test_an_error_at_the_start_is_no_start(number: int) -> None:
+def test_error_during_startup_fails_the_start(number: int) -> None:
     with pytest.raises(StartError, match=r"cannot be used: .*Input/output error"):
         new_log(failing_disk(number))
 
 
 @pytest.mark.parametrize("number", range(START, len(CALLS)))
 def test_an_error_of_any_call_is_final(number: int) -> None:
-    """Hazard 33: one error, then all would go well again; it must not be tried."""
+    """Hazard 33: the call must not be retried, even though a retry would succeed."""
     disk = failing_disk(number)
     storage = new_log(disk)
     with pytest.raises(StorageFailedError, match="Input/output error"):
@@ -352,7 +352,7 @@ def test_an_error_of_any_call_is_final(number: int) -> None:
     storage.close()
     disk.kill()
 
-    if "sync" in CALLS[number]:  # What reads well may be in the page cache only.
+    if "sync" in CALLS[number]:  # Readable data may be only in the page cache.
         with pytest.raises(DamagedLog, match="fsync failed"):
             Storage.open(disk, PATH, SMALL)
     else:
@@ -381,17 +381,17 @@ def test_a_directory_in_use_is_refused() -> None:
     reopened(disk)
 
 
-# --- A disk that is full ----------------------------------------------------------------------
+# --- Full disk --------------------------------------------------------------------------------
 
 
-def test_a_full_disk_refuses_proposals_first_and_still_keeps_promises() -> None:
+def test_full_disk_rejects_proposals_but_keeps_required_writes() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     disk.capacity = disk.used
     fill(storage, 1, 12)
     assert refuses_proposals(storage)
     assert f"{PATH}/reserve" not in disk.list_directory(PATH)
-    fill(storage, 13, 20)  # What the reserve gave.
+    fill(storage, 13, 20)  # These fit in the space freed from the reserve.
     storage.write([persist(hard=(2, 1, 19))])
     storage.tend()
     assert refuses_proposals(storage)
@@ -405,7 +405,7 @@ def test_a_full_disk_refuses_proposals_first_and_still_keeps_promises() -> None:
     assert reopened(disk).hard == HardState(2, 1, 19)
 
 
-def test_a_disk_without_any_room_left_ends_it_and_nothing_promised_is_lost() -> None:
+def test_exhausted_disk_stops_storage_and_loses_no_acknowledged_data() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     disk.capacity = disk.used
@@ -420,7 +420,7 @@ def test_a_disk_without_any_room_left_ends_it_and_nothing_promised_is_lost() -> 
     assert indexes(reopened(disk))[:promised] == list(range(1, promised + 1))
 
 
-def test_no_room_for_a_snapshot_is_no_disaster() -> None:
+def test_no_space_for_a_snapshot_is_not_fatal() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 5)
@@ -437,7 +437,7 @@ def test_no_room_for_a_snapshot_is_no_disaster() -> None:
     assert reopened(disk).snapshot.index == 4
 
 
-def test_a_start_on_a_full_disk_goes_well_with_the_reserve() -> None:
+def test_startup_on_a_full_disk_uses_the_reserve() -> None:
     disk = fake_disk()
     storage = new_log(disk)
     fill(storage, 1, 5)
@@ -452,7 +452,7 @@ def test_a_start_on_a_full_disk_goes_well_with_the_reserve() -> None:
     fill(storage, 6, 20)
 
 
-# --- The kernel's -----------------------------------------------------------------------------
+# --- Real file system -------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -468,7 +468,7 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(tmp_path)], check=True)
 
 
-def test_on_the_kernels_files(tmp_path: Path) -> None:
+def test_storage_works_on_a_real_file_system(tmp_path: Path) -> None:
     files, path = RealFileSystem(), str(tmp_path / "raft")
     storage = Storage.create(files, path, GROUP, CONF, SMALL)
     fill(storage, 1, 40)
@@ -488,7 +488,7 @@ def test_on_the_kernels_files(tmp_path: Path) -> None:
     assert {stat.S_IMODE(file.stat().st_mode) for file in Path(path).iterdir()} == {0o600}
 
 
-def test_a_torn_tail_on_the_kernels_files(tmp_path: Path) -> None:
+def test_torn_tail_is_recovered_on_a_real_file_system(tmp_path: Path) -> None:
     files, path = RealFileSystem(), str(tmp_path / "raft")
     storage = Storage.create(files, path, GROUP, CONF, SMALL)
     fill(storage, 1, 3)
@@ -506,7 +506,7 @@ def test_a_torn_tail_on_the_kernels_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP])
-def test_room_that_cannot_be_asked_for_is_written(
+def test_space_is_written_if_preallocation_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     def refuse(*_: int) -> None:
@@ -521,7 +521,7 @@ def test_room_that_cannot_be_asked_for_is_written(
     assert (tmp_path / "segment").read_bytes() == b"first".ljust(3 << 20, b"\0")
 
 
-def test_a_file_system_that_is_really_full(tiny_disk: Path) -> None:
+def test_real_full_file_system_is_handled(tiny_disk: Path) -> None:
     files, path = RealFileSystem(), str(tiny_disk / "raft")
     sizes = Sizes(segment=64 << 10, reserve=128 << 10)
     storage = Storage.create(files, path, GROUP, CONF, sizes)
@@ -548,7 +548,7 @@ def test_a_file_system_that_is_really_full(tiny_disk: Path) -> None:
     assert read_log(files, path).recovered.hard.commit == index + 59
 
 
-def test_a_file_system_full_to_the_last_byte(tiny_disk: Path) -> None:
+def test_file_system_full_to_the_last_byte_is_handled(tiny_disk: Path) -> None:
     files, path = RealFileSystem(), str(tiny_disk / "raft")
     storage = Storage.create(files, path, GROUP, CONF, Sizes(64 << 10, 128 << 10))
     with pytest.raises(StorageFailedError, match="No space"):

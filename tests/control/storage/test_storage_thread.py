@@ -1,4 +1,4 @@
-"""The storage thread: many promises by one sync, none before it, and none after an error."""
+"""The storage thread batches syncs, and acknowledges only after a successful one."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PATIENCE = 60.0
 
 
 class Gate:
-    """Holds the disk's syncs up until it is opened."""
+    """Blocks the disk's syncs until it is opened."""
 
     def __init__(self, disk: FakeDisk) -> None:
         self.reached = threading.Event()
@@ -46,7 +46,7 @@ class Gate:
 
 
 class Loop:
-    """What `call_soon` was given, to be run by the test."""
+    """Collects `call_soon` callbacks for the test to run."""
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
@@ -94,7 +94,7 @@ def write(seq: int) -> Persist:
 
 
 def large(seq: int) -> Persist:
-    """Return a write of which a segment holds a few."""
+    """Return a write so large that a segment holds only a few."""
     said = entry(seq, data=b"x" * 1_000)
     return Persist(seq, HardState(1, 7, seq - 1), (said,), None, True, ())
 
@@ -119,7 +119,7 @@ def test_writes_that_queue_up_share_one_sync() -> None:
     assert [e.index for e in read_back(disk).entries] == list(range(1, 101))
 
 
-def test_a_disk_that_hangs_is_told_of_once_and_so_is_its_return(
+def test_disk_stall_and_recovery_are_each_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("lb.control.storage.storage_thread.SILENT_SECONDS", 0.05)
@@ -139,10 +139,10 @@ def test_a_disk_that_hangs_is_told_of_once_and_so_is_its_return(
     assert ["has not responded" in each for each in said] == [True, False]
 
 
-def test_a_log_outlives_a_time_without_descriptors(
+def test_log_survives_file_descriptor_exhaustion(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """In a flood there may be none left: that is no error of the disk, and condemns nothing."""
+    """A flood may use up all descriptors. That is not a disk error and must not be fatal."""
     sizes, files, path = Sizes(8192, 8192), RealFileSystem(), str(tmp_path / "raft")
     loop, kernels = Loop(), os.open
     refused: list[str] = []
@@ -171,7 +171,7 @@ def test_a_log_outlives_a_time_without_descriptors(
     assert len(read_log(files, path).recovered.entries) == 100
 
 
-def test_a_group_has_a_bound() -> None:
+def test_batch_size_is_limited() -> None:
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         gate = Gate(disk)
@@ -212,7 +212,7 @@ def test_the_event_loop_never_waits_for_the_disk() -> None:
     assert asyncio.run(scene()) == [1]
 
 
-def test_after_an_error_nothing_is_told_any_more() -> None:
+def test_nothing_is_acknowledged_after_an_error() -> None:
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         thread.submit(write(1))
@@ -265,7 +265,7 @@ def test_an_error_of_a_sync_ends_the_process(tmp_path: Path) -> None:
     assert (tmp_path / "raft" / "condemned").exists()
 
 
-def test_a_bug_ends_the_process_too_and_casts_no_doubt_on_the_disk(tmp_path: Path) -> None:
+def test_bug_ends_the_process_without_marking_the_disk_as_failed(tmp_path: Path) -> None:
     program = PROGRAM.replace('OSError(errno.EIO, "the disk said no")', 'MemoryError("no more")')
     command = [sys.executable, "-c", program, str(tmp_path / "raft")]
     root = Path(__file__).resolve().parents[3]
@@ -295,7 +295,7 @@ def test_closing_finishes_what_was_submitted() -> None:
     assert recovered.entries[-1].index == 30
 
 
-def test_a_snapshot_for_which_there_is_no_room() -> None:
+def test_snapshot_on_a_full_disk_fails_and_writes_continue() -> None:
     disk, loop = fake_disk(), Loop()
     told: list[bool] = []
     with storing(disk, loop) as thread:
@@ -312,7 +312,7 @@ def test_a_snapshot_for_which_there_is_no_room() -> None:
     assert read_back(disk).snapshot.index == 0
 
 
-def test_on_a_full_disk_the_reserve_is_for_a_snapshot_that_frees_room() -> None:
+def test_snapshot_may_use_the_reserve_if_space_for_votes_remains() -> None:
     disk, loop = fake_disk(), Loop()
     told: list[bool] = []
     sizes = Sizes(segment=8 << 10, reserve=32 << 10)
@@ -321,7 +321,7 @@ def test_on_a_full_disk_the_reserve_is_for_a_snapshot_that_frees_room() -> None:
         loop.run_until(lambda: loop.synced == [1])
         disk.capacity = disk.used
         thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"s" * (20 << 10)), told.append)
-        loop.run_until(lambda: told == [False])  # After it there would be no room for votes.
+        loop.run_until(lambda: told == [False])  # It would leave no space for votes.
         thread.save_snapshot(Snapshot(SnapMeta(1, 1, CONF), b"s" * (10 << 10)), told.append)
         loop.run_until(lambda: told == [False, True])
         thread.submit(write(2))
@@ -330,7 +330,7 @@ def test_on_a_full_disk_the_reserve_is_for_a_snapshot_that_frees_room() -> None:
     assert read_log(disk, PATH).recovered.snapshot.index == 1
 
 
-def test_a_snapshot_that_was_sent() -> None:
+def test_received_snapshot_is_stored() -> None:
     disk, loop = fake_disk(), Loop()
     told: list[bool] = []
     meta = SnapMeta(9, 2, CONF)
@@ -343,8 +343,8 @@ def test_a_snapshot_that_was_sent() -> None:
     assert read_log(disk, PATH).recovered.data == b"sent"
 
 
-def test_what_finds_no_room_at_all_waits_for_it_and_is_no_error() -> None:
-    """Else a log that is whole would be given up, for a disk that somebody else has filled."""
+def test_write_on_a_full_disk_waits_for_space() -> None:
+    """Otherwise an intact log would be abandoned because another program filled the disk."""
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         disk.capacity = disk.used
@@ -360,7 +360,7 @@ def test_what_finds_no_room_at_all_waits_for_it_and_is_no_error() -> None:
 
 
 def fill_up(thread: StorageThread, loop: Loop) -> int:
-    """Write until one finds no room; return how many did before."""
+    """Write until the disk is full, and return the number of successful writes."""
     for seq in range(1, 1_000):
         thread.submit(large(seq))
         until(lambda: loop.has_calls or thread.waits_for_room, "it is written, or waits")
@@ -385,8 +385,8 @@ def test_a_snapshot_makes_room_for_a_write_that_waits_for_it() -> None:
     assert marked == [True]
 
 
-def test_what_came_with_a_write_that_waits_for_room_does_not_wait_for_it() -> None:
-    """The end did, and so did what gives room back: both for ever."""
+def test_write_waiting_for_space_does_not_block_the_rest_of_its_batch() -> None:
+    """Regression: shutdown and the operations that free space both waited forever."""
     disk, loop = fake_disk(), Loop()
     with storing(disk, loop) as thread:
         gate = Gate(disk)
@@ -401,7 +401,7 @@ def test_what_came_with_a_write_that_waits_for_room_does_not_wait_for_it() -> No
         gate.open()
         closing.join(PATIENCE)
         ended = not closing.is_alive()
-        disk.capacity = None  # Else it would never end.
+        disk.capacity = None  # Otherwise the thread would never exit.
 
     assert ended
     assert not loop.failed
@@ -418,7 +418,7 @@ def test_closing_does_not_wait_for_room() -> None:
     assert not loop.failed
 
 
-def test_room_is_looked_for_again_while_the_disk_is_full(
+def test_free_space_is_rechecked_while_the_disk_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("lb.control.storage.storage_thread.TEND_EVERY", 0.01)

@@ -1,4 +1,4 @@
-"""Patience for a machine that is slow: what a store has not answered by then, it never will."""
+"""Generous store timeouts for slow machines."""
 
 from __future__ import annotations
 
@@ -27,5 +27,5 @@ def _patience() -> Iterator[None]:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a write that can't be decided be answered as soon as for a client."""
+    """Use the production timeout for writes that cannot be committed."""
     monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 4.5)

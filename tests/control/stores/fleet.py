@@ -1,4 +1,4 @@
-"""Instances of one group in this process, each with a real admin API; with a store or without."""
+"""An in-process cluster with real admin APIs, with or without an external store."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PATIENCE = 60.0
 
 
 class Desk(Office):
-    """An `Office` whose registry is a member's of a real group."""
+    """An `Office` backed by a real cluster member's registry."""
 
     def __init__(self, folder: Path, name: str, config: GroupConfig, sock: socket.socket) -> None:
         folder.mkdir(exist_ok=True)
@@ -61,7 +61,7 @@ class Desk(Office):
         await self.group.close()
 
     def ask(self, *words: Any, **more: Any) -> Answer:
-        """As an `Office`; a patient one asks again while there is no quorum."""
+        """Send a request like `Office`. If patient, retry while there is no quorum."""
         deadline = time.monotonic() + PATIENCE
         while True:
             answer = super().ask(*words, **more)
@@ -70,7 +70,7 @@ class Desk(Office):
             time.sleep(0.02)
 
     def go_by(self, store: str | None) -> None:
-        """Go by a file that names this store, or none, as after a reload."""
+        """Apply a config with this store, or with none, as a reload would."""
 
         async def adopt() -> None:
             self.config = self.config.model_copy(update={"store": store})
@@ -79,12 +79,12 @@ class Desk(Office):
         self.run(adopt())
 
     async def formed(self) -> None:
-        """Wait until this one is there."""
+        """Wait until this instance has joined the cluster."""
 
         def here() -> bool:
             group = self.group
             if group.replica is None or not group.has_leader:
-                return False  # It goes by what it knew before.
+                return False  # It still uses its previously saved state.
             names = {each.name for each in group.registry.members.values()}
             return self.instance.name in names
 
@@ -92,7 +92,7 @@ class Desk(Office):
 
 
 class Fleet:
-    """Instances by name; each keeps its address and its data when it is stopped."""
+    """Instances by name. A stopped instance keeps its address and data."""
 
     def __init__(self, folder: Path, server: Server | None, names: str) -> None:
         self.folder = folder
@@ -111,11 +111,11 @@ class Fleet:
         return self._server
 
     def use(self, server: Server) -> None:
-        """Have those who start from now on agree by a store."""
+        """Make instances that start from now on use a store."""
         self._server, self._where = server, {"store": server.url}
 
     def start(self, name: str, *, wait: bool = True) -> None:
-        """Start one; the first members of a group of our own wait for each other."""
+        """Start an instance. The initial members of an embedded cluster wait for each other."""
         sock = socket.socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(("127.0.0.1", self._ports[name]))
@@ -140,7 +140,7 @@ class Fleet:
 
 @contextlib.contextmanager
 def fleet(folder: Path, kind: str, names: str = "ab") -> Iterator[Fleet]:
-    """Let there be instances that agree by a store of this kind; `embedded`: by themselves."""
+    """Start instances that use this kind of store; `embedded` uses the built-in log."""
     with contextlib.ExitStack() as stack:
         server = None
         if kind != "embedded":

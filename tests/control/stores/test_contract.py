@@ -1,4 +1,4 @@
-"""What the admin API promises, whoever keeps the log: two instances, asked in turns."""
+"""Admin API guarantees that hold with every store, tested across two instances."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FIRST = f"{APP}/backends/127.0.0.1:9001"
 
 @dataclass(frozen=True)
 class Pair:
-    """Two instances, and what kind of store is behind them."""
+    """Two instances and the kind of store that they use."""
 
     kind: str
     a: Desk
@@ -42,7 +42,7 @@ def pair(
         yield Pair(request.param, made["a"], made["b"])
 
 
-def test_a_write_is_seen_at_once_by_who_asks_for_the_newest(pair: Pair) -> None:
+def test_consistent_read_sees_a_write_immediately(pair: Pair) -> None:
     for weight in range(2, 22):
         writer, reader = (pair.a, pair.b) if weight % 2 else (pair.b, pair.a)
         written = writer.ask("PATCH", FIRST, {"weight": weight})
@@ -52,7 +52,7 @@ def test_a_write_is_seen_at_once_by_who_asks_for_the_newest(pair: Pair) -> None:
         assert int(shown.headers["X-Revision"]) >= written.plain["revision"]
 
 
-def test_who_has_read_something_older_changes_nothing(pair: Pair) -> None:
+def test_write_based_on_a_stale_read_is_rejected(pair: Pair) -> None:
     etag = pair.a.get(f"{APP}?consistent=true").headers["ETag"]
     assert pair.b.ask("PATCH", FIRST, {"weight": 30}, If_Match=etag).status == 200
     late = pair.a.ask("PATCH", FIRST, {"weight": 31}, If_Match=etag)
@@ -60,7 +60,7 @@ def test_who_has_read_something_older_changes_nothing(pair: Pair) -> None:
     assert pair.b.get(f"{APP}?consistent=true").plain["backends"][0]["weight"] == 30
 
 
-def test_a_repeated_write_acts_once_wherever_it_is_sent(pair: Pair) -> None:
+def test_repeated_write_is_applied_once_on_any_instance(pair: Pair) -> None:
     key = "deploy-7"
     first = pair.a.ask("PATCH", FIRST, {"weight": 40}, Idempotency_Key=key)
     pair.b.ask("PATCH", FIRST, {"weight": 41})
@@ -71,7 +71,7 @@ def test_a_repeated_write_acts_once_wherever_it_is_sent(pair: Pair) -> None:
     assert other.code == "key-reused"
 
 
-def test_nobody_can_take_the_last_backend(pair: Pair) -> None:
+def test_last_backend_cannot_be_removed(pair: Pair) -> None:
     for state in ("draining", "disabled"):
         both = {key: {"state": state} for key in ("127.0.0.1:9001", "127.0.0.1:9002")}
         assert pair.b.ask("PATCH", APP, {"backends": both}).code == "would-empty"
@@ -85,9 +85,9 @@ def ids_up_to(stream: Stream, last: int) -> list[int | None]:
     return found
 
 
-def test_events_come_in_order_and_can_be_gone_on_with_at_another(pair: Pair) -> None:
+def test_events_are_ordered_and_resume_on_another_instance(pair: Pair) -> None:
     with Stream(pair.b) as stream:
-        stream.event()  # Where it begins.
+        stream.event()  # The starting revision.
         writes = [pair.a.ask("PATCH", FIRST, {"weight": n}).plain["revision"] for n in (50, 51)]
         seen = ids_up_to(stream, writes[1])
     with Stream(pair.a, f"?from={writes[0]}") as stream:
@@ -135,16 +135,16 @@ def votes(desk: Desk, name: str) -> bool:
     return bool(members[name]["role"] == "voter")
 
 
-def test_another_can_be_told_to_lead(pair: Pair) -> None:
+def test_leadership_can_be_transferred(pair: Pair) -> None:
     before, after = pair.leader, pair.follower
     name = after.instance.name
-    if pair.kind == "embedded":  # Who has just joined leads once it has a vote.
+    if pair.kind == "embedded":  # A new member can lead only once it is a voter.
         until(lambda: votes(before, name), "it is promoted")
     assert before.ask("POST", "/v1/cluster/transfer-leader", {"to": name}).plain["leader"] == name
     until(lambda: pair.leader is after, "the other leads")
 
 
-def test_what_a_store_makes_senseless_is_refused_with_a_word(pair: Pair) -> None:
+def test_operations_that_do_not_apply_to_a_store_are_rejected(pair: Pair) -> None:
     asked = {"recover": {"lost": ["b"]}, "bootstrap": {}}
     for what, body in asked.items():
         answer = pair.a.ask("POST", f"/v1/cluster/{what}", body)
@@ -152,6 +152,6 @@ def test_what_a_store_makes_senseless_is_refused_with_a_word(pair: Pair) -> None
         assert answer.code == ("conflict" if pair.kind == "embedded" else "unsupported-with-store")
 
 
-def test_an_instance_may_stop_where_nobodys_vote_is_needed(pair: Pair) -> None:
+def test_instance_may_stop_if_no_vote_is_needed(pair: Pair) -> None:
     said = pair.a.get("/v1/cluster/ok-to-stop").plain
     assert said["ok"] is (pair.kind != "embedded"), said

@@ -1,4 +1,4 @@
-"""What only etcd has: passwords, certificates, a history that is compacted, a quota."""
+"""Behaviour specific to etcd: passwords, certificates, compaction and quotas."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def ask(server: Server, path: str, **body: Any) -> dict[str, Any]:
 async def journal_at(
     server: Etcd, user: str = "", also: str = "", **more: Any
 ) -> AsyncIterator[Journal]:
-    """Make a journal, which the test opens."""
+    """Create an unopened journal."""
     url = f"etcd://{user}{server.address}{also}"
     journal = journal_of(GroupConfig(listen="127.0.0.1:1", store=url, **more))
     try:
@@ -50,7 +50,7 @@ def etcd(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Etcd]:
         yield server
 
 
-async def test_a_password_is_shown_again_when_the_token_is_old(etcd: Etcd) -> None:
+async def test_expired_token_triggers_reauthentication(etcd: Etcd) -> None:
     first, end = (b64encode(key).decode() for key in (b"accord/", b"accord0"))
     keys = {"permType": "READWRITE", "key": first, "range_end": end}
     for user in ("root", "lb"):
@@ -84,10 +84,10 @@ async def test_a_history_that_is_compacted_loses_nothing(etcd: Etcd) -> None:
         assert len(await live) == len(await read(journal, 0, 40)) == 40
 
 
-async def test_a_group_at_rest_asks_little_where_others_write(
+async def test_idle_cluster_sends_few_requests_while_other_clients_write(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What came after its last entry is others', and compacted: there is no watch from there."""
+    """Other clients' later revisions are compacted, so a watch cannot start at the last entry."""
     post, watches = EtcdJournal._post, asyncio.Event()
     begun: list[str] = []
 
@@ -116,7 +116,7 @@ async def test_a_group_at_rest_asks_little_where_others_write(
 
 
 def make_room(server: Etcd) -> None:
-    """Do as the hint says."""
+    """Follow the hint in the error."""
     revision = ask(server, "kv/range", key=b64encode(b"x").decode())["header"]["revision"]
     ask(server, "kv/compaction", revision=revision, physical=True)
     ask(server, "maintenance/defragment")
@@ -130,19 +130,19 @@ async def fill(journal: Journal) -> None:
 
 
 @pytest.mark.parametrize("etcd", [("--quota-backend-bytes", "2000000")], indirect=True)
-async def test_a_quota_that_is_reached_is_said_until_there_is_room(etcd: Etcd) -> None:
+async def test_exceeded_quota_is_reported_until_space_is_freed(etcd: Etcd) -> None:
     async with journal_at(etcd) as journal:
         await journal.open()
         with pytest.raises(StoreFull, match="space exceeded") as caught:
             await fill(journal)
         assert "etcdctl alarm disarm" in caught.value.hint
-        await journal.trim(await journal.newest())  # What is there can be taken away.
+        await journal.trim(await journal.newest())  # Deleting is still allowed.
         await asyncio.to_thread(make_room, etcd)
         await journal.append("more", b"1")
 
 
 @pytest.mark.parametrize("last_words", ["", "grpc: the client connection is closing"])
-async def test_one_server_that_refuses_does_not_speak_for_one_that_stopped(last_words: str) -> None:
+async def test_rejection_by_one_server_does_not_hide_an_unknown_outcome(last_words: str) -> None:
     writes = 0
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -180,10 +180,10 @@ async def test_one_server_that_refuses_does_not_speak_for_one_that_stopped(last_
             await journal.close()
 
 
-async def test_a_snapshot_whose_answer_was_lost_is_there(
+async def test_snapshot_with_a_lost_response_counts_as_saved(
     etcd: Etcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next server is asked, and there it has been replaced: by us."""
+    """The retry on the next server finds the snapshot already replaced by the first attempt."""
     ask_one = EtcdJournal._call_one
     lost: list[str] = []
 

@@ -1,4 +1,4 @@
-"""A store that is away, restored from a backup, or another's: what instances make of it."""
+"""A store that is unreachable, restored from a backup or owned by another cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from journeys.kit import until
 
 APP = "/v1/upstreams/app"
 FIRST = f"{APP}/backends/127.0.0.1:9001"
-ANSWER_SECONDS = 30.0  # It promises 5; the machine may be slow.
+ANSWER_SECONDS = 30.0  # The guarantee is 5 seconds, but the machine may be slow.
 
 
 def weight(desk: Desk) -> Any:
@@ -31,7 +31,7 @@ def write(desk: Desk, weight: int) -> int:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_store_that_is_away_is_said_and_comes_back(tmp_path: Path) -> None:
+def test_unreachable_store_is_reported_and_recovers(tmp_path: Path) -> None:
     with fleet(tmp_path, "etcd") as group:
         a, b = group.desks.values()
         until(lambda: write(a, 5) == 200, "it is written to")
@@ -39,7 +39,7 @@ def test_a_store_that_is_away_is_said_and_comes_back(tmp_path: Path) -> None:
         group.server.kill()
         began = monotonic()
         code = a.ask("PATCH", FIRST, {"weight": 6}).code
-        assert code in ("no-quorum", "unknown-outcome")  # It may just have been sent.
+        assert code in ("no-quorum", "unknown-outcome")  # The write may already have been sent.
         assert monotonic() - began < ANSWER_SECONDS
         until(lambda: "cannot reach" in detail(b), "it says what is wrong")
         group.server.start()
@@ -48,7 +48,7 @@ def test_a_store_that_is_away_is_said_and_comes_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_store_that_went_back_is_not_followed(tmp_path: Path) -> None:
+def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
     """Restored from a backup, it has fewer revisions than clients have seen."""
     with fleet(tmp_path, "etcd") as group:
         a, b = group.desks.values()
@@ -73,8 +73,8 @@ def test_a_store_that_went_back_is_not_followed(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_who_was_away_while_a_store_went_back_hears_of_it_from_others(tmp_path: Path) -> None:
-    """It knows no more than the backup, and would give revisions that others have given."""
+def test_member_absent_during_a_store_rollback_learns_it_from_peers(tmp_path: Path) -> None:
+    """It knows no more than the backup, and would reuse revisions that others have issued."""
     with fleet(tmp_path, "etcd") as group:
         a, server = group["a"], group.server
         until(lambda: write(a, 5) == 200, "it is written to")
@@ -99,7 +99,7 @@ def test_who_was_away_while_a_store_went_back_hears_of_it_from_others(tmp_path: 
         assert b.ask("PATCH", FIRST, {"weight": 9}).code == "no-quorum"
 
 
-def test_members_come_back_as_who_they_were_or_in_their_own_place(tmp_path: Path) -> None:
+def test_restarted_member_keeps_its_id_and_wiped_one_replaces_itself(tmp_path: Path) -> None:
     with fleet(tmp_path, "etcd") as group:
         before = {each["name"]: each for each in group["a"].get("/v1/cluster").plain["members"]}
         until(lambda: write(group["a"], 5) == 200, "it is written to")
@@ -120,12 +120,12 @@ def test_members_come_back_as_who_they_were_or_in_their_own_place(tmp_path: Path
 
 
 def members(group: Fleet) -> list[Any]:
-    """Return those that the first instance knows, once it knows all that was written."""
+    """Return the members known to the first instance once it has caught up."""
     assert group["a"].get(f"{APP}?consistent=true").status == 200
     return list(group["a"].instance.store.registry.members.values())
 
 
-def test_an_instance_alone_brings_what_it_has(tmp_path: Path) -> None:
+def test_single_instance_copies_its_registry_into_the_store(tmp_path: Path) -> None:
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded", "a") as group:
         until(lambda: write(group["a"], 5) == 200, "it is written to")

@@ -1,4 +1,4 @@
-"""What every engine keeps of the promises in `journal.Journal`, by the real servers."""
+"""The `journal.Journal` contract, tested against each real server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def server(
 
 @asynccontextmanager
 async def journals(server: Server, many: int = 1) -> AsyncIterator[list[Journal]]:
-    """Open so many journals of one new group."""
+    """Open the given number of journals for one new cluster."""
     config = GroupConfig(listen="127.0.0.1:1", store=f"{server.url}/group-{next(NUMBERS)}")
     made = [journal_of(config) for _ in range(many)]
     try:
@@ -43,7 +43,7 @@ async def journals(server: Server, many: int = 1) -> AsyncIterator[list[Journal]
 
 
 async def read(journal: Journal, start: int, wanted: int) -> list[JournalEntry]:
-    """Read so many entries, and check that they are in order."""
+    """Read the given number of entries, and check their order."""
     found: list[JournalEntry] = []
     async with aclosing(journal.entries(start)) as pages:
         while len(found) < wanted:
@@ -71,7 +71,7 @@ async def test_entries_have_one_order_for_all(server: Server) -> None:
         assert await read(b, found[150].position, 50) == found[150:]
 
 
-async def test_a_large_entry_is_as_it_was(server: Server) -> None:
+async def test_large_entry_round_trips(server: Server) -> None:
     async with journals(server) as [journal]:
         data = bytes(range(256)) * (journal.entry_bytes_max // 256)
         await journal.append("one", data)
@@ -79,7 +79,7 @@ async def test_a_large_entry_is_as_it_was(server: Server) -> None:
         assert [each.data for each in await read(journal, 0, 2)] == [data, b""]
 
 
-async def test_what_was_trimmed_or_never_there_is_gone(server: Server) -> None:
+async def test_trimmed_or_missing_entries_are_reported_as_gone(server: Server) -> None:
     async with journals(server) as [journal]:
         for number in range(300):
             await journal.append(f"n{number}", b"x")
@@ -94,7 +94,7 @@ async def test_what_was_trimmed_or_never_there_is_gone(server: Server) -> None:
         assert (await read(journal, found[-1].position, 2))[1].data == b"y"
 
 
-async def test_a_snapshot_is_whole_and_replaces_only_the_one_that_is_meant(server: Server) -> None:
+async def test_snapshot_is_atomic_and_replaces_only_the_expected_one(server: Server) -> None:
     async with journals(server, 2) as (a, b):
         assert await a.snapshot() is None
         assert await a.save(b"first", 0, 0)
@@ -110,7 +110,7 @@ async def test_a_snapshot_is_whole_and_replaces_only_the_one_that_is_meant(serve
         assert (second.position, second.data) == (7, data)
 
 
-async def test_a_server_that_is_gone_is_said_and_found_again(server: Server) -> None:
+async def test_lost_server_is_reported_and_reconnected(server: Server) -> None:
     async with journals(server) as [journal]:
         await journal.append("one", b"1")
         live = asyncio.ensure_future(read(journal, 0, 2))
@@ -130,6 +130,6 @@ async def test_a_server_that_is_gone_is_said_and_found_again(server: Server) -> 
                 await asyncio.sleep(0)
         try:
             found = await live
-        except StoreAway:  # Whoever reads goes on by itself.
+        except StoreAway:  # The reader is responsible for retrying.
             found = await read(journal, 0, 2)
         assert [each.data for each in found][:2] == [b"1", b"2"]

@@ -1,6 +1,7 @@
-"""Three instances write while their store is killed and its history compacted: nothing is lost.
+"""
+Three instances lose no writes while their store is killed and compacted.
 
-`STORE_SECONDS` says for how long, for each kind of store.
+`STORE_SECONDS` sets the duration for each kind of store.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ WRITERS = 2 * journal_replica.FEW_ITEMS  # On each instance, so that they share 
 
 
 class Writer:
-    """Writes one backend after the other, and remembers what was answered."""
+    """Writes backends in turn, and records the acknowledged writes."""
 
     def __init__(self, desk: Desk, number: int) -> None:
-        self.done: dict[str, int] = {}  # The last weight of each backend that was answered,
-        self.maybe: dict[str, set[int]] = {}  # and those after it of which nothing is known.
+        self.done: dict[str, int] = {}  # The last acknowledged weight of each backend.
+        self.maybe: dict[str, set[int]] = {}  # Later weights with an unknown outcome.
         self.answers = 0
         self._desk = desk
         self._number = number
@@ -71,7 +72,7 @@ def registries(group: Fleet) -> list[Registry]:
 
 
 def strike(server: Server, rng: random.Random) -> None:
-    """Do one thing that happens to stores."""
+    """Inject one store fault."""
     what = rng.choice(("kill", "hold", "compact"))
     if what == "kill":
         server.kill()
@@ -80,7 +81,7 @@ def strike(server: Server, rng: random.Random) -> None:
         with server.held():
             threading.Event().wait(rng.uniform(0.1, 4.0))
     elif server.kind == "etcd":
-        with suppress(HTTPError):  # Three may still be about to find a leader, after the last one.
+        with suppress(HTTPError):  # The servers may still be electing a leader.
             revision = ask(server, "kv/range", key="eA==")["header"]["revision"]
             ask(server, "kv/compaction", revision=revision, physical=True)
 
@@ -88,7 +89,7 @@ def strike(server: Server, rng: random.Random) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(SECONDS * 4 + 600)
 @pytest.mark.parametrize("kind", SERVERS)
-def test_nothing_that_was_answered_is_lost(
+def test_no_acknowledged_write_is_lost(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(journal_snapshots, "SNAPSHOT_ENTRIES", 500)

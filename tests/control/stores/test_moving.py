@@ -1,4 +1,4 @@
-"""A group goes from its own logs into a store and back: no write and no revision is lost."""
+"""Migration from the embedded log to a store and back loses no write or revision."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ def write(desk: Desk, weight: int) -> Any:
     return desk.ask("PATCH", FIRST, {"weight": weight})
 
 
-def test_there_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_cluster_migrates_to_a_store_and_back(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO", "lb.control.group")
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded") as group:
@@ -48,7 +50,8 @@ def test_there_and_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Non
                 revision = int(shown.headers["X-Revision"])
                 assert revision > last.plain["revision"] + 1_000_000
             assert {each["name"] for each in members(desks[0])} == {"a", "b"}
-    assert "is the cluster leader (term " in caplog.text  # Where members take turns, not always 1.
+    # The term is not always 1 if members take turns.
+    assert "is the cluster leader (term " in caplog.text
     assert "(term 0)" not in caplog.text
 
 
@@ -96,7 +99,7 @@ def test_hashes_of_the_previous_log_do_not_halt_a_member(
         assert shared & before.keys(), "the members compared indexes that the old log had too"
 
 
-def test_what_cannot_be_moved_to_changes_nothing(tmp_path: Path) -> None:
+def test_migration_to_an_unusable_store_changes_nothing(tmp_path: Path) -> None:
     with fleet(tmp_path, "etcd", "a") as group:
         desk, url = group["a"], group.server.url
         for place, code in (
@@ -112,7 +115,7 @@ def test_what_cannot_be_moved_to_changes_nothing(tmp_path: Path) -> None:
         assert write(desk, 4).status == 200
 
 
-def test_a_copy_is_taken_back_until_somebody_has_gone_over(tmp_path: Path) -> None:
+def test_migration_can_be_cancelled_until_a_member_has_switched(tmp_path: Path) -> None:
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded") as group:
         a, b = group["a"], group["b"]
@@ -120,7 +123,7 @@ def test_a_copy_is_taken_back_until_somebody_has_gone_over(tmp_path: Path) -> No
         until(lambda: all(each["role"] == "voter" for each in members(a)), "all have their votes")
         before = write(a, 3).plain["revision"]
         assert b.ask("POST", "/v1/store/migrate", undone).plain["revision"] == before
-        for weight in (4, 5):  # A second time to the same place.
+        for weight in (4, 5):  # Migrate to the same store twice.
             assert a.ask("POST", "/v1/store/migrate", {"to": server.url}).status == 200
             assert b.ask("POST", "/v1/store/migrate", undone).status == 200
             assert write(a, weight).status == 200
@@ -133,7 +136,7 @@ def test_a_copy_is_taken_back_until_somebody_has_gone_over(tmp_path: Path) -> No
         assert "has already switched" in refused.plain["detail"]
 
 
-def test_a_copy_is_taken_back_only_when_its_store_can_be_asked(tmp_path: Path) -> None:
+def test_cancelling_a_migration_requires_a_reachable_store(tmp_path: Path) -> None:
     server = Etcd(tmp_path)
     with server.running(), fleet(tmp_path, "embedded", "a") as group:
         desk = group["a"]
@@ -146,7 +149,7 @@ def test_a_copy_is_taken_back_only_when_its_store_can_be_asked(tmp_path: Path) -
         assert write(desk, 3).status == 200
 
 
-def test_another_store_is_told_its_own_password(tmp_path: Path) -> None:
+def test_target_store_gets_its_own_password(tmp_path: Path) -> None:
     server = Redis(tmp_path, "--requirepass", "its-own-password")
     with server.running(), fleet(tmp_path, "embedded", "a") as group:
         desk = group["a"]
@@ -173,13 +176,15 @@ def test_another_store_is_told_its_own_password(tmp_path: Path) -> None:
         ("redis://lb@10.0.0.9:2379", "", ""),
     ],
 )
-def test_our_own_password_goes_to_our_own_store_alone(url: str, given: str, sent: str) -> None:
+def test_configured_password_is_sent_only_to_the_configured_store(
+    url: str, given: str, sent: str
+) -> None:
     store = "etcd://lb@10.0.0.9,10.0.0.10"
     config = GroupConfig(listen="127.0.0.1:1", store=store, store_password="ours")
     assert target_of(config, url, given).store_password == sent
 
 
 @pytest.mark.parametrize("name", ["store", "store_password", "store_tls"])
-def test_the_keys_of_a_store_are_taken_up_at_a_reload(name: str) -> None:
+def test_store_settings_are_applied_on_reload(name: str) -> None:
     extra = GroupConfig.model_fields[name].json_schema_extra
     assert extra is None

@@ -1,4 +1,4 @@
-"""What Redis must be for a group to trust it; and what only it can do to us."""
+"""The Redis settings that a cluster requires, and faults specific to Redis."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lb.control.stores.journal import StoreError, StoreFull
 
 
 async def refusal(folder: Path, *more: str) -> str:
-    """Start a server that is otherwise than it should be; return why it is refused."""
+    """Start a misconfigured server, and return the reason that it is rejected."""
     server = Redis(folder, *more)
     with server.running(), pytest.raises(StoreError) as caught:
         async with journals(server):
@@ -38,7 +38,7 @@ async def test_a_server_that_may_lose_writes_is_refused(
     assert why in await refusal(tmp_path, *more)
 
 
-async def test_a_server_without_room_is_said(tmp_path: Path) -> None:
+async def test_full_server_is_reported(tmp_path: Path) -> None:
     server = Redis(tmp_path, "--maxmemory", "3mb")
 
     with server.running():

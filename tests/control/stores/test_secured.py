@@ -1,4 +1,4 @@
-"""Stores that let in nobody but who shows a certificate, and says a name and a password."""
+"""Stores that require a client certificate, a user name and a password."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PASSWORD = "a-password-of-the-tests"
 
 @dataclass(frozen=True)
 class Certificates:
-    """PEM files of an authority, and of what it vouches for."""
+    """PEM files of a CA and the certificates that it signed."""
 
     folder: Path
 
@@ -39,7 +39,7 @@ class Certificates:
         authority.cert_pem.write_to_path(self.file("ca.pem"))
         for name in ("server", "client"):
             pair = authority.issue_cert("127.0.0.1")
-            # The one form that Java reads as well.
+            # The only format that Java also reads.
             key = load_pem_private_key(pair.private_key_pem.bytes(), None).private_bytes(
                 Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
             )
@@ -66,7 +66,7 @@ def certificates(tmp_path: Path) -> Certificates:
 
 
 def secured(kind: str, by: Certificates) -> Server:
-    """Return a server that speaks TLS alone, and only with whom its authority knows."""
+    """Return a TLS-only server that requires client certificates from its CA."""
     cert, key, ca = by.file("server.pem"), by.file("server.key"), by.file("ca.pem")
     if kind == "etcd":
         files = ("--cert-file", cert, "--key-file", key, "--trusted-ca-file", ca)
@@ -90,7 +90,7 @@ def secured(kind: str, by: Certificates) -> Server:
 async def journal_at(
     server: Server, tls: StoreTls, user: str, password: str
 ) -> AsyncIterator[Journal]:
-    """Make one that is not yet open."""
+    """Create an unopened journal."""
     url = server.url.replace("://", f"://{user}@") if user else server.url
     config = GroupConfig(listen="127.0.0.1:1", store=url, store_password=password, store_tls=tls)
     journal = journal_of(config)
@@ -100,10 +100,10 @@ async def journal_at(
         await journal.close()
 
 
-# What a client library leaves behind of a handshake that failed is not ours to close.
+# Client libraries leak resources after a failed handshake.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("kind", ["etcd", "redis", "zookeeper"])
-async def test_both_sides_know_each_other_by_certificates(
+async def test_client_and_server_verify_each_others_certificates(
     kind: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = secured(kind, certificates)
@@ -115,7 +115,7 @@ async def test_both_sides_know_each_other_by_certificates(
             await journal.open()
             await journal.append("one", b"1")
             assert len(await read(journal, 0, 1)) == 1
-        # kazoo tries for as long as it is let.
+        # kazoo retries until the timeout.
         monkeypatch.setattr(zookeeper, "CALL_SECONDS_MAX", 2.0)
         for wrong in (StoreTls(), StoreTls(ca=ca)):
             async with journal_at(server, wrong, user, password) as stranger:

@@ -1,4 +1,4 @@
-"""What only ZooKeeper has: numbers that run out, and a library with threads of its own."""
+"""Behaviour specific to ZooKeeper: sequence number exhaustion and kazoo's threads."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from lb.config.store import store_place
 from lb.control.stores import zookeeper
 from lb.control.stores.journal import StoreAway
 
-MANY = 400  # Requests: more than kazoo keeps before it blocks.
+MANY = 400  # More requests than kazoo queues before it blocks.
 
 
-async def test_entries_go_on_in_order_when_their_numbers_begin_anew(
+async def test_entries_stay_ordered_when_sequence_numbers_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zookeeper, "EPOCH_ENTRIES", 10)
@@ -44,14 +44,14 @@ async def test_entries_go_on_in_order_when_their_numbers_begin_anew(
             assert await read(a, found[5].position, 6) == found[5:]
 
 
-def test_what_went_wrong_in_a_transaction_is_told() -> None:
-    """An entry that may not be written was explained by `RolledBackError`."""
+def test_transaction_reports_its_real_error() -> None:
+    """Regression: a permission error was reported as `RolledBackError`."""
     results = [zk.RolledBackError(), zk.NoAuthError(), zk.RuntimeInconsistency()]
     assert zookeeper._cause(results) is results[1]
     assert zookeeper._cause(results[:1]) is results[0]
 
 
-async def test_who_waits_long_for_an_entry_leaves_one_watch(
+async def test_long_wait_for_an_entry_leaves_one_watch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zookeeper, "WAIT_SECONDS", 0.0)
@@ -69,7 +69,7 @@ async def test_who_waits_long_for_an_entry_leaves_one_watch(
             assert len(await reading) == 2
 
 
-async def test_a_server_that_is_long_away_blocks_nobody(
+async def test_long_server_outage_blocks_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = ZooKeeper(tmp_path)
@@ -86,10 +86,10 @@ async def test_a_server_that_is_long_away_blocks_nobody(
             assert await journal.newest() == 1
 
 
-async def test_a_server_is_found_again_after_names_could_not_be_looked_up(
+async def test_client_reconnects_after_name_lookups_fail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a descriptor that fails as nothing else does."""
+    """A lookup without a free descriptor fails differently from other errors."""
     server = ZooKeeper(tmp_path)
     asked = []
 
@@ -107,7 +107,7 @@ async def test_a_server_is_found_again_after_names_could_not_be_looked_up(
             await journal.append("one", b"1")
 
 
-async def test_who_leaves_a_server_that_says_nothing_waits_for_no_goodbye(
+async def test_close_does_not_wait_for_an_unresponsive_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(zookeeper, "CALL_SECONDS_MAX", 0.1)
