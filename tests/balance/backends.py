@@ -1,4 +1,4 @@
-"""Backends for the tests of balancing, and traffic for them."""
+"""Fake backends and simulated traffic for the balancing tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lb.balance import Balancer
 
 
 class Backend:
-    """A candidate that counts how often it is looked at."""
+    """A candidate that counts how often it is inspected."""
 
     looks = 0
 
@@ -37,7 +37,7 @@ class Backend:
 
 
 class Tried(Collection[Backend]):
-    """What was tried, counting how often it is asked."""
+    """The backends already tried, with a count of lookups."""
 
     def __init__(self, backends: Collection[Backend] = ()) -> None:
         self._backends = set(backends)
@@ -55,7 +55,7 @@ class Tried(Collection[Backend]):
 
 
 def backends_of(text: str) -> list[Backend]:
-    """Return backends as `a=5 b c*` has them: weight 1 unless said, a star for backups."""
+    """Parse `a=5 b c*`: the default weight is 1, and a star marks a backup."""
     made = []
     for word in text.split():
         name, _, weight = word.rstrip("*").partition("=")
@@ -84,7 +84,7 @@ def end(balancer: Balancer[Backend], backend: Backend, seconds: float = 0.05) ->
 def serve(
     balancer: Balancer[Backend], count: int, tried: Collection[Backend] = ()
 ) -> list[Backend]:
-    """Send requests one after the other, each with a key of its own."""
+    """Send requests sequentially, each with a distinct key."""
     served = []
     for number in range(count):
         backend = balancer.pick(tried, b"client-%d" % number)
@@ -101,7 +101,7 @@ def serve_at_once(
     count: int,
     speed: Callable[[Backend], float] = lambda _: 1.0,
 ) -> Counter[str]:
-    """Keep `at_once` requests running, which take about as long on every backend."""
+    """Keep `at_once` requests in flight, with similar latency on every backend."""
     rng = random.Random(5)
     running: list[tuple[float, int, Backend]] = []
     served: Counter[str] = Counter()
@@ -123,7 +123,7 @@ def names(backends: Sequence[Backend | None]) -> str:
 
 
 def furthest_off(served: Counter[str], backends: Sequence[Backend]) -> float:
-    """Return the worst difference of a share from its weight, as a share of what is due."""
+    """Return the largest relative deviation of a backend's traffic from its weight."""
     total = sum(backend.weight for backend in backends)
     requests = served.total()
     return max(

@@ -1,4 +1,4 @@
-"""What every policy promises. A new one is a row of `POLICIES`, and is held to all of this."""
+"""The contract for all balancing policies. Add a new policy to `POLICIES` to test it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from lb.balance.round_robin import PASSES_MAX
 every_policy = pytest.mark.parametrize("policy", POLICIES)
 
 
-# --- What all promise -------------------------------------------------------------------------
+# --- Common contract --------------------------------------------------------------------------
 
 WEIGHTS = ["a b c", "a=5 b c", "a=2 b=3", "a=10 b", "a=100 b=100 c=200", "a b=0 c=3"]
 
@@ -46,7 +46,7 @@ def test_shares_are_weights(policy: str, weights: str) -> None:
 
     bound = 0.02
     if policy == "hash":
-        # Whether a slot is one's own is a draw by weight, and so is on which slot a key falls.
+        # Both slot ownership and a key's slot are random draws.
         least = min(one.weight for one in backends if one.weight) / sum(b.weight for b in backends)
         bound = 4 * sqrt((1 - least) / least * (1 / SLOTS + 1 / count))
         assert bound < 0.15
@@ -55,7 +55,7 @@ def test_shares_are_weights(policy: str, weights: str) -> None:
 
 @every_policy
 @pytest.mark.parametrize("count", [40, 1000])
-def test_shares_are_weights_among_many(policy: str, count: int) -> None:
+def test_shares_follow_weights_in_a_large_pool(policy: str, count: int) -> None:
     backends = many(count, (1, 2, 3, 7))
     served = Counter(
         backend.key for backend in serve(make(policy, backends, random.Random(1)), 52_000)
@@ -66,7 +66,8 @@ def test_shares_are_weights_among_many(policy: str, count: int) -> None:
     for key, requests in served.items():
         by_weight[str(weights[key])] += requests
     classes = [Backend(str(weight), weight) for weight in (1, 2, 3, 7)]
-    assert furthest_off(by_weight, classes) < 0.06  # half of it chance: the 1s have 4,000 of them
+    # Half of this is noise: weight 1 gets about 4,000 requests.
+    assert furthest_off(by_weight, classes) < 0.06
 
     expected = 52_000 / sum(weights.values())
     worst = max(abs(served[key] - expected * weight) for key, weight in weights.items())
@@ -81,7 +82,7 @@ def test_shares_are_weights_among_many(policy: str, count: int) -> None:
 @pytest.mark.parametrize("at_once", [2, 5, 20, 100])
 @pytest.mark.parametrize("weights", ["a b c", "a=10 b", "a=5 b c", "a b=2 c=3 d=4 e=5"])
 def test_shares_stay_near_weights_under_load(policy: str, at_once: int, weights: str) -> None:
-    """Load may shift shares a bit; never may a light one get a heavy one's share."""
+    """Load may shift shares slightly, but a light backend must not get a heavy one's share."""
     backends = backends_of(weights)
     total = sum(backend.weight for backend in backends)
 
@@ -99,7 +100,7 @@ candidates = st.lists(
 @every_policy
 @settings(max_examples=40)
 @given(some=candidates, picks=st.lists(st.integers(0, 255), max_size=20), seed=st.integers(0, 99))
-def test_whom_a_pick_may_return(
+def test_pick_returns_only_eligible_backends(
     policy: str, some: list[tuple[int, bool, int]], picks: list[int], seed: int
 ) -> None:
     backends = [
@@ -127,7 +128,7 @@ def test_whom_a_pick_may_return(
 
 @every_policy
 @pytest.mark.parametrize("count", [1, 2, 33])
-def test_backups_serve_when_there_is_nobody_else(policy: str, count: int) -> None:
+def test_backups_serve_when_no_primary_is_available(policy: str, count: int) -> None:
     primaries, backups = many(count), backends_of("x=3* y*")
     balancer = make(policy, [*backups, *primaries], random.Random(1))
 
@@ -140,7 +141,7 @@ def test_backups_serve_when_there_is_nobody_else(policy: str, count: int) -> Non
 
 
 @every_policy
-def test_nobody_is_none(policy: str) -> None:
+def test_pick_returns_none_without_candidates(policy: str) -> None:
     for text in ("", "a=0", "a=0 b=0*"):
         balancer = make(policy, backends_of(text), random.Random(1))
         assert balancer.pick() is None
@@ -148,14 +149,14 @@ def test_nobody_is_none(policy: str) -> None:
 
 
 @every_policy
-def test_what_one_cannot_take_the_others_share_by_weight(policy: str) -> None:
+def test_traffic_of_an_unavailable_backend_is_shared_by_weight(policy: str) -> None:
     backends = backends_of("a=6 b=3 c")
     balancer = make(policy, backends, random.Random(4))
 
     served = Counter(one.key for one in serve(balancer, 8000, backends[:1]))
 
     assert served["a"] == 0
-    if policy in {"two_choices", "peak_ewma"}:  # The second of two, if it is the one left.
+    if policy in {"two_choices", "peak_ewma"}:  # These fall back to the second choice.
         assert served["b"] > served["c"] > 0
     else:
         assert served["b"] / 8000 == pytest.approx(0.75, abs=0.03)
@@ -163,8 +164,8 @@ def test_what_one_cannot_take_the_others_share_by_weight(policy: str) -> None:
 
 @every_policy
 @pytest.mark.parametrize("weights", [(1,), (1, 2, 3), tuple(range(1, 998))])
-def test_a_pick_costs_the_same_among_many(policy: str, weights: tuple[int, ...]) -> None:
-    """What is counted is candidates looked at; time is the bench's."""
+def test_pick_cost_does_not_grow_with_the_pool(policy: str, weights: tuple[int, ...]) -> None:
+    """Cost is the number of candidates inspected; the benchmarks measure time."""
 
     def looked_at(count: int, tried_count: int) -> float:
         backends = many(count, weights)
@@ -187,7 +188,7 @@ def test_a_pick_costs_the_same_among_many(policy: str, weights: tuple[int, ...])
 
 
 @every_policy
-def test_finding_nobody_left_costs_what_was_tried(policy: str) -> None:
+def test_exhausted_pick_cost_is_bounded_by_the_tried_backends(policy: str) -> None:
     backends = many(500)
     balancer = make(policy, backends, random.Random(3))
     tried = Tried(backends)
@@ -201,7 +202,7 @@ def test_finding_nobody_left_costs_what_was_tried(policy: str) -> None:
 
 
 @every_policy
-def test_a_swap_may_be_to_anything(policy: str) -> None:
+def test_swap_accepts_any_backend_set(policy: str) -> None:
     rng = random.Random(6)
     pool = [*many(40, (1, 5)), *backends_of("x* y*")]
     balancer = make(policy, pool[:3], rng)
@@ -216,7 +217,7 @@ def test_a_swap_may_be_to_anything(policy: str) -> None:
 
 
 @every_policy
-def test_hooks_may_speak_of_who_is_gone(policy: str) -> None:
+def test_hooks_accept_removed_backends(policy: str) -> None:
     backends = backends_of("a b c*")
     before = make(policy, backends, random.Random(1))
     gone, stays = backends[0], backends[1]
@@ -248,8 +249,8 @@ def test_a_swap_keeps_positions(policy: str, weights: str, picks: int) -> None:
 
 
 @pytest.mark.parametrize("policy", ["round_robin", "least_requests"])
-def test_swaps_at_every_pick_favour_nobody(policy: str) -> None:
-    """As when health flips all the time: who was due stays due."""
+def test_swap_at_every_pick_keeps_the_distribution_fair(policy: str) -> None:
+    """A backend keeps its turn even if health status changes constantly."""
     backends = backends_of("a=5 b c d=2")
     extra = backends_of("x")
     balancer = make(policy, backends, random.Random(1))
@@ -262,7 +263,7 @@ def test_swaps_at_every_pick_favour_nobody(policy: str) -> None:
     assert furthest_off(served, backends) < 0.25
 
 
-def test_a_swap_of_many_goes_on_with_who_is_due() -> None:
+def test_swap_of_a_large_pool_preserves_turns() -> None:
     backends = many(60, (1, 4))
     balancer = make("round_robin", backends, random.Random(1))
     first = serve(balancer, 70)
@@ -276,7 +277,7 @@ def test_a_swap_of_many_goes_on_with_who_is_due() -> None:
     ("gone", "joins", "then"),
     [("", "", "b c a"), ("b", "", "c a c"), ("a", "", "b c b"), ("", "d", "b c d")],
 )
-def test_who_was_next_stays_next(gone: str, joins: str, then: str) -> None:
+def test_next_backend_stays_next_after_a_swap(gone: str, joins: str, then: str) -> None:
     backends = backends_of("a b c")
     balancer = make("round_robin", backends, random.Random(1))
     while serve(balancer, 1)[0].key != "a":
@@ -289,7 +290,7 @@ def test_who_was_next_stays_next(gone: str, joins: str, then: str) -> None:
 
 
 @pytest.mark.parametrize("policy", ["round_robin", "hash"])
-def test_a_weight_that_changed_on_the_live_object_counts_after_the_swap(policy: str) -> None:
+def test_weight_changed_in_place_applies_after_a_swap(policy: str) -> None:
     backends = backends_of("a b")
     before = make(policy, backends, random.Random(1))
     backends[0].weight = 9

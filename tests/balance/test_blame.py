@@ -1,4 +1,4 @@
-"""Whose failure the end of a try is: every status, reset, end and timeout there is."""
+"""Attributing each status, reset, close and timeout to the backend, the request or neither."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ FAILURES = {
     Failure.CLOSED: BACKEND,
     Failure.TIMEOUT: BACKEND,
     Failure.BAD_RESPONSE: BACKEND,
-    Failure.STREAM: REQUEST,  # Its connection goes on, as after a 500.
+    Failure.STREAM: REQUEST,  # The connection survives, as it does after a 500.
     Failure.UNPROCESSED: REQUEST,
-    Failure.STALE: NOBODY,  # A kept connection that had ended, as those do.
-    Failure.LIMITED: NOBODY,  # Our own limits are not its fault.
+    Failure.STALE: NOBODY,  # An idle connection closed, which is normal.
+    Failure.LIMITED: NOBODY,  # The proxy's limits are not the backend's fault.
     Failure.DEADLINE: NOBODY,
-    Failure.STATUS: None,  # The status says it.
+    Failure.STATUS: None,  # The status code decides.
 }
 STATUSES = {
     WELL: [101, *range(200, 209), *range(300, 309), *range(400, 408), *range(409, 429), 431, 451],
@@ -53,20 +53,20 @@ CALLS = {
 }
 
 
-def test_every_failure_has_its_place() -> None:
+def test_every_failure_is_classified() -> None:
     assert set(FAILURES) == set(Failure)
     for failure, blame in FAILURES.items():
         assert blame in (None, whose(failure)), failure
 
 
 @pytest.mark.parametrize("blame", STATUSES)
-def test_statuses(blame: Blame) -> None:
+def test_http_statuses_are_classified(blame: Blame) -> None:
     assert {status for status in STATUSES[blame] if whose(status) is not blame} == set()
     assert blame is WELL or min(STATUSES[blame]) >= LOWEST_STATUS
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_calls_of_grpc(name: str) -> None:
+def test_grpc_statuses_are_classified(name: str) -> None:
     status, blame = CALLS[name]
     assert whose(status_of_call(b"%d" % status)) is blame
 
@@ -79,7 +79,9 @@ def test_calls_of_grpc(name: str) -> None:
         ("parted", {Failure.UNPROCESSED}),
     ],
 )
-def test_what_its_request_explains(fact: str, failures: set[Failure]) -> None:
+def test_failures_explained_by_the_request_are_not_blamed_on_the_backend(
+    fact: str, failures: set[Failure]
+) -> None:
     changed = {each for each in FAILURES if whose(each, **{fact: True}) is not whose(each)}
     assert changed == failures
     assert {whose(each, **{fact: True}) for each in failures} == {NOBODY}
@@ -99,5 +101,5 @@ def test_what_its_request_explains(fact: str, failures: set[Failure]) -> None:
         (99, "", Failure.STREAM),
     ],
 )
-def test_streams_that_a_backend_resets(code: int, said: str, failure: Failure) -> None:
+def test_stream_resets_are_classified(code: int, said: str, failure: Failure) -> None:
     assert end_of_stream(code, answered=said == "answered", timed=said == "timed") is failure

@@ -1,4 +1,4 @@
-"""What failed requests do to the shares of those who count requests, or look at times."""
+"""How failed requests affect policies that use request counts or latency."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lb.balance import make
 from lb.balance.failed_places import KEPT_S, KEPT_S_MAX, FailedPlaces
 
 
-def test_a_place_is_kept_for_one_span_to_two() -> None:
+def test_failed_request_holds_its_slot_for_one_to_two_periods() -> None:
     places = FailedPlaces()
     places.keep(1, 0.0)
     assert [places.free(0, KEPT_S * at) for at in (0.9, 1.0, 1.9, 2.0)] == [0, 0, 0, 1]
@@ -20,7 +20,7 @@ def test_a_place_is_kept_for_one_span_to_two() -> None:
 
 
 @pytest.mark.parametrize(("in_a_row", "span"), [(4, 1.0), (10**6, KEPT_S_MAX)])
-def test_the_more_in_a_row_the_longer(in_a_row: int, span: float) -> None:
+def test_consecutive_failures_hold_slots_longer(in_a_row: int, span: float) -> None:
     places = FailedPlaces()
     places.keep(in_a_row, 0.0)
     assert not places.free(in_a_row, span * 1.01)
@@ -32,8 +32,8 @@ def test_the_more_in_a_row_the_longer(in_a_row: int, span: float) -> None:
 
 @pytest.mark.parametrize("seconds", [0.02, 0.5, 10.0])
 @pytest.mark.parametrize("policy", ["least_requests", "two_choices", "peak_ewma"])
-def test_who_fails_at_once_gets_no_more_than_its_share(policy: str, seconds: float) -> None:
-    """30 clients ask without a pause; one backend fails at once, the others take their time."""
+def test_fast_failing_backend_gets_no_more_than_its_share(policy: str, seconds: float) -> None:
+    """30 clients send continuously; one backend fails immediately while the others are slower."""
     backends = backends_of("bad good better")
     bad = backends[0]
     balancer = make(policy, backends, random.Random(3))

@@ -1,4 +1,4 @@
-"""A policy of a plugin's: it decides while it keeps its word, and round robin does after that."""
+"""A plugin's policy is used while it follows the contract; round robin is the fallback."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class One:
 
 
 class Last(Balancer[Any]):
-    """Always the last one."""
+    """Always picks the last backend."""
 
     made = 0
 
@@ -55,7 +55,7 @@ class Stubborn(Last):
 
 
 class Remembers(Last):
-    """Has everybody stay where they were."""
+    """Keeps picking its first backend after a swap."""
 
     def set_candidates(
         self, candidates: Sequence[Any], rng: random.Random, before: Balancer[Any] | None
@@ -76,18 +76,18 @@ def picks(policy: type[Balancer[Any]] | None, count: int = 3) -> str:
     return "".join(found.key for _ in range(count) if (found := balancer.pick()))
 
 
-def test_it_decides() -> None:
+def test_plugin_policy_picks_the_backend() -> None:
     assert picks(Last) == "ccc"
 
 
 @pytest.mark.parametrize("policy", [None, Fails])
-def test_round_robin_stands_in_for_one_that_fails_or_is_not_there(
+def test_round_robin_replaces_a_failing_or_missing_policy(
     policy: type[Balancer[Any]] | None,
 ) -> None:
     assert sorted(picks(policy, 3)) == ["a", "b", "c"]
 
 
-def test_one_that_wants_to_end_the_process_does_not() -> None:
+def test_policy_cannot_exit_the_process() -> None:
     balancer = make("own", SOME, random.Random(1), None, {"own": Exits})
     first = balancer.pick()
     assert first is not None
@@ -95,7 +95,7 @@ def test_one_that_wants_to_end_the_process_does_not() -> None:
     assert sorted(found.key for _ in range(3) if (found := balancer.pick())) == ["a", "b", "c"]
 
 
-def test_who_is_gone_is_asked_no_more_whatever_it_says() -> None:
+def test_policy_cannot_pick_a_removed_backend() -> None:
     rng, others = random.Random(1), {"own": Remembers}
     before = make("own", SOME, rng, None, others)
     assert before.pick() is SOME[0]
@@ -104,14 +104,14 @@ def test_who_is_gone_is_asked_no_more_whatever_it_says() -> None:
     assert make("own", SOME, rng, after, others).pick() is SOME[0], "it is back"
 
 
-def test_who_was_tried_is_not_asked_again_whatever_it_says() -> None:
+def test_policy_cannot_pick_an_already_tried_backend() -> None:
     balancer = make("own", SOME, random.Random(1), None, {"own": Stubborn})
     found = balancer.pick([SOME[0]])
     assert found is not None
     assert found.key != "a"
 
 
-def test_what_it_knew_goes_on_in_the_next_one() -> None:
+def test_policy_state_survives_a_swap() -> None:
     before = make("own", SOME, random.Random(1), None, {"own": Last})
     after = make("own", SOME, random.Random(1), before, {"own": Last})
     assert after._own.kept == 1  # type: ignore[attr-defined]

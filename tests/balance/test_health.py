@@ -1,4 +1,4 @@
-"""Verdicts by counting, and who may take traffic by them."""
+"""Health status from rise and fall counts, and which backends are eligible for traffic."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from lb.balance.health import JITTER, UNDECIDED_INTERVAL_S, Checkup, eligible
 from lb.model import Health, State
 
-# --- Checkup: + a good check, - a bad one; the verdict after each ------------------------------
+# --- Checkup: + is a passed check, - a failed one; the status after each ----------------------
 
 LETTERS = {
     Health.HEALTHY: "h",
@@ -25,17 +25,17 @@ LETTERS = {
 @pytest.mark.parametrize(
     ("start", "checks", "verdicts"),
     [
-        (Health.CHECKING, "+", "h"),  # the first decides alone
+        (Health.CHECKING, "+", "h"),  # the first check decides
         (Health.CHECKING, "-", "u"),
         (Health.HEALTHY, "---", "hhu"),  # fall = 3
-        (Health.HEALTHY, "--+--+--", "hhhhhhhh"),  # in a row, or not at all
+        (Health.HEALTHY, "--+--+--", "hhhhhhhh"),  # failures must be consecutive
         (Health.UNHEALTHY, "++", "uh"),  # rise = 2
         (Health.UNHEALTHY, "+-+-++", "uuuuuh"),
         (Health.HEALTHY, "---++---", "hhuuhhhu"),
         (Health.CHECKING, "-++", "uuh"),
     ],
 )
-def test_verdicts(start: Health, checks: str, verdicts: str) -> None:
+def test_status_follows_rise_and_fall_counts(start: Health, checks: str, verdicts: str) -> None:
     checkup = Checkup(rise=2, fall=3, state=start)
     got = ""
     for now, check in enumerate(checks):
@@ -60,12 +60,12 @@ def test_verdicts(start: Health, checks: str, verdicts: str) -> None:
         (Health.HEALTHY, "+", False),
         (Health.HEALTHY, "-", True),
         (Health.HEALTHY, "-+", False),
-        (Health.HEALTHY, "---", False),  # down: no hurry
+        (Health.HEALTHY, "---", False),  # already down: normal interval
         (Health.UNHEALTHY, "+", True),
         (Health.UNHEALTHY, "++", False),
     ],
 )
-def test_checks_come_faster_while_a_verdict_is_counted(
+def test_checks_are_faster_during_a_status_transition(
     start: Health, checks: str, hurries: bool
 ) -> None:
     checkup = Checkup(rise=2, fall=3, state=start)
@@ -87,7 +87,7 @@ def test_checks_come_faster_while_a_verdict_is_counted(
     rise=st.integers(1, 4),
     fall=st.integers(1, 4),
 )
-def test_a_checkup_goes_on_where_it_was(
+def test_checkup_state_survives_serialization(
     checks: list[bool], more: list[bool], rise: int, fall: int
 ) -> None:
     checkup = Checkup(rise, fall)
@@ -101,7 +101,7 @@ def test_a_checkup_goes_on_where_it_was(
     assert again.to_plain() == checkup.to_plain()
 
 
-def test_a_lower_bound_is_in_force_at_the_next_check() -> None:
+def test_lowered_threshold_applies_at_the_next_check() -> None:
     checkup = Checkup(rise=2, fall=10, state=Health.HEALTHY)
     for _ in range(5):
         checkup.record(False, "", 0.0)
@@ -131,7 +131,7 @@ HEALTHS = {
 
 
 def judged(text: str) -> list[tuple[Endpoint, Health]]:
-    """Return what `a=up b*2=bad c/draining=up d+=new` says: weight, state, + for a backup."""
+    """Parse `a=up b*2=bad c/draining=up d+=new`: weight, state, and + for a backup."""
     made = []
     for word in text.split():
         name, _, health = word.partition("=")
@@ -154,30 +154,30 @@ PANIC = " PANIC"
         ("a=up b=up", "a b"),
         ("a=any b=any", "a b"),
         ("a=up b=bad", "a"),
-        # What people said goes before what probes say, in panic too.
+        # Operator state takes precedence over health checks, even in panic mode.
         ("a/draining=up b/disabled=up c=up", "c"),
         ("a/draining=up b/disabled=up", ""),
         ("a/draining=bad b=bad", "b" + PANIC),
         ("a*0=up b=up", "b"),
         ("a*0=up", ""),
-        # `checking` serves only while there is no other.
+        # A `checking` backend serves only if no other is available.
         ("a=new b=new", "a b"),
         ("a=new b=up", "b"),
         ("a=new b+=up", "b"),
         ("a=new b=bad", "a"),
         ("a=new b+=new", "a b"),
         ("a=new b+=bad", "a"),
-        # and is no reason for panic: at a start all are.
+        # It does not cause panic mode, because all backends start in that state.
         ("a=up b=new c=new d=new", "a"),
         ("a=new b=bad c=bad d=bad", "a b c d" + PANIC),
-        # Below the share: weight counts, not heads; drained ones don't count.
+        # The panic threshold uses weight rather than count, and excludes drained backends.
         ("a=up b=bad c=bad", "a"),
         ("a=up b=bad c=bad d=bad", "a b c d" + PANIC),
         ("a*30=up b*70=bad", "a"),
         ("a*29=up b*71=bad", "a b" + PANIC),
         ("a=up b=bad c/draining=bad d/disabled=bad", "a"),
         ("a=bad", "a" + PANIC),
-        # Backups serve when all primaries are bad, and are judged apart from them.
+        # Backups serve when all primaries are unhealthy, and are evaluated separately.
         ("a=bad b=bad c=bad d=bad e+=up", "e"),
         ("a=up b=up c+=bad d+=bad e+=bad f+=bad g+=bad", "a b"),
         ("a=up b=bad c+=up", "a c"),
@@ -196,12 +196,12 @@ PANIC = " PANIC"
         ("a=up b=bad c=bad d=bad e=new f=new", "a b c d" + PANIC),
         ("a=bad b+=up c+=cold d+=cold e+=cold", "b"),
         ("a=cold b+=up", "b"),
-        # If nobody is healthy, the check itself may be wrong.
+        # If no backend is healthy, the check itself may be wrong.
         ("a=cold b=cold", "a b" + PANIC),
         ("a=bad b=cold", "a b" + PANIC),
     ],
 )
-def test_who_takes_traffic(endpoints: str, taking: str) -> None:
+def test_eligible_backends(endpoints: str, taking: str) -> None:
     chosen, panicking = eligible(judged(endpoints), 0.3)
 
     assert " ".join(one.name for one in chosen) + (PANIC if panicking else "") == taking
@@ -212,14 +212,14 @@ def test_who_takes_traffic(endpoints: str, taking: str) -> None:
     [
         ("a=up b=new c=new", "a b c", "a b c"),
         ("a=up b=new c=bad", "a b c", "a b"),
-        ("a=new b+=up", "a", "a b"),  # of which the backup waits
-        ("a=up b=new", "a", "a"),  # It has only just come.
+        ("a=new b+=up", "a", "a b"),  # The backup stays idle.
+        ("a=up b=new", "a", "a"),  # b was just added.
         ("a=new b=new", "", "a b"),
         ("a=new b=bad c=bad d=bad", "a b c d", "a b c d" + PANIC),
         ("a=up b/draining=new", "a b", "a"),
     ],
 )
-def test_who_is_in_use_goes_on_until_its_first_check(
+def test_backend_in_use_stays_eligible_until_its_first_check(
     endpoints: str, before: str, taking: str
 ) -> None:
     pool = judged(endpoints)
@@ -241,8 +241,8 @@ def test_without_panic_health_is_never_ignored(endpoints: str, taking: str) -> N
     assert " ".join(one.name for one in chosen) == taking
 
 
-def test_thousands_of_ejected_ones_take_no_longer() -> None:
-    """Each was compared with all others: a worker stood still for seconds."""
+def test_eligibility_is_not_quadratic_in_ejected_backends() -> None:
+    """Quadratic comparisons used to block a worker for seconds."""
 
     class Counted(Endpoint):
         compared = 0
@@ -272,9 +272,7 @@ def test_thousands_of_ejected_ones_take_no_longer() -> None:
     ),
     panic=st.floats(0, 1),
 )
-def test_what_holds_for_all_pools(
-    some: list[tuple[int, State, bool, Health]], panic: float
-) -> None:
+def test_eligibility_invariants(some: list[tuple[int, State, bool, Health]], panic: float) -> None:
     pool = [
         (Endpoint(f"e{number}", weight, state, backup), health)
         for number, (weight, state, backup, health) in enumerate(some)

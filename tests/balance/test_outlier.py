@@ -1,4 +1,4 @@
-"""Ejection by what real traffic shows: what counts, who goes, for how long, who stays."""
+"""Outlier detection: failure counting, ejection limits and ejection duration."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ NO_JITTER.uniform = lambda a, b: a  # type: ignore[method-assign]
         ([1.0, 2.0], False),
         ([1.0, 2.0, 3.0], True),
         ([1.0, 6.0, 11.0], True),
-        ([1.0, 6.0, 11.1], False),  # Not within 10 s,
-        ([1.0, 6.0, 11.1, 12.0], True),  # but the last three are.
+        ([1.0, 6.0, 11.1], False),  # Not within 10 s.
+        ([1.0, 6.0, 11.1, 12.0], True),  # The last three are within 10 s.
     ],
 )
-def test_failures_in_a_row(times: list[float], out: bool) -> None:
+def test_consecutive_failures_mark_an_outlier(times: list[float], out: bool) -> None:
     failures: deque[float] = deque()
     assert [is_outlier(failures, now, RULE) for now in times][-1] is out
     assert len(failures) <= RULE.errors
 
 
-def test_no_failure_counts_where_errors_is_0() -> None:
+def test_zero_errors_disables_detection() -> None:
     failures: deque[float] = deque()
     assert not any(is_outlier(failures, 1.0, Outlier(errors=0)) for _ in range(20))
 
@@ -59,17 +59,17 @@ def test_no_failure_counts_where_errors_is_0() -> None:
             "outlier.ejected_max is reached: 2 of 4 backends are already ejected",
         ),
         ("a b c", "b", 0.5, "outlier.ejected_max is reached: 1 of 3 backends are already ejected"),
-        ("a b c d e f g h i j", "", 0.01, ""),  # One always may.
+        ("a b c d e f g h i j", "", 0.01, ""),  # One ejection is always allowed.
         ("a b", "", 0.0, "outlier.ejected_max is 0%"),
         ("a", "", 1.0, "it is the last healthy backend"),
         ("a b", "b", 1.0, "it is the last healthy backend"),
-        ("a b-", "", 1.0, "it is the last healthy backend"),  # b's check says no.
+        ("a b-", "", 1.0, "it is the last healthy backend"),  # b fails its health check.
         ("a b- c", "", 0.5, ""),
         ("b c", "", 0.5, "it receives no traffic"),
-        ("a b c d", "x y z", 0.5, ""),  # Others' ejections are not of this pool any more.
+        ("a b c d", "x y z", 0.5, ""),  # The ejected backends have left the pool.
     ],
 )
-def test_who_may_be_ejected(pool: str, ejected: str, share: float, words: str) -> None:
+def test_ejection_limits(pool: str, ejected: str, share: float, words: str) -> None:
     well = {name.rstrip("-"): not name.endswith("-") for name in pool.split()}
     assert why_not("a", well, ejected.split(), share) == words
 
@@ -82,7 +82,7 @@ def eject(ejections: Ejections, now: float, *, jitter: random.Random = NO_JITTER
     return made
 
 
-def test_each_ejection_soon_after_another_lasts_longer() -> None:
+def test_repeated_ejections_last_longer() -> None:
     ejections = Ejections()
     lasted = []
     now = 0.0
@@ -100,7 +100,7 @@ def test_a_late_report_changes_nothing() -> None:
     assert eject(ejections, 9.9) is made
 
 
-def test_how_often_is_remembered_until_it_is_forgiven() -> None:
+def test_ejection_count_is_kept_until_it_expires() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
     assert ejections.end("a", 10.0) is not None
@@ -110,7 +110,7 @@ def test_how_often_is_remembered_until_it_is_forgiven() -> None:
     assert ejections.end("b", 50.0) is None
 
 
-def test_a_failed_trial_is_no_matter_of_the_cap() -> None:
+def test_failed_trial_ejects_again_regardless_of_the_cap() -> None:
     ejections = Ejections()
     made = eject(ejections, 0.0)
     again = ejections.eject(
@@ -120,7 +120,7 @@ def test_a_failed_trial_is_no_matter_of_the_cap() -> None:
     assert (again.times, again.cause, again.slot) == (2, "status", 1)
 
 
-def test_who_found_out_goes_first() -> None:
+def test_reporting_worker_runs_the_first_trial() -> None:
     made = eject(Ejections(), 0.0)
     assert not made.trial_due(0, 9.9)
     assert made.trial_due(0, 10.0)
@@ -128,7 +128,7 @@ def test_who_found_out_goes_first() -> None:
     assert made.trial_due(1, 10.0 + TRIAL_PATIENCE_S)
 
 
-def test_plain_and_back() -> None:
+def test_ejections_survive_serialization() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
     ejections.end("a", 10.0)
@@ -139,7 +139,7 @@ def test_plain_and_back() -> None:
     assert eject(again, 32.0).times == 3
 
 
-def test_those_that_are_gone_are_forgotten() -> None:
+def test_removed_backends_are_forgotten() -> None:
     ejections = Ejections()
     eject(ejections, 0.0)
     assert not ejections.keep({"a", "b"})
@@ -155,7 +155,7 @@ Events = st.lists(
 
 
 @given(Events, st.floats(0.0, 1.0), st.sets(st.sampled_from("abcdef")), st.integers())
-def test_the_cap_holds_and_somebody_stays(
+def test_ejection_cap_holds_and_one_backend_remains(
     events: list[tuple[str, str, float]], share: float, ill: set[str], seed: int
 ) -> None:
     rule = Outlier(ejected_max=share)

@@ -1,4 +1,4 @@
-"""What each policy promises besides; `test_balance.py` has what all do."""
+"""Behavior specific to each policy. `test_balance.py` covers the common contract."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from lb.model import Route
         ([3], [0, 0, 0]),
     ],
 )
-def test_turns(weights: list[int], turns: list[int]) -> None:
+def test_round_robin_interleaves_by_weight(weights: list[int], turns: list[int]) -> None:
     assert lay_out_turns(weights) == turns
 
 
@@ -43,7 +43,7 @@ def test_every_round_is_exact() -> None:
         assert Counter(turns[start : start + 10]) == {"a": 5, "b": 3, "c": 2}
 
 
-def test_turns_of_one_that_was_tried_go_to_the_others_in_order() -> None:
+def test_turns_of_a_tried_backend_go_to_the_others_in_order() -> None:
     backends = backends_of("a=5 b c")
     balancer = make("round_robin", backends, random.Random(1))
 
@@ -52,7 +52,7 @@ def test_turns_of_one_that_was_tried_go_to_the_others_in_order() -> None:
     assert turns in {"b c b c b c", "c b c b c b"}
 
 
-def test_big_weights_are_not_laid_out_and_yet_spread() -> None:
+def test_large_weights_are_interleaved_without_a_full_schedule() -> None:
     balancer = make("round_robin", backends_of("a=1000 b=999 c=998"), random.Random(1))
     turns = serve(balancer, 3000)
 
@@ -69,7 +69,9 @@ def test_big_weights_are_not_laid_out_and_yet_spread() -> None:
     acts=st.lists(st.integers(0, 20), max_size=60),
     seed=st.integers(0, 9),
 )
-def test_least_requests_is_the_least(start: list[int], acts: list[int], seed: int) -> None:
+def test_least_requests_picks_the_least_loaded_backend(
+    start: list[int], acts: list[int], seed: int
+) -> None:
     backends = many(len(start))
     for backend, in_flight in zip(backends, start, strict=True):
         backend.in_flight = in_flight
@@ -81,7 +83,7 @@ def test_least_requests_is_the_least(start: list[int], acts: list[int], seed: in
         elif act % 5 == 0:
             balancer = make("least_requests", backends, random.Random(act), balancer)
         elif act % 7 == 0:
-            begin(balancer, backend)  # Somebody else's doing.
+            begin(balancer, backend)  # A request that this pick did not cause.
         else:
             picked = balancer.pick()
             assert picked is not None
@@ -94,7 +96,7 @@ def test_least_requests_is_the_least(start: list[int], acts: list[int], seed: in
             begin(balancer, picked)
 
 
-def test_a_slow_backend_gets_what_it_can_do() -> None:
+def test_slow_backend_gets_traffic_in_proportion_to_its_speed() -> None:
     backends = backends_of("slow b c")
     served = serve_at_once(
         make("least_requests", backends, random.Random(1)),
@@ -106,7 +108,7 @@ def test_a_slow_backend_gets_what_it_can_do() -> None:
     assert served["slow"] / 6000 == pytest.approx(0.2 / 2.2, abs=0.03)
 
 
-def test_one_that_was_stuck_gets_no_burst_later() -> None:
+def test_stalled_backend_gets_no_burst_after_recovery() -> None:
     backends = backends_of("stuck b c")
     balancer = make("least_requests", backends, random.Random(1))
     for _ in range(5):
@@ -124,7 +126,7 @@ def test_one_that_was_stuck_gets_no_burst_later() -> None:
 
 
 @pytest.mark.parametrize("policy", ["two_choices", "peak_ewma", "least_requests"])
-def test_busy_ones_are_passed_over(policy: str) -> None:
+def test_busy_backends_are_skipped(policy: str) -> None:
     backends = backends_of("busy idle")
     balancer = make(policy, backends, random.Random(1))
     for backend in backends:
@@ -137,7 +139,7 @@ def test_busy_ones_are_passed_over(policy: str) -> None:
 
 
 def test_two_choices_keeps_queues_short() -> None:
-    """The busiest of twenty, at 200 requests at once: about 11; by chance it would be 20."""
+    """With 200 concurrent requests on 20 backends, the busiest has about 11; random gives 20."""
     backends = many(20)
     busiest = 0
     balancer = make("two_choices", backends, random.Random(1))
@@ -160,7 +162,7 @@ def peak(weights: str) -> tuple[list[Backend], Balancer[Backend]]:
     return backends, make("peak_ewma", backends, random.Random(1))
 
 
-def test_a_latency_jumps_up_and_comes_down_slowly() -> None:
+def test_latency_estimate_rises_immediately_and_decays_slowly() -> None:
     (a, _), balancer = peak("a b")
 
     balancer.observe(a, 0.1, 100.0)
@@ -174,7 +176,7 @@ def test_a_latency_jumps_up_and_comes_down_slowly() -> None:
     assert a.latency == pytest.approx(0.1, abs=0.01)
 
 
-def test_a_slow_one_is_left_alone_then_forgiven() -> None:
+def test_slow_backend_is_avoided_and_later_retried() -> None:
     (slow, b), balancer = peak("slow b")
     balancer.observe(slow, 0.5, 100.0)
     balancer.observe(b, 0.05, 100.0)
@@ -187,9 +189,9 @@ def test_a_slow_one_is_left_alone_then_forgiven() -> None:
 
 def shares(first: list[float], then: float, requests: int = 5_000) -> float:
     """
-    Return what part of the requests one of three gets, which come one by one.
+    Return the fraction of sequential requests that one of three backends receives.
 
-    Its answers take `first`, then `then`; the others' 5 ms.
+    Its latencies are `first` and afterwards `then`; the other backends take 5 ms.
     """
     backends, balancer = peak("odd b c")
     now, count = 100.0, 0
@@ -205,13 +207,13 @@ def shares(first: list[float], then: float, requests: int = 5_000) -> float:
     return count / requests
 
 
-def test_one_slow_answer_is_soon_forgiven() -> None:
+def test_backend_recovers_quickly_from_one_slow_response() -> None:
     assert shares([0.005] * 10 + [0.2], 0.005, 300) > 0.15
     assert shares([0.005] * 10 + [0.2], 0.005) > 0.3
 
 
 @pytest.mark.parametrize("seconds", [0.05, 0.5, 5.0])
-def test_one_that_is_always_slow_gets_little(seconds: float) -> None:
+def test_consistently_slow_backend_gets_little_traffic(seconds: float) -> None:
     assert 0 < shares([], seconds) < 0.005
 
 
@@ -226,7 +228,7 @@ def test_latencies_outlive_a_swap() -> None:
     assert {after.pick() for _ in range(50)} == {backends[1]}
 
 
-def test_the_unseen_is_seen_but_not_flooded() -> None:
+def test_new_backend_is_tried_but_not_flooded() -> None:
     (new, b), balancer = peak("new b")
     balancer.observe(b, 0.05, 100.0)
 
@@ -252,7 +254,7 @@ def places(backends: Sequence[Backend]) -> dict[bytes, str]:
 
 @pytest.mark.parametrize("weights", [(1,), (1, 2, 3), (100, 37)])
 @pytest.mark.parametrize("count", [2, 3, 11])
-def test_only_keys_of_who_left_move(count: int, weights: tuple[int, ...]) -> None:
+def test_only_keys_of_a_removed_backend_move(count: int, weights: tuple[int, ...]) -> None:
     backends = many(count, weights)
     before = places(backends)
     for gone in backends[:3]:
@@ -262,7 +264,7 @@ def test_only_keys_of_who_left_move(count: int, weights: tuple[int, ...]) -> Non
         assert moved == {key for key in KEYS if before[key] == gone.key}
 
 
-def test_keys_of_who_left_are_spread_over_the_others() -> None:
+def test_keys_of_a_removed_backend_are_spread_over_the_others() -> None:
     backends = many(5)
     before = places(backends)
     after = places(backends[1:])
@@ -272,7 +274,7 @@ def test_keys_of_who_left_are_spread_over_the_others() -> None:
     assert min(taken.values()) > 0.7 * taken.total() / 4
 
 
-def test_more_weight_only_draws_keys() -> None:
+def test_raising_a_weight_only_moves_keys_to_that_backend() -> None:
     backends = backends_of("a=2 b=2 c=2")
     before = places(backends)
     backends[0].weight = 3
@@ -285,13 +287,13 @@ def test_weights_count_by_their_ratio() -> None:
     assert places(backends_of("a=2 b=4")) == places(backends_of("a b=2"))
 
 
-def test_the_order_of_backends_is_nothing() -> None:
+def test_backend_order_does_not_affect_hashing() -> None:
     backends = many(7)
 
     assert places(backends) == places(backends[::-1])
 
 
-def test_a_balancer_that_takes_over_the_table_of_another_puts_keys_alike() -> None:
+def test_reused_hash_table_maps_keys_like_a_new_one() -> None:
     backends = many(7, (1, 2))
     before = make("hash", backends, random.Random(1))
     for some in (backends[::-1], backends[1:], [*backends, *backends_of("new=3")]):
@@ -315,8 +317,8 @@ def test_endpoints_of_one_name_share_its_keys() -> None:
     assert min(served.values()) > 0.9 * len(KEYS) / 3
 
 
-def test_all_versions_of_accord_put_keys_alike() -> None:
-    """Instances of two versions run side by side: a changed table would part their clients."""
+def test_hash_mapping_is_stable_across_versions() -> None:
+    """Two versions can run side by side, and a changed table would route a client differently."""
     found = places(backends_of("a=3 b=2 c"))
 
     assert names_of_first(found) == "aaababbcbaaaaaababbaaabababbaaacbbacbbaa"
@@ -335,8 +337,8 @@ def test_a_retry_goes_to_the_same_other_backend() -> None:
         assert len({balancer.pick([first], key) for _ in range(5)}) == 1
 
 
-def test_the_clients_of_a_small_share_meet_all_backends() -> None:
-    """A split and the balancer behind it may go by the same key: they must not go alike."""
+def test_clients_of_a_small_split_reach_all_backends() -> None:
+    """A split and its balancer may hash the same key, so their hashes must be independent."""
     route = Route("r", split=(("canary", 0.02), ("rest", 0.98)))
     clients = [key for key in KEYS if pick_share(route, key) == "canary"]
     balancer = make("hash", many(4), random.Random(1))

@@ -1,4 +1,4 @@
-"""When a failed try may be followed by another: RFC 9110 9.2.2 as a table."""
+"""When a failed attempt may be retried (RFC 9110, 9.2.2), and the retry budget."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ NEVER = (Failure.TIMEOUT, Failure.BAD_RESPONSE, Failure.DEADLINE)
 @pytest.mark.parametrize("idempotent", [False, True])
 @pytest.mark.parametrize("replayable", [False, True])
 @pytest.mark.parametrize("begun", [False, True])
-def test_every_case(
+def test_retry_decision_for_every_case(
     failure: Failure, wrote: bool, idempotent: bool, replayable: bool, begun: bool
 ) -> None:
     allowed = may_retry(
@@ -47,7 +47,7 @@ def test_every_case(
 
 
 def retries(budget: RetryBudget, active: int, now: float) -> int:
-    """Count how many more may be sent again at this moment."""
+    """Count the retries that the budget allows at `now`."""
     allowed = 0
     while budget.allows(active, now):
         budget.take()
@@ -55,7 +55,7 @@ def retries(budget: RetryBudget, active: int, now: float) -> int:
     return allowed
 
 
-def test_budget_is_a_share_but_never_under_the_least() -> None:
+def test_budget_is_a_fraction_with_a_minimum() -> None:
     budget = RetryBudget(0.2)
     retries(budget, 1, 0.0)
     budget.retrying = 0
@@ -65,7 +65,7 @@ def test_budget_is_a_share_but_never_under_the_least() -> None:
     assert retries(budget, 5, 1.0) == RETRIES_AT_LEAST
 
 
-def test_all_that_runs_may_be_lost_at_once_but_not_again_and_again() -> None:
+def test_all_in_flight_requests_may_be_retried_once_per_period() -> None:
     budget = RetryBudget(0.2)
 
     assert retries(budget, 100, 0.0) == 100

@@ -1,4 +1,4 @@
-"""What may be kept of an answer, for how long, and for whom: RFC 9111, and stricter."""
+"""Cacheability, freshness and variants: RFC 9111, with stricter rules."""
 
 from __future__ import annotations
 
@@ -49,13 +49,14 @@ def kept(*fields: str, status: int = 200, told: bool = False, limits: Limits = L
         (["Expires: Thu, 24 Dec 2026 09:01:00 GMT", DATE], 60),
         (["Expires: Thu, 24 Dec 2026 09:01:00 GMT"], 60),
         (["Expires: Thu, 24 Dec 2026 09:01:00 GMT", "Date: today"], 60),
-        # Its backend's clock is an hour late, which says nothing of how old it is.
+        # The backend's clock is an hour slow, which does not affect the response's age.
         (["Expires: Thu, 24 Dec 2026 08:01:00 GMT", "Date: Thu, 24 Dec 2026 08:00:00 GMT"], 60),
         (["CDN-Cache-Control: max-age=60", "Cache-Control: no-store"], 60),
-        (["CDN-Cache-Control: max-age=60;x=1, foo=(", "Cache-Control: max-age=5"], 5),  # No field.
+        # The malformed header is ignored.
+        (["CDN-Cache-Control: max-age=60;x=1, foo=(", "Cache-Control: max-age=5"], 5),
     ],
 )
-def test_a_backend_says_for_how_long(fields: list[str], seconds: int) -> None:
+def test_freshness_lifetime_comes_from_response_headers(fields: list[str], seconds: int) -> None:
     terms = kept(*fields)
 
     assert isinstance(terms, Terms)
@@ -86,22 +87,22 @@ def test_a_backend_says_for_how_long(fields: list[str], seconds: int) -> None:
         (['CDN-Cache-Control: max-age="60"', "Cache-Control: max-age=60"], OVER),
     ],
 )  # fmt: skip
-def test_a_reason_is_said_where_nothing_is_kept(fields: list[str], reason: str) -> None:
+def test_uncacheable_response_has_a_reason(fields: list[str], reason: str) -> None:
     assert kept(*fields) == reason
 
 
 @pytest.mark.parametrize("status", [206, 304, 400, 401, 403, 429, 500, 502, 503, 504, 299])
-def test_errors_and_parts_are_never_kept(status: int) -> None:
+def test_errors_and_partial_responses_are_never_cached(status: int) -> None:
     assert kept("Cache-Control: public, max-age=60", status=status) == f"status {status}"
 
 
 @pytest.mark.parametrize("status", [404, 410])
-def test_what_is_missing_is_kept_by_its_own_word_alone(status: int) -> None:
+def test_not_found_response_is_cached_only_with_explicit_freshness(status: int) -> None:
     assert isinstance(kept("Cache-Control: max-age=60", status=status), Terms)
     assert isinstance(kept(status=status, limits=Limits(lifetime=1.0)), str)
 
 
-def test_what_somebody_known_has_asked_for_is_kept_only_if_it_is_for_all() -> None:
+def test_authenticated_response_is_cached_only_if_shareable() -> None:
     assert isinstance(kept("Cache-Control: max-age=60", told=True), str)
     assert isinstance(kept("Cache-Control: max-age=60, must-revalidate", told=True), str)
     for word in ("public, max-age=60", "s-maxage=60"):
@@ -114,14 +115,14 @@ def test_what_somebody_known_has_asked_for_is_kept_only_if_it_is_for_all() -> No
     ("value", "age"),
     [("7", 7), ("7, 0", 7), ("0, 7", 0), ("abc", 0), ("-7", 0), ("7.0", 0)],
 )
-def test_the_age_that_it_came_with_counts(value: str, age: int) -> None:
+def test_initial_age_is_counted(value: str, age: int) -> None:
     terms = kept("Cache-Control: max-age=60", f"Age: {value}")
 
     assert isinstance(terms, Terms)
     assert terms.age == age
 
 
-def test_a_route_may_keep_for_a_moment_what_says_nothing() -> None:
+def test_route_lifetime_applies_without_explicit_freshness() -> None:
     moment = Limits(lifetime=1.0, stale=60.0)
 
     assert kept(limits=moment) == Terms(1.0, 0.0, False, 60.0, 60.0)
@@ -140,10 +141,10 @@ def test_a_route_may_keep_for_a_moment_what_says_nothing() -> None:
         ("max-age=1, must-revalidate, stale-if-error=90", 0, 0),
         ("max-age=1, proxy-revalidate", 0, 0),
         ("s-maxage=1", 0, 0),
-        ("s-maxage=1, stale-while-revalidate=90", 90, 0),  # As Next.js says it.
+        ("s-maxage=1, stale-while-revalidate=90", 90, 0),  # Next.js sends this.
     ],
 )
-def test_how_long_an_old_answer_may_stand_in(
+def test_stale_while_revalidate_and_stale_if_error_windows(
     said: str, while_asked: float, if_failed: float
 ) -> None:
     terms = kept(f"Cache-Control: {said}", limits=Limits(stale=60.0))
@@ -163,12 +164,12 @@ def asked(*fields: str) -> Question | None:
      "X-Method-Override: PUT", 'If-Match: "1"', "If-Unmodified-Since: now",
      "X.HTTP.Method.Override: HEAD", "x_method_override: PUT"],
 )  # fmt: skip
-def test_what_only_a_backend_understands_is_no_question(field: str) -> None:
+def test_request_that_only_a_backend_can_evaluate_bypasses_the_cache(field: str) -> None:
     assert asked() == Question()
     assert asked(field) is None
 
 
-def test_a_client_may_need_less_than_all() -> None:
+def test_conditional_and_range_requests_select_from_the_cache() -> None:
     assert asked('If-None-Match: "1"') == Question(selects=True)
     assert asked("Range: bytes=0-1") == Question(selects=True)
 
@@ -187,7 +188,7 @@ def test_a_client_may_need_less_than_all() -> None:
         ("User-Agent: Cookie Monster: token", False),
     ],
 )
-def test_who_asks_is_told_by_many_names(field: str, told: bool) -> None:
+def test_credentials_are_recognized_in_various_headers(field: str, told: bool) -> None:
     assert asked(field) == Question(told=told)
 
 
@@ -209,7 +210,7 @@ def test_variants_are_compared_as_they_are_forwarded() -> None:
     assert said("Foo: ") != said()
 
 
-def test_tags_are_for_us_alone() -> None:
+def test_cache_tags_are_parsed_and_private_tag_headers_removed() -> None:
     answer = lines(
         'Cache-Groups: "shop", "a b"',
         "Cache-Tag: p-17, on sale",
@@ -247,7 +248,7 @@ def test_an_unterminated_cache_group_is_read_once() -> None:
     assert tags_of(lines('Cache-Groups: "a", "b\\"c')) == {"a", 'b\\"c'}
 
 
-def test_a_304_has_the_last_word_but_on_the_body() -> None:
+def test_304_updates_stored_headers_except_those_of_the_body() -> None:
     old = lines("ETag: 1", "X-Old: 1", "Cache-Control: max-age=1", "Content-Type: text/css")
     new = lines("ETag: 1", "cache-control: max-age=9", "X-New: 1", "Content-Type: text/html")
 
@@ -256,7 +257,7 @@ def test_a_304_has_the_last_word_but_on_the_body() -> None:
     )
 
 
-def test_a_backend_is_asked_by_what_it_said() -> None:
+def test_revalidation_uses_the_stored_validators() -> None:
     answer = lines('ETag: W/"1"', "Last-Modified: then", "ETag: 2")
 
     assert conditions(answer) == lines('If-None-Match: W/"1"', "If-Modified-Since: then")
@@ -271,10 +272,10 @@ def test_a_backend_is_asked_by_what_it_said() -> None:
         ("http://Shop.example/b", [b"/a", b"/b"]),
         ("http://shop.example", [b"/", b"/a"]),
         ("https://other.example/b", [b"/a"]),
-        ("/größe", [b"/a", b"/gr%C3%B6%C3%9Fe"]),  # Many backends write it as it is.
+        ("/größe", [b"/a", b"/gr%C3%B6%C3%9Fe"]),  # Many backends send the path unencoded.
         ("//[", [b"/a"]),
         ("http://[::zz]/", [b"/a"]),
     ],
 )
-def test_a_write_changes_what_its_answer_names(location: str, changed: list[bytes]) -> None:
+def test_write_invalidates_its_target_and_location(location: str, changed: list[bytes]) -> None:
     assert changed_by(b"shop.example", b"/a", lines(f"Location: {location}")) == changed

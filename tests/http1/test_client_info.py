@@ -1,4 +1,4 @@
-"""Whom a request comes from: what trusted proxies say, and nobody else."""
+"""Determining the client address from headers that only trusted proxies may set."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_the_chain_is_walked_from_the_right(fields: bytes, client: str) -> None:
     assert peer.chain.endswith(b"10.0.0.1")
 
 
-def test_what_a_trusted_proxy_says_goes_on() -> None:
+def test_headers_from_a_trusted_proxy_are_forwarded() -> None:
     block = (
         b"\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Host: www.example.com"
         b"\r\nX-Request-ID: abc-1\r\nX-Forwarded-For: 203.0.113.5\r\n"
@@ -60,15 +60,15 @@ def test_what_a_trusted_proxy_says_goes_on() -> None:
         (b"6.6.6.6:1,203.0.113.5", b"6.6.6.6:1,203.0.113.5"),
     ],
 )
-def test_addresses_go_on_without_their_ports(said: bytes, chain: bytes) -> None:
-    """Express, Koa, Werkzeug and Hypercorn took each connection for another client."""
+def test_addresses_are_forwarded_without_ports(said: bytes, chain: bytes) -> None:
+    """With ports, Express, Koa, Werkzeug and Hypercorn treated each connection as a new client."""
     peer = behind(b"\r\nX-Forwarded-For: " + said + b"\r\n", direct("10.0.0.1"), TRUST)
 
     assert peer.chain == chain + b", 10.0.0.1"
 
 
 @pytest.mark.parametrize(("said", "proto"), [(b"wss", b"https"), (b"ws", b"http")])
-def test_traefiks_words_for_a_websocket(said: bytes, proto: bytes) -> None:
+def test_traefik_websocket_schemes_are_understood(said: bytes, proto: bytes) -> None:
     peer = behind(b"\r\nX-Forwarded-Proto: " + said + b"\r\n", direct("10.0.0.1"), TRUST)
 
     assert peer.proto == proto
@@ -97,12 +97,12 @@ def test_odd_or_repeated_claims_are_dropped() -> None:
         ("nonsense", False),
     ],
 )
-def test_networks(address: str, trusted: bool) -> None:
+def test_trusted_network_membership(address: str, trusted: bool) -> None:
     assert (address in TRUST) is trusted
     assert (address in TRUST) is trusted, "and again, from memory"
 
 
-def test_a_trusted_network_may_be_written_within_ipv6() -> None:
+def test_trusted_network_may_be_ipv4_mapped() -> None:
     assert "10.1.2.3" in Networks(["::ffff:10.0.0.0/104"])
     assert "11.1.2.3" not in Networks(["::ffff:10.0.0.0/104"])
 
@@ -113,21 +113,22 @@ def test_a_trusted_network_may_be_written_within_ipv6() -> None:
         ("192.0.2.1", "192.0.2.1"),
         ("::ffff:192.0.2.1", "192.0.2.1"),
         ("fe80::1%eth0", "fe80::1"),
-        ("::ffff:0:c000:201", "::ffff:0:c000:201"),  # Translated, RFC 2765: no IPv4 within.
+        # An RFC 2765 translated address is not treated as IPv4.
+        ("::ffff:0:c000:201", "::ffff:0:c000:201"),
     ],
 )
-def test_what_a_socket_calls_its_other_end(name: str, address: str) -> None:
+def test_socket_peer_address_is_normalized(name: str, address: str) -> None:
     assert of_socket(name) == address == str(client_ip(name))
 
 
-def test_socket_files_are_trusted_by_their_word_only() -> None:
+def test_unix_sockets_are_trusted_only_if_listed() -> None:
     assert "unix:" in Networks(["unix"])
     assert "unix:" not in Networks(["0.0.0.0/0"])
     assert not Networks([])
 
 
 @given(st.binary(max_size=60).filter(lambda octets: b"\r" not in octets and b"\n" not in octets))
-def test_no_claim_raises_and_none_is_believed_past_an_untrusted_hop(value: bytes) -> None:
+def test_headers_never_raise_and_are_ignored_past_an_untrusted_hop(value: bytes) -> None:
     block = b"\r\nX-Forwarded-For: " + value + b", 203.0.113.5\r\n"
 
     assert behind(block, direct("10.0.0.1"), TRUST).address == "203.0.113.5"

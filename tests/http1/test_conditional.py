@@ -1,4 +1,4 @@
-"""What conditions and ranges make of an answer that we have ourselves: RFC 9110 13 and 14."""
+"""Conditional and range requests for responses that the proxy serves: RFC 9110, 13 and 14."""
 
 from __future__ import annotations
 
@@ -34,18 +34,19 @@ def told(chosen: Selection) -> tuple[int, int, int, bytes]:
         (["if-none-match: \"v0\", W/\"v1\""], 304),
         (["If-None-Match: \"v0\"", "If-None-Match: \"v1\""], 304),
         (["If-None-Match: *"], 304),
-        (["If-None-Match: v1"], 304),  # Some lose the quotes.
-        (["If-None-Match: \"v0,v1\""], 200),  # A tag may have a comma.
+        (["If-None-Match: v1"], 304),  # Some clients drop the quotes.
+        (["If-None-Match: \"v0,v1\""], 200),  # An ETag may contain a comma.
         (["If-None-Match: \"*\""], 200),
         ([f"If-Modified-Since: {AFTER}"], 304),
         ([f"If-Modified-Since: {CHANGED.decode()}"], 304),
         ([f"If-Modified-Since: {BEFORE}"], 200),
         (["If-Modified-Since: yesterday"], 200),
-        ([f"If-Modified-Since: {AFTER}", "If-None-Match: \"v0\""], 200),  # The tag alone counts.
+        # The ETag takes precedence.
+        ([f"If-Modified-Since: {AFTER}", "If-None-Match: \"v0\""], 200),
         (["If-Match: \"v1\""], 200),
         (["If-Match: *"], 200),
         (["If-Match: \"v0\""], 412),
-        (["If-Match: W/\"v1\""], 412),  # By the strong comparison.
+        (["If-Match: W/\"v1\""], 412),  # If-Match uses strong comparison.
         (["If-Match: \"v1\"", "If-None-Match: \"v1\""], 304),
         ([f"If-Unmodified-Since: {CHANGED.decode()}"], 200),
         ([f"If-Unmodified-Since: {BEFORE}"], 412),
@@ -55,12 +56,12 @@ def told(chosen: Selection) -> tuple[int, int, int, bytes]:
         (["If-Match: \"v0\"", "Range: bytes=99-"], 412),
     ],
 )  # fmt: skip
-def test_conditions(fields: list[str], status: int) -> None:
+def test_preconditions_determine_the_status(fields: list[str], status: int) -> None:
     assert judge(*fields).status == status
     assert judge(*fields, method=b"HEAD").status == status
 
 
-def test_what_came_here_after_it_was_made_is_news_to_who_asked_in_between() -> None:
+def test_file_placed_after_its_modification_time_counts_as_modified() -> None:
     def judge_placed(said: bytes, placed: str) -> int:
         block, at = b"\r\nIf-Modified-Since: " + said + b"\r\n", read_date(placed.encode())
         assert at is not None
@@ -72,7 +73,7 @@ def test_what_came_here_after_it_was_made_is_news_to_who_asked_in_between() -> N
     assert judge_placed(CHANGED, AFTER) == 304, "the date that it was told"
 
 
-def test_an_answer_without_validators_is_never_known_to_a_client() -> None:
+def test_response_without_validators_is_never_304() -> None:
     block = f'\r\nIf-None-Match: ""\r\nIf-Modified-Since: {AFTER}\r\n'.encode()
     asked = conditions_of(RequestFields(block))
 
@@ -100,7 +101,7 @@ def test_an_answer_without_validators_is_never_known_to_a_client() -> None:
         (f"bytes={'9' * 5000}-", (200, 0, 10, b"")),
     ],
 )
-def test_ranges(asked: str, answer: tuple[int, int, int, bytes]) -> None:
+def test_byte_ranges_are_selected(asked: str, answer: tuple[int, int, int, bytes]) -> None:
     assert told(judge(f"Range: {asked}")) == answer
     assert judge(f"Range: {asked}", method=b"HEAD").status == 200
 
@@ -114,11 +115,11 @@ def test_ranges(asked: str, answer: tuple[int, int, int, bytes]) -> None:
         ["Ranges: bytes=0-1", 'X-If-None-Match: "v1"', 'Referer: If-None-Match: "v1"'],
     ],
 )
-def test_what_may_be_said_once_counts_once_and_by_its_name(fields: list[str]) -> None:
+def test_repeated_or_lookalike_headers_are_ignored(fields: list[str]) -> None:
     assert told(judge(*fields)) == (200, 0, 10, b"")
 
 
-def test_an_empty_answer_has_no_part() -> None:
+def test_range_on_an_empty_response_is_ignored() -> None:
     assert told(judge("Range: bytes=0-", size=0)) == (200, 0, 0, b"")
 
 
@@ -127,19 +128,19 @@ def test_an_empty_answer_has_no_part() -> None:
     [
         ('"v1"', b'"v1"', 206),
         ('"v0"', b'"v1"', 200),
-        ('W/"v1"', b'W/"v1"', 200),  # Weak: the octets may differ.
+        ('W/"v1"', b'W/"v1"', 200),  # With a weak ETag the bytes may differ.
         (CHANGED.decode(), b'"v1"', 206),
-        (AFTER, b'"v1"', 200),  # It is to be the same date, not a later one.
+        (AFTER, b'"v1"', 200),  # The date must match exactly.
         ("v1", b'"v1"', 200),
     ],
 )
-def test_a_part_goes_only_to_who_has_the_rest_of_it(
+def test_if_range_requires_an_exact_validator_match(
     condition: str, etag: bytes, status: int
 ) -> None:
     assert judge("Range: bytes=0-1", f"If-Range: {condition}", etag=etag).status == status
 
 
-def test_a_304_says_nothing_of_a_body() -> None:
+def test_304_omits_body_headers() -> None:
     fields = (
         b"\r\nContent-Type: text/css\r\nETag: 1\r\ncontent-encoding: br\r\nContent-Location: /a"
         b"\r\nContent-Security-Policy: x\r\nVary: Accept"
@@ -172,12 +173,12 @@ def test_a_304_says_nothing_of_a_body() -> None:
         ("", None),
     ],
 )
-def test_dates(text: str, date: tuple[int, int, int, int, int, int] | None) -> None:
+def test_http_dates_are_parsed(text: str, date: tuple[int, int, int, int, int, int] | None) -> None:
     expected = int(datetime(*date, tzinfo=UTC).timestamp()) if date else None
 
     assert read_date(text.encode()) == expected
 
 
-def test_a_date_that_we_write_is_read_as_the_same() -> None:
+def test_formatted_date_round_trips() -> None:
     for seconds in range(0, 4_000_000_000, 12_345_678):
         assert read_date(formatdate(seconds, usegmt=True).encode()) == seconds

@@ -1,4 +1,4 @@
-"""Which coding a client takes, and what it costs to find out."""
+"""Accept-Encoding negotiation for static files, and the cost of lookups."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from lb.proxy.files.folder import Folder, Missing, mark_at
         ("gzipped, agzip, gzip2", False),
     ],
 )
-def test_a_client_says_which_coding_it_takes(said: str, taken: bool) -> None:
+def test_accepted_encodings_are_parsed(said: str, taken: bool) -> None:
     assert ("gzip" in codings_taken([said.encode()])) == taken
     assert ("gzip" in codings_taken([b"deflate", said.encode()])) == taken
 
 
-def test_no_request_is_long_in_being_understood() -> None:
-    """All of this is read on the loop, where everybody waits."""
+def test_long_request_values_are_parsed_quickly() -> None:
+    """Parsing runs on the event loop, where it delays all other requests."""
     loop = asyncio.new_event_loop()
     folder = Folder(loop, Files("/"), ())
     folder._missing = {"a": Missing("a", "/", None)}
@@ -52,10 +52,10 @@ def test_no_request_is_long_in_being_understood() -> None:
         question_in(name, name)
         folder._known_missing("b/" * 4000, 0.0)
     loop.close()
-    assert (process_time() - began) / 10 < 0.03  # 0.17 where each costs by its length's square.
+    assert (process_time() - began) / 10 < 0.03  # Quadratic parsing took 0.17 s.
 
 
-def test_the_loop_looks_at_no_folder_that_the_kernel_may_have_forgotten(tmp_path: Path) -> None:
+def test_event_loop_avoids_lookups_in_directories_that_may_be_uncached(tmp_path: Path) -> None:
     loop = asyncio.new_event_loop()
     folder = Folder(loop, Files(str(tmp_path)), ())
     missing = folder._missing["a"] = Missing("a", str(tmp_path), mark_at(str(tmp_path)))

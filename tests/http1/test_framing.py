@@ -1,4 +1,4 @@
-"""Where bodies end: `lb.http1.framing` under every split of every body."""
+"""Body framing in `lb.http1.framing`, with the input split at arbitrary points."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from lb.http1.head import read_request_fields, read_response_fields
 
 
 def read(body: BodyReader, octets: bytes, cuts: list[int]) -> tuple[bytes, bytes | None]:
-    """Give octets in pieces; return the payload, and what follows the body or None."""
+    """Feed bytes in pieces; return the payload and the bytes after the body, or None."""
     payload = b""
     edges = [0, *sorted({cut % (len(octets) + 1) for cut in cuts}), len(octets)]
     for start, end in pairwise(edges):
@@ -43,7 +43,7 @@ cuts = st.lists(st.integers(0, 10_000), max_size=12)
 
 
 @given(st.lists(st.tuples(st.binary(min_size=1, max_size=300), extensions)), trailers, cuts)
-def test_chunked_is_the_same_however_it_is_cut(
+def test_chunked_body_is_independent_of_splits(
     pieces: list[tuple[bytes, bytes]], trailer: bytes, at: list[int]
 ) -> None:
     octets = b"".join(b"%x%b\r\n%b\r\n" % (len(piece), ext, piece) for piece, ext in pieces)
@@ -56,18 +56,20 @@ def test_chunked_is_the_same_however_it_is_cut(
 
 
 @given(st.binary(max_size=300), st.binary(max_size=50), cuts)
-def test_length_is_the_same_however_it_is_cut(body: bytes, after: bytes, at: list[int]) -> None:
+def test_fixed_length_body_is_independent_of_splits(
+    body: bytes, after: bytes, at: list[int]
+) -> None:
     if body:
         assert read(LengthBody(len(body)), body + after, at) == (body, after)
 
 
 @given(st.binary(max_size=300), cuts)
-def test_open_ended_never_ends(body: bytes, at: list[int]) -> None:
+def test_close_delimited_body_never_completes_by_itself(body: bytes, at: list[int]) -> None:
     assert read(CloseBody(), body, at) == (body, None)
 
 
 @given(st.lists(st.binary(min_size=1)))
-def test_what_we_chunk_reads_back(pieces: list[bytes]) -> None:
+def test_chunked_encoding_round_trips(pieces: list[bytes]) -> None:
     octets = b"".join(map(chunk, pieces)) + b"0\r\n\r\n"
 
     assert read(ChunkedBody(), octets, []) == (b"".join(pieces), b"")
@@ -107,8 +109,8 @@ def test_malformed_chunks(octets: bytes) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 700, 10_000])
-def test_a_trailer_may_be_as_long_as_a_field(size: int) -> None:
-    """As Server-Timing is, which browsers read there: past 256 octets it cut the answer short."""
+def test_trailer_may_be_as_long_as_a_header(size: int) -> None:
+    """Browsers read Server-Timing from trailers; a 256-byte limit truncated such responses."""
     line = b"Server-Timing: " + b"db;dur=53, " * 60 + b"\r\n"
     octets, body = b"2\r\nhi\r\n0\r\n" + line + b"\r\n", ChunkedBody()
     assert read(body, octets, list(range(0, len(octets), size))) == (b"hi", b"")
@@ -116,7 +118,7 @@ def test_a_trailer_may_be_as_long_as_a_field(size: int) -> None:
 
 
 @given(st.binary(max_size=200), cuts)
-def test_any_octets_are_a_body_or_an_error(octets: bytes, at: list[int]) -> None:
+def test_arbitrary_bytes_give_a_body_or_a_framing_error(octets: bytes, at: list[int]) -> None:
     outcomes = []
     for cut in ([], at):
         try:
@@ -124,7 +126,7 @@ def test_any_octets_are_a_body_or_an_error(octets: bytes, at: list[int]) -> None
         except FramingError:
             outcomes.append((b"error", None))
     whole, split = outcomes
-    # A cut may show an error sooner than the payload before it, never another message.
+    # A split may reveal an error earlier, but must never produce a different message.
     assert whole == split or (b"error", None) in outcomes
 
 
@@ -140,7 +142,9 @@ def test_any_octets_are_a_body_or_an_error(octets: bytes, at: list[int]) -> None
         (b"GET", 200, b"\r\n", CloseBody),
     ],
 )
-def test_response_bodies(method: bytes, status: int, block: bytes, kind: type | None) -> None:
+def test_response_body_framing_is_selected(
+    method: bytes, status: int, block: bytes, kind: type | None
+) -> None:
     body = response_body(method, status, read_response_fields(block))
 
     assert type(body) is (kind or type(None))
@@ -155,5 +159,5 @@ def test_response_bodies(method: bytes, status: int, block: bytes, kind: type | 
         (b"\r\nTransfer-Encoding: chunked\r\n", ChunkedBody),
     ],
 )
-def test_request_bodies(block: bytes, kind: type | None) -> None:
+def test_request_body_framing_is_selected(block: bytes, kind: type | None) -> None:
     assert type(request_body(read_request_fields(block, 100))) is (kind or type(None))

@@ -1,4 +1,4 @@
-"""From octets to facts: `lb.http1.head`, and what `forwarding` makes of them."""
+"""Parsing headers with `lb.http1.head`, and rewriting them with `forwarding`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ VALUE = st.text(st.characters(min_codepoint=0x21, max_codepoint=0x7E), max_size=
 
 
 @given(st.lists(st.tuples(TOKEN, VALUE), max_size=20))
-def test_unknown_fields_go_on_as_they_came(fields: list[tuple[bytes, bytes]]) -> None:
+def test_unknown_headers_are_forwarded_unchanged(fields: list[tuple[bytes, bytes]]) -> None:
     known = {b"via", b"host", b"te"}
     fields = [(name, value) for name, value in fields if name.lower() not in known]
     block = b"".join(b"\r\n%b: %b" % field for field in fields) + b"\r\n"
@@ -53,14 +53,14 @@ def test_unknown_fields_go_on_as_they_came(fields: list[tuple[bytes, bytes]]) ->
     [b"X-Forwarded-Ssl: on", b"X-Forwarded-Protocol: ssl", b"X-Scheme: https",
      b"X-Forwarded-Scheme: https", b"Front-End-Https: on"],
 )  # fmt: skip
-def test_nobody_contradicts_our_x_forwarded_proto(field: bytes) -> None:
+def test_headers_that_could_contradict_x_forwarded_proto_are_removed(field: bytes) -> None:
     assert read_request_fields(b"\r\n" + field + b"\r\nX: y\r\n", 100).kept == b"\r\nX: y"
 
 
 @pytest.mark.parametrize(
     ("client", "real"), [("192.0.2.1", b"192.0.2.1"), ("2001:db8::1", b"2001:db8::1"), (UNIX, b"")]
 )
-def test_a_backend_is_told_the_address_alone(client: str, real: bytes) -> None:
+def test_x_real_ip_contains_only_the_address(client: str, real: bytes) -> None:
     head = RequestHead(b"", b"GET", b"/", 1, read_request_fields(b"\r\nX-Real-IP: a\r\n", 100))
 
     out = request_block(head, host=b"a.example", client=direct(client), via=b"lb-1")
@@ -69,7 +69,7 @@ def test_a_backend_is_told_the_address_alone(client: str, real: bytes) -> None:
 
 
 @given(st.lists(st.tuples(TOKEN, VALUE), max_size=10), VALUE)
-def test_what_goes_out_is_read_alike_by_another_parser(
+def test_forwarded_request_is_parsed_identically_by_h11(
     fields: list[tuple[bytes, bytes]], path: bytes
 ) -> None:
     reserved = {b"via", b"host", b"te"}
@@ -104,7 +104,7 @@ def test_what_goes_out_is_read_alike_by_another_parser(
         (b"GET / HTTP/3.0\r\n", 505),
     ],
 )
-def test_request_lines(line: bytes, status: int | None) -> None:
+def test_request_lines_are_parsed_or_rejected(line: bytes, status: int | None) -> None:
     if status is None:
         assert read_request_line(line) == (b"GET", b"/", 1, len(line) - 2)
     else:
@@ -113,14 +113,14 @@ def test_request_lines(line: bytes, status: int | None) -> None:
         assert raised.value.status == status
 
 
-def test_newer_minor_versions_are_spoken_to_as_1_1() -> None:
+def test_newer_minor_versions_are_treated_as_1_1() -> None:
     assert read_request_line(b"GET / HTTP/1.7\r\n")[2] == 1
 
 
 @pytest.mark.parametrize(
     "value", [b"", b"+1", b"-1", b"1 2", b"1,1", b"0x1", b"1_0", b"\xb2", b"9" * 19, b"1.0"]
 )
-def test_lengths_that_are_none(value: bytes) -> None:
+def test_invalid_content_length_is_rejected(value: bytes) -> None:
     block = b"\r\nContent-Length: " + value + b"\r\n"
 
     with pytest.raises(ClientError):
@@ -129,7 +129,7 @@ def test_lengths_that_are_none(value: bytes) -> None:
         read_response_fields(block)
 
 
-def test_equal_lengths_of_a_response_are_one() -> None:
+def test_equal_response_content_lengths_are_merged() -> None:
     read = read_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 42\r\n")
 
     assert response_framing(200, read, minor=1, open_ended=False) == b"\r\nContent-Length: 42"
@@ -137,7 +137,7 @@ def test_equal_lengths_of_a_response_are_one() -> None:
         read_response_fields(b"\r\nContent-Length: 42\r\nContent-Length: 43\r\n")
 
 
-def test_connection_cannot_take_out_what_routes_or_frames() -> None:
+def test_connection_header_cannot_remove_host_or_framing_headers() -> None:
     block = (
         b"\r\nHost: a\r\nConnection: host, content-length, X-A\r\nX-A: 1\r\nContent-Length: 3\r\n"
     )
@@ -150,7 +150,7 @@ def test_connection_cannot_take_out_what_routes_or_frames() -> None:
 
 
 @given(st.binary(max_size=120))
-def test_any_octets_are_a_head_or_the_clients_fault(octets: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise_a_client_error(octets: bytes) -> None:
     head = octets + b"\r\n\r\n"
     try:
         method, _, _, end = read_request_line(head)
@@ -168,7 +168,7 @@ def test_any_octets_are_a_head_or_the_clients_fault(octets: bytes) -> None:
 WHOLE = b"GET /x?y HTTP/1.1\r\nHost: a\r\nX: 1\r\n\r\n"
 
 
-def test_a_head_may_come_octet_by_octet() -> None:
+def test_headers_may_arrive_byte_by_byte() -> None:
     for size in range(1, len(WHOLE)):
         for seen in (0, max(0, size - 4)):
             judge_request_begun(WHOLE[:size], seen)
@@ -190,13 +190,13 @@ def test_a_head_may_come_octet_by_octet() -> None:
         (b"GET / HTTP/3.0\r\n", "expected HTTP/1.x"),
     ],
 )
-def test_what_can_never_become_a_head(octets: bytes, advice: str) -> None:
+def test_invalid_request_prefix_is_rejected_early(octets: bytes, advice: str) -> None:
     with pytest.raises(ClientError, match=advice):
         judge_request_begun(octets, 0)
 
 
 @given(st.binary(max_size=60))
-def test_whatever_is_refused_early_would_be_refused_late(octets: bytes) -> None:
+def test_prefix_rejected_early_is_also_rejected_when_complete(octets: bytes) -> None:
     for head in (octets, WHOLE[:20] + octets):
         try:
             judge_request_begun(head, 0)
@@ -205,7 +205,7 @@ def test_whatever_is_refused_early_would_be_refused_late(octets: bytes) -> None:
                 read_request_head(head + b"\r\n\r\n", None, 8192, 100)
 
 
-def test_values_and_cookies() -> None:
+def test_header_and_cookie_values_are_extracted() -> None:
     block = b"\r\nCookie: a=1; b=2\r\nX-A:  one \r\nCOOKIE: c=3\r\nx-a: two\r\n"
 
     assert field_values(block, b"x-a") == [b"one", b"two"]
@@ -217,7 +217,7 @@ def test_values_and_cookies() -> None:
     ]
 
 
-def test_absolute_targets() -> None:
+def test_absolute_targets_are_split() -> None:
     assert split_absolute(b"http://a:80/p?q") == (b"a:80", b"/p?q")
     assert split_absolute(b"HTTPS://a?q") == (b"a", b"/?q")
     for target in (b"ftp://a/", b"a:80", b"http:///p", b"http://u@a/", b"*"):
@@ -229,12 +229,12 @@ def test_absolute_targets() -> None:
     ("target", "read"),
     [
         ("/größe?q=größe", b"/gr%C3%B6%C3%9Fe?q=gr%C3%B6%C3%9Fe"),
-        ("/%c3%b6/ö", b"/%c3%b6/%C3%B6"),  # What is encoded stays as it came.
+        ("/%c3%b6/ö", b"/%c3%b6/%C3%B6"),  # Existing percent-encoding is unchanged.
         ("http://b/ö", b"http://b/%C3%B6"),
         ("http://b?ö", b"http://b?%C3%B6"),
     ],
 )
-def test_letters_beyond_ascii_are_encoded(target: str, read: bytes) -> None:
+def test_non_ascii_target_is_percent_encoded(target: str, read: bytes) -> None:
     octets = f"GET {target} HTTP/1.1\r\nHost: a\r\nX: {target}\r\n\r\n".encode()
 
     head = read_request_head(octets, None, 60, 100)
@@ -248,13 +248,13 @@ def test_letters_beyond_ascii_are_encoded(target: str, read: bytes) -> None:
 @pytest.mark.parametrize(
     "target", ["http://ö/", "http://ö?", "ö", "*ö", "/ö ", "/ö\x7f", "/ö#", "/ö\t"]
 )
-def test_letters_beyond_ascii_name_no_host_and_hide_nothing(target: str) -> None:
+def test_non_ascii_cannot_form_a_host_or_hide_invalid_input(target: str) -> None:
     with pytest.raises(ClientError) as raised:
         read_request_head(f"GET {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode(), None, 60, 100)
     assert raised.value.status == 400
 
 
-def test_a_line_is_bounded_as_it_goes_on() -> None:
+def test_request_line_limit_applies_after_encoding() -> None:
     octets = f"GET /{'ö' * 10} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
 
     assert len(read_request_head(octets, None, 74, 100).target) == 61
@@ -270,7 +270,7 @@ def test_response_head_gets_a_date_only_where_it_has_none() -> None:
     assert b"Date: now" in response_head(b"200 OK", undated, b"", b"now", close=False)
 
 
-def test_a_head_of_ours_is_written_once_a_date() -> None:
+def test_generated_response_headers_are_cached_per_date() -> None:
     head = head_of(200, b"200 OK", b"\r\nETag: 1", 5, dated=False)
     now, later = b"now", b"later"
 
@@ -287,13 +287,13 @@ def test_a_head_of_ours_is_written_once_a_date() -> None:
         ("[fe80::1%eth0]:8080", b"[fe80::1]:8080"),
         ("[fe80::1%25en-0.5]", b"[fe80::1]"),
         ("[fe80::1]:80", b"[fe80::1]:80"),
-        ("a%20b", b"a%20b"),  # That is a name.
+        ("a%20b", b"a%20b"),  # This is a host name.
         ("[fe80::1%]", None),
         ("[fe80::1%a]b]", None),
         ("[a%eth0]x", None),
     ],
 )
-def test_a_host_names_no_interface_of_its_clients(host: str, read: bytes | None) -> None:
+def test_host_header_excludes_the_clients_ipv6_zone(host: str, read: bytes | None) -> None:
     octets = f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
     if read is None:
         with pytest.raises(ClientError, match="malformed Host"):
@@ -313,7 +313,7 @@ def test_a_host_names_no_interface_of_its_clients(host: str, read: bytes | None)
     ],
     ids=["request", "response"],
 )
-def test_a_copy_says_all_that_was_read(
+def test_copy_preserves_all_parsed_fields(
     fields: RequestFields | ResponseFields, names: set[str]
 ) -> None:
     for number, name in enumerate(sorted(names)):

@@ -1,4 +1,4 @@
-"""The form of paths in which rules see them: no spelling gets around one."""
+"""Path normalization, which prevents alternative spellings from bypassing rules."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lb.http1.routing import normal_pattern
         ("/a/b", "/a/b"),
         ("/a/", "/a/"),
         ("/%61%2D%2e%5f%7E%41%39", "/a-._~A9"),
-        ("/%2f%3a%c3%a9%20", "/%2F%3A%C3%A9%20"),  # not unreserved: only their letters change
+        ("/%2f%3a%c3%a9%20", "/%2F%3A%C3%A9%20"),  # Reserved: only the hex case changes.
         ("/%252e%252e/x", "/%252e%252e/x"),  # decoded once, never twice
         ("//", "/"),
         ("//a///b//", "/a/b/"),
@@ -41,7 +41,7 @@ from lb.http1.routing import normal_pattern
         ("/a\\b", "/a\\b"),
     ],
 )
-def test_normal_forms(path: str, normal: str) -> None:
+def test_paths_are_normalized(path: str, normal: str) -> None:
     assert normalise(path) == normal
 
 
@@ -81,7 +81,7 @@ def test_normal_forms(path: str, normal: str) -> None:
         "/%%32%65",
     ],
 )
-def test_paths_that_are_no_ones(path: str) -> None:
+def test_invalid_paths_return_400(path: str) -> None:
     with pytest.raises(ClientError) as refused:
         normalise(path)
 
@@ -96,7 +96,7 @@ PIECES = st.lists(
 
 @settings(max_examples=500)
 @given(path=PIECES)
-def test_what_holds_for_all_normal_paths(path: str) -> None:
+def test_normalized_path_invariants(path: str) -> None:
     try:
         normal = normalise(path)
     except ClientError:
@@ -110,13 +110,13 @@ def test_what_holds_for_all_normal_paths(path: str) -> None:
 
 @settings(max_examples=500)
 @given(path=PIECES, query=st.sampled_from(["", "?", "?next=//a/../b;%41"]))
-def test_a_head_says_that_its_path_is_normal_only_where_it_is(path: str, query: str) -> None:
+def test_normal_flag_is_set_only_for_normalized_paths(path: str, query: str) -> None:
     octets = f"GET {path}{query} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
     if read_request_head(octets, None, 1000, 10).normal:
         assert normalise(path) == path
 
 
-def test_usual_paths_are_normal_at_a_glance() -> None:
+def test_common_paths_are_flagged_as_normal_by_the_parser() -> None:
     for target in ("/", "/a/b.c", "/a/?q=%41", "/a?b=//c/../d;e"):
         octets = f"GET {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode()
         assert read_request_head(octets, None, 1000, 10).normal
@@ -125,7 +125,7 @@ def test_usual_paths_are_normal_at_a_glance() -> None:
 @settings(max_examples=300)
 @given(folders=st.lists(st.sampled_from(["a", "b", ".", ".."]), max_size=10), folder=st.booleans())
 def test_dot_segments_are_resolved_as_the_rfc_does(folders: list[str], folder: bool) -> None:
-    """RFC 3986 5.2.4, but for what climbs: that is refused."""
+    """RFC 3986, 5.2.4, except that paths above the root are rejected."""
     path = "/" + "/".join(folders) + ("/" if folder and folders else "")
     kept: list[str] = []
     for one in folders:
@@ -142,7 +142,7 @@ def test_dot_segments_are_resolved_as_the_rfc_does(folders: list[str], folder: b
     assert normalise(path) == "/" + "".join(f"{one}/" for one in kept)[: None if ends_open else -1]
 
 
-def test_patterns() -> None:
+def test_route_patterns_are_normalized() -> None:
     assert normal_pattern(None) is None
     assert normal_pattern("/") == "/"
     assert normal_pattern("//") == "/"

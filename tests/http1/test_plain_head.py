@@ -1,4 +1,4 @@
-"""The quick reader of plain heads, held to the one that reads all of them."""
+"""The fast-path header parser must agree with the full parser."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from lb.http1.plain_head import read_plain, read_plain_response
 from wire.inputs import INPUTS
 
 LINE_MAX, FIELDS_MAX = 200, 12
-# What this one alone says, or nobody; or says in fewer words.
+# Attributes that only one parser sets, that neither sets, or that the fast path abbreviates.
 OURS = {"conditions", "memo", "memo_key", "names", "plain"}
 ASKED = ("if_match", "if_modified", "if_none_match", "if_range", "if_unmodified", "range")
 USUAL = (
@@ -39,7 +39,8 @@ USUAL = (
     b"User-Agent: Mozilla/5.0 (X11; Linux x86_64)\r\nAccept: text/html,*/*;q=0.8\r\n"
     b'Cookie: theme=dark; session=0011\r\nIf-None-Match: "7"\r\n\r\n'
 )
-# Cut and joined at random: what is nearly plain is what the two might read differently.
+# These pieces are spliced at random, because the parsers are most likely to disagree on input that
+# almost fits the fast path.
 WORDS = (
     b'GET POST HEAD PUT get M-SEARCH CONNECT PRI / /a * ?q=%41 # | " HTTP/1.1 HTTP/1.0 HTTP/1.10'
     rb" /. // /%41 /a;b /a\b"
@@ -53,7 +54,7 @@ PIECES = (*WORDS.split(), *ODD)
 
 
 def facts(head: RequestHead) -> dict[str, object]:
-    """Return all that a head says."""
+    """Return all parsed values of a request."""
     names = set(REQUEST_FIELDS) - OURS
     said = {name: getattr(head.fields, name) for name in names}
     asked = Conditions(head.fields.conditions)
@@ -63,7 +64,7 @@ def facts(head: RequestHead) -> dict[str, object]:
 
 
 def knows_names(fields: RequestFields | ResponseFields) -> bool:
-    """Whether each field that goes on has its bit, in whatever case it is asked for."""
+    """Return whether every forwarded header has its name bit set, regardless of case."""
     names = [line.partition(b":")[0] for line in fields.kept.split(b"\r\n")[1:]]
     return all(
         fields.names & bit_of(name[0], len(name)) for each in names for name in (each, each.lower())
@@ -71,7 +72,7 @@ def knows_names(fields: RequestFields | ResponseFields) -> bool:
 
 
 def compare(octets: bytes) -> bool:
-    """Read a head by both; return whether it was a plain one."""
+    """Compare both parsers on a request; return whether the fast path accepted it."""
     plain = read_plain(octets, None, LINE_MAX, FIELDS_MAX)
     if plain is None:
         return False
@@ -85,7 +86,7 @@ def compare(octets: bytes) -> bool:
 
 
 def mutated(rng: random.Random, octets: bytes = USUAL, pieces: Sequence[bytes] = PIECES) -> bytes:
-    """Return a usual head with some of it changed."""
+    """Return typical headers with random mutations."""
     for _ in range(rng.randrange(1, 4)):
         start = rng.randrange(len(octets) - 4)
         end = min(len(octets) - 4, start + rng.choice((0, 0, 1, 1, 2, 9)))
@@ -98,13 +99,13 @@ def mutated(rng: random.Random, octets: bytes = USUAL, pieces: Sequence[bytes] =
     return octets[: octets.find(b"\r\n\r\n") + 4]
 
 
-def test_the_usual_head_is_plain() -> None:
+def test_typical_requests_use_the_fast_path() -> None:
     assert compare(USUAL)
     assert compare(b"POST /a HTTP/1.1\r\nhost: a:80\r\nContent-Length: 5\r\n\r\n")
     assert compare(USUAL.replace(b"keep-alive", b"close"))
 
 
-def test_no_name_with_a_rule_is_overlooked_in_whatever_case() -> None:
+def test_special_headers_are_recognized_in_any_case() -> None:
     of_families = [family + b"a" * more for family in FAMILIES for more in (0, 1, 7, 30, 70)]
     for name in (*WITH_RULES, *WITH_RULES_IN_RESPONSES, *NAMES, *CONDITIONS, *of_families):
         for spelt in (name, name.upper(), name.title()):
@@ -113,7 +114,7 @@ def test_no_name_with_a_rule_is_overlooked_in_whatever_case() -> None:
             compare_answers(ANSWER[:-4] + line)
 
 
-def test_a_head_ends_where_it_ends_whatever_follows() -> None:
+def test_bytes_after_the_headers_are_ignored() -> None:
     for rest in (b"x", b"\r\n", b"GET / HTTP/1.1\r\n\r\n"):
         request = read_plain(USUAL + rest, None, LINE_MAX, FIELDS_MAX)
         response = read_plain_response(ANSWER + rest, None)
@@ -128,7 +129,7 @@ def test_a_head_ends_where_it_ends_whatever_follows() -> None:
         assert again.octets == USUAL.replace(b"page=7", b"page=8")
 
 
-def test_a_head_that_is_not_whole_is_not_read() -> None:
+def test_incomplete_headers_are_not_parsed() -> None:
     request, response = (
         read_plain(USUAL, None, LINE_MAX, FIELDS_MAX),
         read_plain_response(ANSWER, None),
@@ -141,14 +142,14 @@ def test_a_head_that_is_not_whole_is_not_read() -> None:
         assert read_plain_response(ANSWER[:size], response) is None
 
 
-def test_what_proxies_understand_differently_is_read_alike() -> None:
+def test_parsers_agree_on_ambiguous_requests() -> None:
     for octets in INPUTS.values():
         end = octets.find(b"\r\n\r\n")
         if end >= 0:
             compare(octets[: end + 4])
 
 
-def test_fields_of_the_request_before_are_used_again() -> None:
+def test_headers_of_the_previous_request_are_reused() -> None:
     before = read_plain(USUAL, None, LINE_MAX, FIELDS_MAX)
     after = read_plain(USUAL.replace(b"chairs", b"tables"), before, LINE_MAX, FIELDS_MAX)
 
@@ -158,8 +159,8 @@ def test_fields_of_the_request_before_are_used_again() -> None:
     assert after.target == b"/catalogue/tables?page=7"
 
 
-def test_heads_nearly_plain_are_read_alike() -> None:
-    """WIRE_SECONDS and WIRE_SEED: as for the fuzzers of the wire."""
+def test_parsers_agree_on_mutated_requests() -> None:
+    """WIRE_SECONDS and WIRE_SEED work as they do for the wire fuzzers."""
     rng = random.Random(int(os.environ.get("WIRE_SEED", "7")))
     until = monotonic() + float(os.environ.get("WIRE_SECONDS", "0"))
     plain = 0
@@ -186,7 +187,7 @@ ANSWER_PIECES = (*ANSWER_WORDS.split(), *ODD)
 
 
 def compare_answers(octets: bytes) -> bool:
-    """Read a response's head by both; return whether it was a plain one."""
+    """Compare both parsers on a response; return whether the fast path accepted it."""
     plain = read_plain_response(octets, None)
     if plain is None:
         return False
@@ -200,20 +201,20 @@ def compare_answers(octets: bytes) -> bool:
 
 
 def facts_of_answer(head: ResponseHead) -> dict[str, object]:
-    """Return all that a response's head says."""
+    """Return all parsed values of a response."""
     said = {name: getattr(head.fields, name) for name in RESPONSE_FIELDS if name not in OURS}
     names = {"octets", "minor", "status", "text", "verdict"}
     return said | {name: getattr(head, name) for name in names}
 
 
-def test_usual_answers_are_plain() -> None:
+def test_typical_responses_use_the_fast_path() -> None:
     assert compare_answers(ANSWER)
     assert compare_answers(b"HTTP/1.1 304 Not Modified\r\n\r\n")
     chunked = ANSWER.replace(b"Content-Length: 1024", b"transfer-encoding: chunked")
     assert compare_answers(chunked)
 
 
-def test_answers_nearly_plain_are_read_alike() -> None:
+def test_parsers_agree_on_mutated_responses() -> None:
     rng = random.Random(int(os.environ.get("WIRE_SEED", "7")))
     until = monotonic() + float(os.environ.get("WIRE_SECONDS", "0"))
     plain = 0

@@ -1,4 +1,4 @@
-"""The PROXY protocol, read and written: what is a header, what is half of one, what is none."""
+"""Reading and writing PROXY protocol headers: complete, partial and invalid."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lb.http1.proxy_protocol import (
 
 V1 = b"PROXY TCP4 192.0.2.1 198.51.100.1 56324 443\r\n"
 ENDS = Ends(("192.0.2.1", 56324), ("198.51.100.1", 443))
-# As HAProxy writes it: spoken, with no certificate to verify, in a version named within.
+# The TLV as HAProxy writes it: TLS in use, no certificate to verify, and a nested version.
 TLS_ENDED = b"\x20\x00\x0f\x01\x00\x00\x00\x00\x21\x00\x07TLSv1.3"
 
 
@@ -46,9 +46,10 @@ def v2(kind: int = 0x21, family: int = 0x11, body: bytes | None = None) -> bytes
         (v2(), ENDS),
         (v2(family=0x21, body=bytes(15) + b"\1" + bytes(15) + b"\2" + struct.pack("!HH", 1, 2)),
          Ends(("::1", 1), ("::2", 2))),
-        (v2(body=v2()[16:] + b"\x04\x00\x02ab" + b"\x20\x00\x00"), ENDS),  # with fields of its own
+        (v2(body=v2()[16:] + b"\x04\x00\x02ab" + b"\x20\x00\x00"), ENDS),  # with extra TLVs
         (v2(body=v2()[16:] + TLS_ENDED), replace(ENDS, tls=True)),
-        (v2(body=v2()[16:] + b"\x20\x00\x05\x00\x00\x00\x00\x01"), ENDS),  # it spoke none
+        # the client did not use TLS
+        (v2(body=v2()[16:] + b"\x20\x00\x05\x00\x00\x00\x00\x01"), ENDS),
         (v2(kind=0x20), None),
         (v2(kind=0x20, family=0, body=b""), None),
         (v2(family=0, body=b"whatever"), None),
@@ -56,7 +57,7 @@ def v2(kind: int = 0x21, family: int = 0x11, body: bytes | None = None) -> bytes
         (LOCAL, None),
     ],
 )  # fmt: skip
-def test_a_header_in_whatever_pieces(header: bytes, ends: Ends | None) -> None:
+def test_header_is_parsed_however_it_is_split(header: bytes, ends: Ends | None) -> None:
     for size in range(len(header)):
         assert read_proxy_header(header[:size]) is None, header[:size]
     for rest in (b"", b"\x16\x03\x01", b"GET / HTTP/1.1\r\n\r\n"):
@@ -71,7 +72,7 @@ def test_a_header_in_whatever_pieces(header: bytes, ends: Ends | None) -> None:
         b"GET / HTTP/1.1\r\n\r\n",
         b"\x16\x03\x01\x02\x00",
         b"proxy TCP4 192.0.2.1 198.51.100.1 56324 443\r\n",
-        b"PROXY",  # whole it would be one, with what follows it is none
+        b"PROXY",  # a valid prefix, but invalid with the bytes that follow
         b"PROXY  TCP4 192.0.2.1 198.51.100.1 56324 443\r\n",
         b"PROXY TCP4 192.0.2.1 198.51.100.1 56324 443 \r\n",
         b"PROXY TCP4 192.0.2.1 198.51.100.1 56324\r\n",
@@ -98,7 +99,7 @@ def test_a_header_in_whatever_pieces(header: bytes, ends: Ends | None) -> None:
         b"\r\n\r\n\0\r\nQUIX\n",
     ],
 )
-def test_what_is_no_header(octets: bytes) -> None:
+def test_invalid_header_is_rejected(octets: bytes) -> None:
     with pytest.raises(ProxyHeaderError):
         read_proxy_header(octets + b" " * 120)
 
@@ -109,7 +110,7 @@ def test_what_is_no_header(octets: bytes) -> None:
     target=st.ip_addresses().filter(lambda each: not getattr(each, "ipv4_mapped", None)),
     ports=st.tuples(st.integers(0, 65535), st.integers(0, 65535)),
 )
-def test_what_is_written_is_read(
+def test_written_header_round_trips(
     version: str, source: object, target: object, ports: tuple[int, int]
 ) -> None:
     ends = Ends((str(source), ports[0]), (str(target), ports[1]))
@@ -121,14 +122,14 @@ def test_what_is_written_is_read(
 
 
 @pytest.mark.parametrize("version", ["v1", "v2"])
-def test_for_ourselves_nobody_is_named(version: str) -> None:
+def test_local_header_has_no_addresses(version: str) -> None:
     found = read_proxy_header(write_proxy_header(version, None))
     assert found is not None
     assert found.ends is None
 
 
 @given(st.binary(max_size=64), st.sampled_from([b"", V1[:20], V2_SIGNATURE, v2()[:20]]))
-def test_whatever_comes_is_read_or_refused(octets: bytes, before: bytes) -> None:
+def test_arbitrary_bytes_are_parsed_or_rejected(octets: bytes, before: bytes) -> None:
     try:
         found = read_proxy_header(before + octets)
     except ProxyHeaderError:

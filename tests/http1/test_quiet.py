@@ -1,4 +1,4 @@
-"""Which answers may be long in coming, and which may pause: by what shows, and then by paths."""
+"""Detecting responses that may be slow to start or may pause, by headers and by path."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def pauses(kind: str, *, target: str = "/", sized: bool = False) -> bool:
     "field",
     [
         "Accept: text/event-stream",
-        "accept: application/json, text/event-stream",  # As MCP's clients ask for all.
+        "accept: application/json, text/event-stream",  # MCP clients send this with every request.
         "Accept: application/x-ndjson",
         "Content-Type: application/grpc",
         "Content-Type: application/grpc-web-text",
@@ -34,7 +34,7 @@ def pauses(kind: str, *, target: str = "/", sized: bool = False) -> bool:
         "X-SignalR-User-Agent: Microsoft SignalR/10.0 (Browser)",
     ],
 )
-def test_a_request_shows_that_it_may_wait(field: str) -> None:
+def test_request_headers_can_indicate_a_slow_response(field: str) -> None:
     assert late("POST", "/", f"{field}\r\n")
 
 
@@ -43,7 +43,7 @@ def test_a_request_shows_that_it_may_wait(field: str) -> None:
     ["Accept: text/html,application/xhtml+xml,*/*;q=0.8", "Content-Type: application/json",
      "Prefer: return=minimal", "X-Note: text/event-stream"],
 )  # fmt: skip
-def test_others_show_nothing(field: str) -> None:
+def test_other_headers_do_not_indicate_a_slow_response(field: str) -> None:
     assert not late("POST", "/", f"{field}\r\n")
 
 
@@ -75,7 +75,7 @@ def test_others_show_nothing(field: str) -> None:
         "/predictions/resnet",
     ],
 )
-def test_those_who_ask_models_may_wait(target: str) -> None:
+def test_post_to_an_llm_api_may_be_slow(target: str) -> None:
     assert late("POST", target)
     assert not late("GET", target)
 
@@ -85,7 +85,7 @@ def test_those_who_ask_models_may_wait(target: str) -> None:
     ["/", "/v1/models", "/v1/completions/7", "/?x=/v1/messages", "/chat", "/report/generate.pdf",
      "/unmessages"],
 )  # fmt: skip
-def test_others_may_not(target: str) -> None:
+def test_post_to_other_paths_may_not_be_slow(target: str) -> None:
     assert not late("POST", target)
 
 
@@ -113,7 +113,7 @@ def test_others_may_not(target: str) -> None:
         'multipart/mixed; boundary="graphql"; subscriptionSpec=1.0',
     ],
 )
-def test_an_answer_shows_that_it_may_pause(kind: str, sized: bool) -> None:
+def test_streaming_content_types_may_pause(kind: str, sized: bool) -> None:
     assert pauses(kind, sized=sized)
 
 
@@ -122,10 +122,10 @@ def test_an_answer_shows_that_it_may_pause(kind: str, sized: bool) -> None:
     ["application/octet-stream", "application/json", "application/json-patch+json", "text/html",
      "video/mp4", "multipart/form-data; boundary=x", "application/jsonml"],
 )  # fmt: skip
-def test_downloads_may_not(kind: str) -> None:
+def test_downloads_may_not_pause(kind: str) -> None:
     assert not pauses(kind)
 
 
-def test_a_model_may_pause_while_it_writes() -> None:
+def test_llm_stream_without_a_length_may_pause() -> None:
     assert pauses("application/json", target="/m:streamGenerateContent")
     assert not pauses("application/json", target="/m:streamGenerateContent", sized=True)

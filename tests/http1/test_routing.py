@@ -1,4 +1,4 @@
-"""Which route a request falls under."""
+"""Matching requests to routes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def to(name: str, **conditions: object) -> Route:
     return Route(name, upstream="api", **conditions)  # type: ignore[arg-type]
 
 
-# --- What a route takes -----------------------------------------------------------------------
+# --- Route conditions -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def to(name: str, **conditions: object) -> Route:
         (None, ["/", "/a"], []),
     ],
 )
-def test_paths(pattern: str | None, takes: list[str], leaves: list[str]) -> None:
+def test_path_matching(pattern: str | None, takes: list[str], leaves: list[str]) -> None:
     routes = router(to("r", path=pattern))
 
     assert [path for path in takes + leaves if name(ask(routes, path)) == "r"] == takes
@@ -89,19 +89,19 @@ def test_paths(pattern: str | None, takes: list[str], leaves: list[str]) -> None
         ("[::1]", ["[::1]"], ["::1", "[::2]"]),
     ],
 )
-def test_hosts(pattern: str, takes: list[str], leaves: list[str]) -> None:
+def test_host_matching(pattern: str, takes: list[str], leaves: list[str]) -> None:
     routes = router(to("r", hosts=(pattern,)))
 
     assert [host for host in takes + leaves if name(ask(routes, host=host)) == "r"] == takes
 
 
-def test_an_endless_host_is_no_work() -> None:
+def test_very_long_host_is_handled() -> None:
     routes = router(to("r", hosts=("*.com",)))
 
     assert name(ask(routes, host="a." * 4000 + "com")) == "(forward)"
 
 
-def test_headers_are_matched_by_any_of_their_fields() -> None:
+def test_header_condition_matches_any_repeated_value() -> None:
     routes = router(to("r", headers=(("x-env", "canary"), ("x-team", "b"))))
 
     assert name(ask(routes, x_env="canary", x_team="b")) == "r"
@@ -111,7 +111,7 @@ def test_headers_are_matched_by_any_of_their_fields() -> None:
     assert name(ask(routes)) == "(forward)"
 
 
-def test_routes_are_for_their_listeners() -> None:
+def test_routes_apply_only_to_their_listeners() -> None:
     routes = router(to("r", listeners=("inner",)), to("s", listeners=("http", "inner"), path="/s"))
 
     assert name(ask(routes, listener="inner")) == "r"
@@ -120,7 +120,7 @@ def test_routes_are_for_their_listeners() -> None:
     assert ask(routes, listener="gone") is NOT_FOUND
 
 
-def test_kinds() -> None:
+def test_match_kind_follows_the_route_action() -> None:
     gone = Route("gone", path="/gone", respond=Respond(410, body="gone\n"))
     split = Route("split", path="/split", split=(("api", 0.9), ("canary", 0.1)))
     routes = router(gone, split, to("api", path="/api"))
@@ -130,9 +130,9 @@ def test_kinds() -> None:
     assert ask(routes, "/api").upstream == "api"
 
 
-# --- The most specific ------------------------------------------------------------------------
+# --- Precedence -------------------------------------------------------------------------------
 
-# Each list from the most to the least specific; all match the request of the test.
+# Each list runs from most to least specific; every route matches the test request.
 RANKED = [
     [
         to("exact", hosts=("a.b.com",)),
@@ -160,14 +160,14 @@ RANKED = [
 
 
 @pytest.mark.parametrize("ranked", RANKED)
-def test_the_most_specific_wins_in_any_order_of_the_file(ranked: list[Route]) -> None:
+def test_most_specific_route_wins_regardless_of_order(ranked: list[Route]) -> None:
     for start in range(len(ranked)):
         for some in (ranked[start:], [*ranked[:start:-1], ranked[start]]):
             match = ask(router(*some), "/x/1", "a.b.com", k="v", k2="v2")
             assert name(match) == ranked[start].name
 
 
-def test_a_specific_route_that_does_not_match_as_a_whole_is_none() -> None:
+def test_partially_matching_route_is_skipped() -> None:
     routes = router(
         to("host", hosts=("a.com",), path="/only"),
         to("wild", hosts=("*.com",), path="=/x", headers=(("k", "v"),)),
@@ -181,16 +181,16 @@ def test_a_specific_route_that_does_not_match_as_a_whole_is_none() -> None:
     assert name(ask(routes, "/x", "a.com", k="v")) == "wild"
 
 
-def test_names_decide_last() -> None:
+def test_route_name_breaks_ties() -> None:
     for routes in permutations([to("a", methods=("GET",)), to("b", methods=("GET", "PUT"))]):
         assert name(ask(router(*routes))) == "a"
         assert name(ask(router(*routes), method="PUT")) == "b"
 
 
-# --- When no route takes it -------------------------------------------------------------------
+# --- No matching route ------------------------------------------------------------------------
 
 
-def test_a_method_that_no_route_takes_is_told_which_are() -> None:
+def test_unmatched_method_returns_the_allowed_methods() -> None:
     routes = router(
         to("read", path="/x", methods=("GET", "HEAD")),
         to("write", path="/x", methods=("PUT",)),
@@ -224,7 +224,7 @@ def routes_with_default() -> tuple[Route, ...]:
         (None, (), (), None),
     ],
 )
-def test_defaults(
+def test_unmatched_request_uses_the_listener_default(
     own: str | None, upstreams: Sequence[str], routes: Sequence[Route], expected: str | None
 ) -> None:
     made = Router(routes, [Listener("http", (":80",), upstream=own)], upstreams)
@@ -235,7 +235,7 @@ def test_defaults(
     assert match.kind is (Kind.NOT_FOUND if expected is None else Kind.FORWARD)
 
 
-def test_single_is_the_answer_to_everything() -> None:
+def test_single_returns_the_default_when_there_are_no_routes() -> None:
     none, inner = router(), router(to("r", listeners=("inner",)))
 
     assert none.single("http") == Match(Kind.FORWARD, upstream="app")
@@ -268,13 +268,15 @@ def router_single(*routes: Route) -> Match | None:
         ((to("a", path="/a"),), None),
     ],
 )
-def test_single(routes: tuple[Route, ...], expected: str | None) -> None:
+def test_single_returns_a_route_only_if_it_matches_everything(
+    routes: tuple[Route, ...], expected: str | None
+) -> None:
     single = router_single(*routes)
 
     assert (None if single is None else name(single)) == expected
 
 
-# --- Against the rule as it is written --------------------------------------------------------
+# --- Comparison with a reference implementation -----------------------------------------------
 
 HOSTS = st.sampled_from(["a.com", "b.a.com", "*.a.com", "*.com", "c.org"])
 PATHS = st.sampled_from([None, "/", "/x", "/x/y", "=/x", "=/x/y", "~x", "~^/x/y$", "~."])
@@ -320,7 +322,8 @@ def host_rank(route: Route, host: str) -> tuple[int, int]:
 def path_rank(route: Route) -> tuple[int, int]:
     if route.path is None:
         return 0, 0
-    if route.path == "/":  # A prefix of everything: else no regular expression would match.
+    # "/" is a prefix of every path, so it must not outrank regular expressions.
+    if route.path == "/":
         return 0, 1
     return {"=": 3, "/": 2, "~": 1}[route.path[0]], len(route.path)
 
@@ -333,7 +336,7 @@ def path_rank(route: Route) -> tuple[int, int]:
     method=METHODS,
     fields=st.dictionaries(st.sampled_from("kl"), st.sampled_from("vw").map(lambda v: [v])),
 )
-def test_the_choice_is_the_one_of_the_rule(
+def test_router_agrees_with_the_reference_implementation(
     routes: list[Route], host: str, path: str, method: str, fields: dict[str, list[str]]
 ) -> None:
     made = router(*routes)
@@ -412,7 +415,7 @@ CLIENTS = [b"10.%d.%d.%d" % (n % 7, n >> 8, n & 255) for n in range(40_000)]
 
 
 @pytest.mark.parametrize("keys", [CLIENTS, [b"%d" % n for n in range(40_000)]])
-def test_shares_of_a_split(keys: list[bytes]) -> None:
+def test_split_follows_its_weights(keys: list[bytes]) -> None:
     route = split(("api", 0.9), ("canary", 0.09), ("static", 0.01))
 
     got = Counter(pick_share(route, key) for key in keys)
@@ -421,7 +424,7 @@ def test_shares_of_a_split(keys: list[bytes]) -> None:
         assert got[upstream] / len(keys) == pytest.approx(share, abs=0.006)
 
 
-def test_a_growing_share_keeps_who_it_has() -> None:
+def test_growing_split_keeps_its_existing_clients() -> None:
     few = split(("canary", 0.01), ("api", 0.99))
     more = split(("canary", 0.1), ("api", 0.9))
     for key in CLIENTS[:5000]:
@@ -429,14 +432,14 @@ def test_a_growing_share_keeps_who_it_has() -> None:
             assert pick_share(more, key) == "canary"
 
 
-def test_shares_that_sum_to_a_hair_less_leave_nobody_out() -> None:
+def test_rounding_in_split_weights_leaves_no_client_unassigned() -> None:
     thirds = split(("a", 1 / 3), ("b", 1 / 3), ("c", 0.333))
 
     assert {pick_share(thirds, key) for key in CLIENTS} == {"a", "b", "c"}
     assert pick_share(split(("a", 1.0), ("b", 0.0)), b"any") == "a"
 
 
-def test_all_versions_of_accord_split_alike() -> None:
+def test_split_assignment_is_stable_across_versions() -> None:
     halves = split(("a", 0.5), ("b", 0.5))
 
     assert (
@@ -445,7 +448,7 @@ def test_all_versions_of_accord_split_alike() -> None:
     )
 
 
-# --- Routes that nothing tells apart ----------------------------------------------------------
+# --- Conflicting routes -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -468,7 +471,9 @@ def test_all_versions_of_accord_split_alike() -> None:
         ({}, {"path": "/"}, False),
     ],
 )
-def test_conflicts(one: dict[str, object], other: dict[str, object], clash: bool) -> None:
+def test_conflicting_routes_are_detected(
+    one: dict[str, object], other: dict[str, object], clash: bool
+) -> None:
     found = conflicts([to("a", **one), to("between", path="/between"), to("b", **other)])
 
     assert found == ([("a", "b")] if clash else [])
@@ -486,7 +491,7 @@ def test_conflicts(one: dict[str, object], other: dict[str, object], clash: bool
         ("/files%2F", None),
     ],
 )
-def test_an_encoded_slash_that_decides(path: str, expected: str | None) -> None:
+def test_encoded_slash_that_changes_the_route_is_rejected(path: str, expected: str | None) -> None:
     routes = router(to("admin", path="/admin"), to("files", path="/files/"), to("rest"))
     if expected is None:
         with pytest.raises(ClientError, match="matches two routes"):
@@ -509,29 +514,31 @@ def test_encoded_punctuation_cannot_avoid_a_route(char: str) -> None:
     assert name(ask(routes, f"/other/{escape}")) == "rest"
 
 
-def test_an_encoded_slash_between_paths_of_one_route() -> None:
-    """A route with several paths is there once for each."""
+def test_encoded_slash_within_one_route_is_allowed() -> None:
+    """A route with several paths has one table entry per path."""
     routes = router(to("files", path="/files"), to("files", path="/files/old"), to("rest"))
 
-    assert name(ask(routes, "/files/old%2Fx")) == "files"  # By one path, or by the other.
+    assert name(ask(routes, "/files/old%2Fx")) == "files"  # Both interpretations match this route.
 
 
-def test_an_encoded_slash_in_front_of_another_method() -> None:
+def test_encoded_slash_ambiguity_depends_on_the_method() -> None:
     routes = router(to("get", path="/v1", methods=("GET",)), to("rest"))
     with pytest.raises(ClientError):
         ask(routes, "/v1%2Fx", method="GET")
-    assert ask(routes, "/v1%2Fx", method="PUT").route is not None  # Both are the other one's.
+    # Both interpretations match the other route.
+    assert ask(routes, "/v1%2Fx", method="PUT").route is not None
 
 
-def test_a_method_of_two_routes_for_a_server_that_folds_case() -> None:
+def test_method_whose_case_changes_the_route_is_rejected() -> None:
     routes = router(to("guarded", path="/v1", methods=("POST",)), to("rest"))
     with pytest.raises(ClientError, match="use POST"):
         ask(routes, "/v1/x", method="post")
-    assert name(ask(routes, "/v1/x", method="patch")) == "rest"  # Both are the other one's.
+    # Both spellings match the other route.
+    assert name(ask(routes, "/v1/x", method="patch")) == "rest"
 
 
-def test_what_proves_who_asks_is_not_told() -> None:
-    """Whoever may read may ask for an explanation."""
+def test_explanation_hides_credentials() -> None:
+    """Any user with read access may request an explanation."""
     proof = "of-the-cdn-0123456789"
     routes = router(to("a", headers=(("x-origin", proof),)))
     for shown, says in (([], "x-origin to be ***, not none"), ([proof], "x-origin: ***")):
@@ -543,5 +550,5 @@ def test_what_proves_who_asks_is_not_told() -> None:
     ("value", "name"),
     [(b"A.com:80", "a.com"), (b"[::1]:8080", "[::1]"), (b"[::1]", "[::1]"), (None, "")],
 )
-def test_ports_do_not_count(value: bytes | None, name: str) -> None:
+def test_host_matching_ignores_the_port(value: bytes | None, name: str) -> None:
     assert host_in(value) == name

@@ -1,4 +1,4 @@
-"""Frames are followed however they are cut."""
+"""WebSocket frame boundaries are tracked however the input is split."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_between_is_true_exactly_between_frames(sent: list[bytes], cuts: list[in
         assert follower.between == (at in ends)
 
 
-def test_a_goodbye_is_a_whole_frame() -> None:
+def test_close_frame_is_a_complete_frame() -> None:
     follower = Frames()
     for at in range(len(GOING_AWAY)):
         assert follower.between == (at == 0)
@@ -53,8 +53,8 @@ def test_a_goodbye_is_a_whole_frame() -> None:
     assert follower.between
 
 
-def test_who_sends_frames_of_nothing_is_not_followed_for_ever() -> None:
-    """A read of them held up everybody on the worker for a tenth of a second, again and again."""
+def test_tracking_stops_after_too_many_empty_frames() -> None:
+    """Each read full of empty frames used to block the worker for 0.1 s."""
     follower = Frames()
     between = []
     for size in (2 * 8000, 250_000):

@@ -1,4 +1,4 @@
-"""When garbage is looked for, and how much of it."""
+"""When the garbage collector runs, and on which generations."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lb.ipc.collector import YOUNG_OBJECTS, no_collections, young_only
 
 @pytest.fixture
 def seen() -> Iterator[list[int]]:
-    """The generations that are looked through."""
+    """Record the generations that are collected."""
     generations: list[int] = []
 
     def note(phase: str, info: dict[str, int]) -> None:
@@ -30,7 +30,7 @@ def work() -> list[list[int]]:
     return [[number] for number in range(30 * YOUNG_OBJECTS)]
 
 
-def test_only_what_is_new_is_looked_through(seen: list[int]) -> None:
+def test_only_the_young_generation_is_collected(seen: list[int]) -> None:
     usual = gc.get_threshold()
     with young_only():
         with young_only():
@@ -41,10 +41,10 @@ def test_only_what_is_new_is_looked_through(seen: list[int]) -> None:
     assert gc.get_threshold() == usual
 
 
-def test_blocks_that_overlap_for_ever_keep_no_garbage(
+def test_continuously_overlapping_blocks_still_collect_garbage(
     seen: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As many who watch thousands of backends make them: each probe left some meanwhile."""
+    """Many watchers of thousands of backends cause such overlaps, and each probe leaves garbage."""
     monkeypatch.setattr(collector, "LOOKS_MAX", 20)
     with ExitStack() as last:
         last.enter_context(young_only())
@@ -55,7 +55,7 @@ def test_blocks_that_overlap_for_ever_keep_no_garbage(
     assert seen.count(1) == 3
 
 
-def test_nothing_is_and_the_last_to_end_turns_it_on_again(seen: list[int]) -> None:
+def test_collection_is_disabled_until_the_last_block_exits(seen: list[int]) -> None:
     first, second = no_collections(), no_collections()
     with first:
         second.__enter__()

@@ -1,4 +1,4 @@
-"""Editions: what is composed, what is made anew, what travels and what comes out of it."""
+"""Worker config snapshots (editions): composition, reuse of parts, encoding and loading."""
 
 from __future__ import annotations
 
@@ -52,15 +52,15 @@ def whole(number: int = 1) -> Edition:
     )
 
 
-# What travels
+# Encoding
 
 
-def test_what_is_packed_comes_out_again() -> None:
+def test_edition_round_trips() -> None:
     assert unpack(pack(whole())) == whole()
 
 
 @pytest.mark.parametrize("cut", [0, 5, 9, 40, -1])
-def test_an_edition_cut_short_is_refused(cut: int) -> None:
+def test_truncated_edition_is_refused(cut: int) -> None:
     with pytest.raises(FormatError, match=r"truncated|corrupt"):
         unpack(pack(whole())[:cut])
 
@@ -72,15 +72,15 @@ def test_an_edition_of_an_unknown_format_is_refused() -> None:
         unpack(bytes(packed))
 
 
-def test_what_is_no_edition_is_refused() -> None:
+def test_invalid_edition_is_refused() -> None:
     with pytest.raises(FormatError, match="not a config snapshot"):
         unpack(b"GET / HTTP/1.1\r\n\r\n")
 
 
-# What a worker makes of it
+# Loading in a worker
 
 
-def test_a_whole_edition_brings_everything() -> None:
+def test_full_edition_loads_all_parts() -> None:
     change = Assembly().load(whole(number=3))
     assert change.number == 3
     assert isinstance(change.plans, WorkerConfig)
@@ -93,7 +93,7 @@ def test_a_whole_edition_brings_everything() -> None:
     }
 
 
-def test_a_commit_brings_only_what_changed() -> None:
+def test_commit_reports_only_changed_parts() -> None:
     assembly = Assembly()
     assembly.load(whole())
     assembly.put("verdicts", b'{"app":{"10.0.0.1:80":"unhealthy"}}')
@@ -115,7 +115,7 @@ def test_an_upstream_that_did_not_change_stays_the_same_object() -> None:
     assert [each.key for each in after["app"]] == ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.9:80"]
 
 
-def test_parts_that_are_dropped_leave() -> None:
+def test_dropped_parts_are_removed() -> None:
     assembly = Assembly()
     assembly.load(whole())
     assembly.drop("upstream/api/0")
@@ -125,7 +125,7 @@ def test_parts_that_are_dropped_leave() -> None:
     assert "upstream/api/0" not in assembly.digests
 
 
-def test_loading_drops_what_the_edition_does_not_have() -> None:
+def test_loading_drops_parts_missing_from_the_edition() -> None:
     assembly = Assembly()
     assembly.put("upstream/old/0", upstream_part("old", 0, "10.0.0.1:80"))
     change = assembly.load(whole())
@@ -139,15 +139,15 @@ def test_control_parts_are_not_for_workers() -> None:
     assert set(assembly.digests) == set(whole().for_workers())
 
 
-def test_what_a_later_program_has_more_is_passed_over() -> None:
-    """An upgrade that is taken back begins with the edition of the program after."""
+def test_unknown_additions_from_a_newer_version_are_ignored() -> None:
+    """After an upgrade is rolled back, the older version starts with the newer one's snapshot."""
     parts = dict(whole().parts)
     parts["config"] = parts["config"].replace(b'{"node"', b'{"news":[1],"node"')
     change = Assembly().load(Edition(1, 7, parts | {"news": b'{"a":1}'}))
     assert change == Assembly().load(whole())
 
 
-def test_a_commit_before_everything_came_is_our_bug() -> None:
+def test_commit_of_an_incomplete_edition_is_an_internal_error() -> None:
     assembly = Assembly()
     assembly.put("verdicts", b"{}")
     with pytest.raises(OurError, match="before it was complete"):
@@ -169,7 +169,7 @@ def test_a_commit_before_everything_came_is_our_bug() -> None:
         ("1.2.3.example4:80", True),
     ],
 )
-def test_which_addresses_are_names(address: str, answer: bool) -> None:
+def test_host_names_are_distinguished_from_other_addresses(address: str, answer: bool) -> None:
     assert endpoints.is_name(address) is answer
 
 
@@ -188,7 +188,7 @@ def test_which_addresses_are_names(address: str, answer: bool) -> None:
         ("unix:/a", "", "localhost"),
     ],
 )
-def test_what_an_endpoint_is_called_by_its_own_name(address: str, host: str, said: str) -> None:
+def test_authority_of_an_endpoint(address: str, host: str, said: str) -> None:
     assert authority_of(address, host) == said
 
 
@@ -202,7 +202,7 @@ def test_what_an_endpoint_is_called_by_its_own_name(address: str, host: str, sai
         ("https://[::1]:443", ""),
     ],
 )
-def test_the_name_that_led_to_an_endpoint(address: str, name: str) -> None:
+def test_endpoint_reports_the_name_it_was_resolved_from(address: str, name: str) -> None:
     assert endpoints.found_by(address) == name
 
 
@@ -229,7 +229,7 @@ def test_a_weight_is_shared_evenly_by_integers(
     assert tuple(editions.share_weight(1, count or 1, scale) for count in counts) == weights
 
 
-def test_a_scale_has_a_bound_and_no_share_is_lost() -> None:
+def test_weight_scale_is_bounded_and_preserves_ratios() -> None:
     scale = editions.share_scale(range(1, 65))
     assert scale == editions.SCALE_MAX
     shares = [64 * editions.share_weight(1, 64, scale), editions.share_weight(1, 1, scale)]
@@ -237,7 +237,7 @@ def test_a_scale_has_a_bound_and_no_share_is_lost() -> None:
     assert editions.share_weight(0, 3, scale) == 0
 
 
-# What is composed
+# Composition
 
 
 def config_of(upstreams: dict[str, Any], **more: Any) -> Config:
@@ -264,7 +264,7 @@ def served(edition: Edition) -> dict[str, tuple[Endpoint, ...]]:
     return upstreams
 
 
-def test_until_the_registry_knows_an_upstream_the_file_serves() -> None:
+def test_file_backends_serve_until_the_registry_has_the_upstream() -> None:
     config = config_of(
         {
             "app": {"backends": [{"address": "10.0.0.1:80", "name": "one", "weight": 3}]},
@@ -284,14 +284,14 @@ def test_until_the_registry_knows_an_upstream_the_file_serves() -> None:
     assert edition.revision == 9
 
 
-def test_an_upstreams_part_has_what_any_program_that_may_follow_us_reads() -> None:
-    """An upgrade is taken back by another one, to the program before."""
+def test_upstream_part_has_the_keys_that_other_versions_read() -> None:
+    """An upgrade is rolled back by upgrading to the previous version."""
     config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
     part = compose(Composer("n", "lb-0"), config, Registry("r", 9)).parts["upstream/app/0"]
     assert {"upstream", "index", "revision", "endpoints"} <= orjson.loads(part).keys()
 
 
-def test_an_empty_upstream_of_the_registry_is_empty_whatever_the_file_says() -> None:
+def test_empty_registry_upstream_overrides_the_file() -> None:
     config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
     registry = Registry("r", 9, {"app": upstream_of()})
     assert served(compose(Composer("n", "lb-0"), config, registry)) == {"app": ()}
@@ -303,7 +303,7 @@ def test_upstreams_that_the_config_does_not_name_are_left_out() -> None:
     assert set(served(compose(Composer("n", "lb-0"), config, registry))) == {"app"}
 
 
-def test_a_name_stands_for_its_addresses_and_they_share_its_weight() -> None:
+def test_resolved_addresses_share_the_weight_of_their_name() -> None:
     config = config_of({"app": {"backends": ["a.example:80", "10.0.0.9:80", "b.example:80"]}})
     resolved = {"a.example:80": ("10.0.0.1:80", "10.0.0.2:80")}
     edition = compose(Composer("n", "lb-0"), config, Registry("r"), resolved=resolved)
@@ -315,7 +315,7 @@ def test_a_name_stands_for_its_addresses_and_they_share_its_weight() -> None:
     )
 
 
-def test_the_records_of_a_service_may_weigh_its_endpoints() -> None:
+def test_service_records_may_set_endpoint_weights() -> None:
     name = "srv://_http._tcp.a.example"
     config = config_of({"app": {"backends": [name, "10.0.0.9:80"]}})
     sources = {
@@ -331,7 +331,7 @@ def test_the_records_of_a_service_may_weigh_its_endpoints() -> None:
     assert [each.weight for each in served(again)["app"]] == [1, 1, 2]
 
 
-def test_plans_say_what_the_config_says() -> None:
+def test_worker_config_reflects_the_config() -> None:
     config = config_of(
         {
             "app": {"health": {"path": "/up"}, "panic_threshold": "50%", "drain": {"soft": "1s"}},
@@ -377,7 +377,7 @@ def test_plans_say_what_the_config_says() -> None:
     assert plans.access_log.redact == ("query",)
 
 
-def test_parts_of_what_was_not_replaced_are_the_same_objects() -> None:
+def test_unchanged_parts_are_reused() -> None:
     composer = Composer("n", "lb-0")
     config = config_of({"app": {"backends": ["a.example:80"]}, "api": {}})
     registry = Registry("r", 1, {"api": upstream_of(entry("10.0.0.1:80"))})
@@ -392,7 +392,7 @@ def test_parts_of_what_was_not_replaced_are_the_same_objects() -> None:
     assert changed == {"upstream/app/0"}
 
 
-def test_a_thousand_backends_are_two_parts_and_take_no_time() -> None:
+def test_thousand_backends_are_composed_quickly_into_two_parts() -> None:
     composer = Composer("n", "lb-0")
     config = config_of({"app": {}})
     backends = [entry(f"10.0.{index // 250}.{index % 250}:80") for index in range(1000)]

@@ -93,7 +93,7 @@ async def cancel_at_every_turn(connect: Connect, context: ssl.SSLContext, behavi
 
 
 @BEHAVIOURS
-async def test_a_cancelled_peer_connection(behaviour: str) -> None:
+async def test_cancelled_peer_connection_is_cleaned_up(behaviour: str) -> None:
     [a] = some(1, with_secret)
 
     async def connect(port: int) -> None:
@@ -105,7 +105,7 @@ async def test_a_cancelled_peer_connection(behaviour: str) -> None:
 
 
 @BEHAVIOURS
-async def test_a_cancelled_aiohttp_request(behaviour: str) -> None:
+async def test_cancelled_aiohttp_request_is_cleaned_up(behaviour: str) -> None:
     """Health checks, etcd, Kubernetes discovery and plugins connect in this way."""
     context = anybody()
 
@@ -117,7 +117,7 @@ async def test_a_cancelled_aiohttp_request(behaviour: str) -> None:
 
 
 @BEHAVIOURS
-async def test_a_cancelled_stream(behaviour: str) -> None:
+async def test_cancelled_stream_is_cleaned_up(behaviour: str) -> None:
     """Redis and HTTP/2 health checks connect in this way."""
     context = anybody()
 

@@ -1,4 +1,4 @@
-"""Messages and frames arrive whole, in order, with their descriptors; ends are noticed."""
+"""Messages and frames arrive intact, in order and with their descriptors; closes are detected."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ PATIENCE = 5.0
 
 
 class Ear:
-    """One end of a channel that keeps what it hears."""
+    """One end of a channel that records the messages it receives."""
 
     def __init__(self, sock: socket.socket, spare: int = 0) -> None:
         self.heard: list[tuple[Message, list[int]]] = []
@@ -57,8 +57,8 @@ async def test_a_message_brings_its_descriptors() -> None:
     await here.until(lambda: here.ended)
 
 
-async def test_descriptors_come_though_all_are_used_up() -> None:
-    """A worker that is full of clients would hear of no controller any more, and not be ready."""
+async def test_descriptors_arrive_even_at_the_descriptor_limit() -> None:
+    """Otherwise a worker full of clients could not receive a new controller and become ready."""
     ours, theirs = link.make_channel()
     here, there = Ear(ours), Ear(theirs, link.SPARE_FDS)
     fds, used = [link.seal("edition", b"seven")] * 3, list[int]()
@@ -84,7 +84,7 @@ async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
     ours, theirs = link.make_channel()
     here = Ear(ours)
     filler = "x" * 60_000
-    for number in range(20):  # More than the socket takes; nobody reads yet.
+    for number in range(20):  # This exceeds the socket buffer before the peer reads.
         fd = link.seal("n", str(number).encode())
         here.channel.send("filler", [fd], number=number, filler=filler)
         os.close(fd)
@@ -98,7 +98,7 @@ async def test_messages_wait_for_a_slow_reader_with_their_descriptors() -> None:
     there.channel.close()
 
 
-async def test_a_peer_that_reads_nothing_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link, "CHANNEL_QUEUE_MAX", 3)
     ours, theirs = link.make_channel()
     here = Ear(ours)
@@ -108,7 +108,7 @@ async def test_a_peer_that_reads_nothing_is_given_up(monkeypatch: pytest.MonkeyP
     theirs.close()
 
 
-async def test_what_was_said_before_the_end_is_heard() -> None:
+async def test_messages_sent_before_a_close_are_delivered() -> None:
     ours, theirs = link.make_channel()
     there = Ear(theirs)
     here = Ear(ours)
@@ -116,10 +116,10 @@ async def test_what_was_said_before_the_end_is_heard() -> None:
     here.channel.close()
     await there.until(lambda: there.ended)
     assert [message["slot"] for message, _ in there.heard] == [1]
-    there.channel.send("late")  # To nobody: no error.
+    there.channel.send("late")  # Sending to a closed peer does not raise.
 
 
-async def test_a_message_past_its_bounds_is_our_fault() -> None:
+async def test_oversized_message_is_an_internal_error() -> None:
     ours, theirs = link.make_channel()
     here = Ear(ours)
     with pytest.raises(OurError):
@@ -140,7 +140,7 @@ def test_a_sealed_memory_cannot_be_written() -> None:
     st.lists(st.tuples(st.sampled_from(["part", "commit"]), st.binary(max_size=300)), max_size=8),
     st.integers(1, 64),
 )
-def test_frames_survive_any_cut(frames: list[tuple[str, bytes]], step: int) -> None:
+def test_frames_survive_any_split(frames: list[tuple[str, bytes]], step: int) -> None:
     sent = [Frame(kind, {"name": f"n{i}"}, body) for i, (kind, body) in enumerate(frames)]
     data = b"".join(frame.pack() for frame in sent)
     framer = Framer()
@@ -148,12 +148,12 @@ def test_frames_survive_any_cut(frames: list[tuple[str, bytes]], step: int) -> N
     assert got == sent
 
 
-def test_a_frame_past_its_bound_is_refused() -> None:
+def test_oversized_frame_is_refused() -> None:
     with pytest.raises(OurError):
         list(Framer().feed(b"\xff" * 8))
 
 
-async def test_a_stream_carries_frames_and_tells_its_end() -> None:
+async def test_stream_carries_frames_and_reports_its_close() -> None:
     ours, theirs = link.make_stream()
     got: list[Frame] = []
     arrived, ended = asyncio.Event(), asyncio.Event()
@@ -173,4 +173,4 @@ async def test_a_stream_carries_frames_and_tells_its_end() -> None:
         await ended.wait()
     assert got[0] == Frame("part", {"name": "upstream/api/0"}, b"x" * 1_000_000)
     assert got[1] == Frame("commit", {"number": 3})
-    there.send("live", number=3)  # To nobody: no error.
+    there.send("live", number=3)  # Sending to a closed peer does not raise.

@@ -1,4 +1,4 @@
-"""Where a backend may be that somebody with a token to register has named."""
+"""Address restrictions on backends registered with an API token."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ NEAR = [
 
 
 @pytest.mark.parametrize("endpoint", NEAR)
-def test_what_is_near_to_us_is_reached_only_where_a_token_says_so(endpoint: str) -> None:
+def test_local_addresses_need_explicit_token_permission(endpoint: str) -> None:
     assert not is_within(endpoint, ())
     assert not is_within(endpoint, ("10.0.0.0/8", "2001:db8:1::/48"))
 
@@ -60,13 +60,13 @@ def test_what_is_near_to_us_is_reached_only_where_a_token_says_so(endpoint: str)
         "[2001:db8::5]:80",
     ],
 )
-def test_all_else_is_reached_unless_a_token_has_networks(endpoint: str) -> None:
+def test_other_addresses_are_allowed_unless_the_token_lists_networks(endpoint: str) -> None:
     assert is_within(endpoint, ())
     assert not is_within(endpoint, ("10.1.0.0/16",))
     assert is_within(endpoint, ("0.0.0.0/0", "::/0"))
 
 
-def test_networks_may_name_what_is_near() -> None:
+def test_token_networks_may_include_local_addresses() -> None:
     assert is_within("127.0.0.1:80", ("127.0.0.0/8",))
     assert is_within("[::ffff:127.0.0.1]:80", ("127.0.0.0/8",))
     assert is_within("unix:/a", ("unix",))
@@ -85,19 +85,19 @@ def test_networks_may_name_what_is_near() -> None:
         ("127.0.0.1:9900", "10.0.0.1:9900", False),
         ("[::1]:9900", "[::]:9900", True),
         ("10.0.0.1:9900", "10.0.0.1:9900", True),
-        (":9900", "10.0.0.1:9900", True),  # Here.
-        (":9900", "10.0.0.2:9900", True),  # Another member's.
+        (":9900", "10.0.0.1:9900", True),  # This instance.
+        (":9900", "10.0.0.2:9900", True),  # Another member.
         (":9900", "10.0.0.3:9900", False),
         ("unix:/run/../run/lb.sock", "unix:/run/lb.sock", True),
         ("unix:/run/lb.sock", "unix:/run/app.sock", False),
     ],
 )
-def test_which_endpoints_are_admins(listening: str, endpoint: str, is_admin: bool) -> None:
+def test_admin_endpoints_are_recognized(listening: str, endpoint: str, is_admin: bool) -> None:
     admins = Admins([listening], ["10.0.0.2"], here=lambda ip: str(ip) == "10.0.0.1")
     assert (endpoint in admins) is is_admin
 
 
-def test_a_name_is_judged_by_each_answer() -> None:
+def test_every_resolved_address_of_a_name_is_checked() -> None:
     row = BackendRow("app", "app.example:80", 1, "active", False, by_file=False, networks=())
     good, bad = "10.0.0.1:80", "127.0.0.1:80"
     assert dialled(row, {}, ()) == ()
@@ -111,7 +111,7 @@ def test_a_name_is_judged_by_each_answer() -> None:
     assert dialled(row._replace(by_file=True), {"app.example:80": (bad,)}, [bad]) == (bad,)
 
 
-def test_whoever_asks_in_a_thread_meanwhile_is_not_told_of_the_admins_of_before() -> None:
+def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
     class Slow(dict[str, dict[str, list[str]]]):
         def values(self) -> Any:
             if not meanwhile:

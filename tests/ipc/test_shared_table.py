@@ -1,4 +1,4 @@
-"""Numbers that workers share: kept, pushed out, and never torn however many write at once."""
+"""The table of numbers shared by workers: storage, eviction and concurrent writes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def memory() -> Iterator[int]:
     os.close(descriptor)
 
 
-def test_what_is_put_is_got(memory: int) -> None:
+def test_get_returns_the_stored_value(memory: int) -> None:
     table = SharedTables(memory).table("a")
 
     assert table.get(b"k") == 0.0
@@ -41,8 +41,8 @@ def test_what_is_put_is_got(memory: int) -> None:
     assert table.get(b"l") == -2.0
 
 
-def test_another_process_finds_it(memory: int) -> None:
-    """Mapped anew, it is another view of the same memory, as another worker has it."""
+def test_value_is_visible_through_another_mapping(memory: int) -> None:
+    """A second mapping views the same memory, as another worker would."""
     mine, theirs = SharedTables(memory).table("a"), SharedTables(memory).table("a")
     mine.put(b"k", 1.0)
 
@@ -51,7 +51,7 @@ def test_another_process_finds_it(memory: int) -> None:
     assert mine.get(b"k") == 2.0
 
 
-def test_tables_of_other_names_do_not_meet(memory: int) -> None:
+def test_tables_with_different_names_are_isolated(memory: int) -> None:
     tables = SharedTables(memory)
     tables.table("a").put(b"k", 1.0)
 
@@ -60,7 +60,7 @@ def test_tables_of_other_names_do_not_meet(memory: int) -> None:
 
 
 def test_each_memory_has_a_salt_of_its_own() -> None:
-    """Whoever finds keys that meet in one memory has found nothing about another."""
+    """Keys that collide in one table must reveal nothing about another."""
     places = []
     for _ in range(2):
         descriptor = create(2**20)
@@ -85,7 +85,7 @@ def test_keys_spread_over_the_buckets() -> None:
     assert kept > 0.99 * len(keys), "a quarter full, nearly all have found room"
 
 
-def test_the_smallest_number_makes_room() -> None:
+def test_smallest_value_is_evicted() -> None:
     descriptor = create(8)
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
@@ -101,7 +101,7 @@ def test_the_smallest_number_makes_room() -> None:
     assert table.get(b"new") == 0.0, "it was the smallest then"
 
 
-def test_what_is_no_number_is_not_kept(memory: int) -> None:
+def test_invalid_number_is_not_stored(memory: int) -> None:
     table = SharedTables(memory).table("a")
     table.put(b"k", 1.0)
     for none in ("nan", "inf", "-inf"):
@@ -110,7 +110,7 @@ def test_what_is_no_number_is_not_kept(memory: int) -> None:
     assert table.get(b"k") == 1.0
 
 
-def test_zero_is_none_and_leaves_its_place_to_others(memory: int) -> None:
+def test_storing_zero_frees_the_slot(memory: int) -> None:
     table = SharedTables(memory).table("a")
     table.put(b"k", 1.0)
     table.put(b"k", 0.0)
@@ -120,7 +120,7 @@ def test_zero_is_none_and_leaves_its_place_to_others(memory: int) -> None:
     assert table.get(b"k") == 2.0
 
 
-def test_what_a_worker_remembers_is_bounded() -> None:
+def test_worker_key_cache_is_bounded() -> None:
     descriptor = create()
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
@@ -147,7 +147,7 @@ def test_a_memory_of_another_format_is_refused(content: bytes) -> None:
         SharedTables(memory)
 
 
-def test_a_torn_place_reads_as_nothing(memory: int) -> None:
+def test_torn_slot_reads_as_zero(memory: int) -> None:
     table = SharedTables(memory).table("a")
     table.put(b"k", 1.0)
     _, at, _ = table._known[b"k"]
@@ -165,7 +165,7 @@ def test_a_torn_place_reads_as_nothing(memory: int) -> None:
         max_size=60,
     )
 )
-def test_with_room_enough_it_is_a_dict(puts: list[tuple[bytes, float]]) -> None:
+def test_table_with_enough_room_behaves_like_a_dict(puts: list[tuple[bytes, float]]) -> None:
     descriptor = create(2**16)
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
@@ -177,7 +177,7 @@ def test_with_room_enough_it_is_a_dict(puts: list[tuple[bytes, float]]) -> None:
     assert {key: table.get(key) for key in expected} == expected
 
 
-def test_a_number_below_zero_is_no_free_place() -> None:
+def test_negative_value_does_not_mark_a_free_slot() -> None:
     descriptor = create(8)  # One bucket.
     table = SharedTables(descriptor).table("a")
     os.close(descriptor)
@@ -200,7 +200,7 @@ what, descriptor, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 
 
 def hammer(descriptor: int, seed: int) -> None:
-    """Put and get many keys that fight for few places; a number says for which key it was put."""
+    """Put and get many keys that compete for few slots; each value identifies its key."""
     table = SharedTables(descriptor).table("a")
     rng = random.Random(seed)
     keys = [b"key-%d" % number for number in range(KEYS)]
@@ -216,7 +216,7 @@ def hammer(descriptor: int, seed: int) -> None:
 
 
 def hit(descriptor: int, seed: int) -> None:
-    """Put one key again and again: it stays where it is, and is there for the others."""
+    """Put one key repeatedly; it keeps its slot and stays visible to other processes."""
     table: SharedTable = SharedTables(descriptor).table("a")
     table.put(b"k", 1.0)
     missed = 0
@@ -229,7 +229,7 @@ def hit(descriptor: int, seed: int) -> None:
 
 
 @pytest.mark.parametrize("what", ["hammer", "hit"])
-def test_two_processes_at_once(memory: int, what: str) -> None:
+def test_concurrent_processes_never_read_torn_values(memory: int, what: str) -> None:
     command = [sys.executable, "-c", WRITER, what, str(memory)]
     writers = [
         subprocess.Popen(

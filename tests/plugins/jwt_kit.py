@@ -1,4 +1,4 @@
-"""Tokens, and keys of all kinds, for the tests of jwt."""
+"""Tokens and keys of all types for the jwt tests."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "jwt.py"
-jwt = importlib.import_module("jwt")  # By an import, a type checker finds the plugin.
+# With an import statement, the type checker would find the plugin instead.
+jwt = importlib.import_module("jwt")
 SECRET = "s" * 64
 
 
 class From(int):
-    """Seconds from the moment that a token is made."""
+    """A time in seconds relative to the token's creation."""
 
 
 SOON = From(600)
@@ -82,7 +83,7 @@ def token(
 
 
 def secret_token(claims: dict[str, Any] | None = None, **how: Any) -> str:
-    # Signed whatever it says: an issuer may be a fool.
+    # Sign the claims without validating them, as a faulty issuer might.
     written = json.dumps(dated(claims)).encode()
     return str(jwt.PyJWS().encode(written, SECRET, **{"algorithm": "HS256", **how}))
 

@@ -1,4 +1,4 @@
-"""basic_auth: who gets in, what it costs, and what cannot be taken for a user."""
+"""basic_auth: authentication, hashing cost and malformed credentials."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def status(plugin: Plugin[Any], name: str, password: str) -> int:
     return ask(plugin, field(name, password)).got.status
 
 
-# --- Who gets in ------------------------------------------------------------------------------
+# --- Authentication ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_names_and_passwords(name: str, password: str, expected: int) -> None:
     assert status(made(), name, password) == expected
 
 
-def test_who_needs_no_password_has_no_name() -> None:
+def test_exempt_request_gets_no_user_header() -> None:
     plugin = made(allow=["10.0.0.0/8"], user_header="X-User")
 
     inside = call(plugin, "GET /\nX-User: alice", client="10.1.2.3").sent
@@ -98,29 +98,29 @@ def test_who_needs_no_password_has_no_name() -> None:
     ],
     ids=["empty", "odd", "cut", "bearer", "no colon", "control", "zero", "long", "twice"],
 )
-def test_what_are_no_credentials(given: str) -> None:
+def test_malformed_credentials_return_401(given: str) -> None:
     assert ask(made(), given).got.status == 401
 
 
 @given(st.text(st.characters(codec="latin-1", exclude_categories=["Cc"])))
-def test_nothing_makes_it_fail(given: str) -> None:
+def test_arbitrary_authorization_header_never_raises(given: str) -> None:
     outcome = call(PLUGIN, "GET /\nAuthorization: Basic " + given, config={"users": USERS})
 
     assert outcome.got.status == 401
 
 
-def test_the_scheme_is_written_in_any_case() -> None:
+def test_scheme_is_case_insensitive() -> None:
     assert ask(made(), field("alice", "wonder:land", "bAsIc")).got.status == 200
 
 
-def test_of_a_long_password_bcrypt_takes_what_it_looks_at() -> None:
+def test_long_password_is_truncated_to_the_bcrypt_limit() -> None:
     plugin = made(users={"a": bcrypted("x" * 72)})
 
     assert status(plugin, "a", "x" * 100) == 200
     assert status(plugin, "a", "x" * 71) == 401
 
 
-def test_without_credentials_it_asks() -> None:
+def test_missing_credentials_return_a_challenge() -> None:
     outcome = call(made(realm='the "back" door'))
 
     assert outcome.got.status == 401
@@ -129,26 +129,26 @@ def test_without_credentials_it_asks() -> None:
     assert outcome.sent is None
 
 
-def test_the_backend_is_told_the_name_and_nobody_else_tells_it() -> None:
+def test_user_header_is_set_and_cannot_be_spoofed() -> None:
     plugin = made(user_header="x-user", strip=True)
-    for _ in range(2):  # Judged, and remembered.
+    for _ in range(2):  # The second request uses the cache.
         outcome = ask(plugin, field("Zoë", "pä$$"), "\nX-User: admin")
         assert outcome.sent is not None
         assert outcome.sent.headers.all("x-user") == ["Zoë".encode().decode("latin-1")]
         assert "authorization" not in outcome.sent.headers
 
 
-def test_by_default_the_backend_gets_what_came() -> None:
+def test_authorization_header_is_forwarded_by_default() -> None:
     outcome = ask(made(), field("alice", "wonder:land"))
 
     assert outcome.sent is not None
     assert outcome.sent.headers.get("authorization") == field("alice", "wonder:land")
 
 
-# --- What it costs ----------------------------------------------------------------------------
+# --- Hashing cost -----------------------------------------------------------------------------
 
 
-def test_right_credentials_are_remembered_for_a_while() -> None:
+def test_valid_credentials_are_cached_temporarily() -> None:
     bench = FakeContext()
     plugin = made(bench, cache_ttl="60s")
     for _ in range(3):
@@ -160,7 +160,7 @@ def test_right_credentials_are_remembered_for_a_while() -> None:
     assert bench.counts["verified"] == 2
 
 
-def test_wrong_ones_are_not() -> None:
+def test_invalid_credentials_are_not_cached() -> None:
     bench = FakeContext()
     plugin = made(bench)
     for _ in range(2):
@@ -177,13 +177,13 @@ def test_an_unknown_name_costs_a_hash_too() -> None:
     assert bench.counts["verified"] == 1
 
 
-def test_another_users_password_lets_no_unknown_name_in() -> None:
+def test_unknown_user_is_rejected_with_another_users_password() -> None:
     plugin = made(users={"alice": bcrypted("x")})
 
     assert [status(plugin, f"bob{number}", "x") for number in range(5)] == [401] * 5
 
 
-async def test_others_are_served_while_a_hash_is_worked_out() -> None:
+async def test_hashing_does_not_block_the_event_loop() -> None:
     plugin = made(users={"alice": bcrypted("x", 10)})
     asked = asyncio.ensure_future(
         call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
@@ -196,7 +196,7 @@ async def test_others_are_served_while_a_hash_is_worked_out() -> None:
     assert count > 100
 
 
-async def test_who_comes_with_the_same_credentials_waits_for_the_same_hash() -> None:
+async def test_concurrent_requests_with_the_same_credentials_share_one_hash() -> None:
     bench = FakeContext()
     plugin = made(bench, users={"alice": bcrypted("x", 8)})
     request = f"GET /\nAuthorization: {field('alice', 'x')}"
@@ -207,7 +207,7 @@ async def test_who_comes_with_the_same_credentials_waits_for_the_same_hash() -> 
     assert bench.counts["verified"] == 1
 
 
-async def test_one_who_leaves_does_not_take_the_others_with_him() -> None:
+async def test_cancelled_request_does_not_cancel_a_shared_hash() -> None:
     plugin = made(users={"alice": bcrypted("x", 8)})
     request = f"GET /\nAuthorization: {field('alice', 'x')}"
     first, second = (asyncio.ensure_future(call_async(plugin, request)) for _ in range(2))
@@ -217,7 +217,7 @@ async def test_one_who_leaves_does_not_take_the_others_with_him() -> None:
     assert (await second).got.status == 200
 
 
-async def test_too_many_hashes_at_once_are_put_off() -> None:
+async def test_too_many_concurrent_hashes_return_503() -> None:
     bench = FakeContext()
     plugin = made(bench, users={"alice": bcrypted("x", 6)}, max_concurrent=THREADS)
     requests = [f"GET /\nAuthorization: {field('alice', str(n))}" for n in range(50)]
@@ -234,7 +234,7 @@ async def test_too_many_hashes_at_once_are_put_off() -> None:
     assert right.got.status == 200, "those that waited are through"
 
 
-async def test_who_guesses_waits_for_himself() -> None:
+async def test_guessing_client_does_not_delay_other_clients() -> None:
     bench = FakeContext()
     plugin = made(
         bench, users={"alice": bcrypted("x", 6), "bob": bcrypted("y", 6)}, max_concurrent=1
@@ -242,7 +242,7 @@ async def test_who_guesses_waits_for_himself() -> None:
     assert (
         await call_async(plugin, f"GET /\nAuthorization: {field('alice', 'x')}")
     ).got.status == 200
-    bench.time += 3600  # No longer remembered, but known.
+    bench.time += 3600  # The cache entry has expired, but the credentials are still recognized.
 
     def asks(name: str, password: str, client: str) -> asyncio.Future[Outcome]:
         request = f"GET /\nAuthorization: {field(name, password)}"
@@ -270,10 +270,10 @@ async def test_who_guesses_waits_for_himself() -> None:
     assert statuses.count(503) == bench.counts["busy"] > 40
 
 
-async def test_who_waits_for_long_comes_again_and_is_known_then(
+async def test_slow_verification_returns_503_and_a_retry_succeeds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Hashes of two seconds and a crowd that guesses: no hook may run into its time limit."""
+    """With two-second hashes and many guessing clients, no hook may exceed its timeout."""
     bench, gate = FakeContext(), threading.Event()
     plugin = made(bench, users={"alice": bcrypted("x")}, max_concurrent=1)
     module = sys.modules[type(plugin).__module__]
@@ -294,7 +294,7 @@ async def test_who_waits_for_long_comes_again_and_is_known_then(
     plugin.stop()
 
 
-def test_who_is_known_to_one_worker_is_known_to_all() -> None:
+def test_verified_credentials_are_shared_between_workers() -> None:
     one, other = FakeContext(), FakeContext()
     other.tables = one.tables
     assert status(made(one), "alice", "wonder:land") == 200
@@ -305,10 +305,10 @@ def test_who_is_known_to_one_worker_is_known_to_all() -> None:
     assert (one.counts["verified"], other.counts["verified"]) == (1, 2)
 
 
-def test_a_hash_that_cannot_be_worked_out_is_no_failure_of_ours(
+def test_hash_error_does_not_affect_other_users(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whoever asks for a user with half a hash could have all others shut out."""
+    """Otherwise requests for a user with a truncated hash could lock out all other users."""
     plugin = made(users={"alice": bcrypted("x"), "bob": argoned("y")[:-41]})
     assert [status(plugin, "bob", "y") for _ in range(3)] == [503] * 3
     assert status(plugin, "alice", "x") == 200
@@ -341,7 +341,7 @@ def replace(file: Path, text: str) -> None:
     os.replace(new, file)
 
 
-def test_a_file_that_changes_is_read_again(tmp_path: Path) -> None:
+def test_changed_file_is_reloaded(tmp_path: Path) -> None:
     file = tmp_path / "users"
     file.write_text(f"# ours\n\nalice:{bcrypted('one')}\r\nZoë:{argoned('two')}\n")
     bench = FakeContext()
@@ -358,7 +358,7 @@ def test_a_file_that_changes_is_read_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", [None, "alice\n", "alice:secret\n", "a:\x00\n"])
-def test_a_file_that_went_bad_changes_nothing(
+def test_invalid_file_keeps_the_previous_users(
     tmp_path: Path, text: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "users"
@@ -382,17 +382,17 @@ def test_a_file_that_went_bad_changes_nothing(
     assert status(plugin, "alice", "two") == 200
 
 
-def test_an_empty_file_lets_nobody_in(tmp_path: Path) -> None:
+def test_empty_file_rejects_all_users(tmp_path: Path) -> None:
     file = tmp_path / "users"
     file.write_text("")
 
     assert status(made(file=str(file)), "alice", "one") == 401
 
 
-def test_what_htpasswd_writes_by_default_is_taken_and_spoken_of(
+def test_htpasswd_default_hash_is_accepted_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    users = {  # By `openssl passwd -apr1`.
+    users = {  # Generated with `openssl passwd -apr1`.
         "alice": "$apr1$abcdefgh$h9FWgUz3n9YxylKLlR5SQ/",
         "bob": "$apr1$x$IvoVrqqic3TU9DxEs5shC.",
     }
@@ -424,7 +424,7 @@ def test_what_htpasswd_writes_by_default_is_taken_and_spoken_of(
         ({"users": USERS, "user_header": "x-forwarded-for"}, "Accord manages this header"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)
 

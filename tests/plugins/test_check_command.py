@@ -1,4 +1,4 @@
-"""`lb plugin check` tries every plugin that comes with us, those with connections too."""
+"""`lb plugin check` exercises every bundled plugin, including those that open connections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from lb.cli.tree import lb
 
 FOLDER = Path(__file__).parents[2] / "plugins"
-HASH = "$2b$04$SN0izNPKYBm.w1ANKU/gtOCxF.wHhjOIKNLdcdspW8IdyLAGJ7LDm"  # Of `x`, by bcrypt.
+HASH = "$2b$04$SN0izNPKYBm.w1ANKU/gtOCxF.wHhjOIKNLdcdspW8IdyLAGJ7LDm"  # The bcrypt hash of `x`.
 NOBODY = 'url = "http://127.0.0.1:1/"'
 RAISES = """
 from lb.plugin import Plugin
@@ -44,7 +44,7 @@ class Raises(Plugin[None]):
         ("sticky", 'secret = "a secret of some length"'),
     ],
 )
-def test_those_that_come_with_us_are_good(name: str, settings: str) -> None:
+def test_bundled_plugins_pass_the_check(name: str, settings: str) -> None:
     command = ["plugin", "check", str(FOLDER / f"{name}.py"), "--settings", settings]
 
     done = CliRunner().invoke(lb, command)
@@ -53,7 +53,7 @@ def test_those_that_come_with_us_are_good(name: str, settings: str) -> None:
     assert f"plugin {name}: ok" in done.output
 
 
-def test_whatever_one_raises_is_said_with_its_line(tmp_path: Path) -> None:
+def test_plugin_exception_is_reported_with_its_line(tmp_path: Path) -> None:
     file = tmp_path / "raises.py"
     file.write_text(RAISES)
 
@@ -65,7 +65,7 @@ def test_whatever_one_raises_is_said_with_its_line(tmp_path: Path) -> None:
     assert "Traceback" not in done.output
 
 
-def test_the_list_is_there_for_who_mends_a_config(
+def test_plugins_can_be_listed_with_a_broken_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""compress: what is compressed and how, and above all what is not."""
+"""compress: which responses are compressed, with which encoding, and which are not."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def coding_of(outcome: Outcome) -> str | None:
     return outcome.got.headers.get("Content-Encoding")
 
 
-# --- Which coding -----------------------------------------------------------------------------
+# --- Encoding negotiation ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def coding_of(outcome: Outcome) -> str | None:
         (";;,,=", None),
     ],
 )
-def test_the_client_chooses(accepted: str | None, coding: str | None) -> None:
+def test_encoding_follows_accept_encoding(accepted: str | None, coding: str | None) -> None:
     outcome = got(accepted)
 
     assert coding_of(outcome) == coding
@@ -99,21 +99,21 @@ def test_the_client_chooses(accepted: str | None, coding: str | None) -> None:
         assert len(outcome.got.body) < len(TEXT) / 4
 
 
-def test_two_lines_are_one_list() -> None:
+def test_repeated_accept_encoding_headers_are_combined() -> None:
     assert coding_of(got(None, request="GET /\nAccept-Encoding: gzip\nAccept-Encoding: br")) == "br"
 
 
 @given(st.text(st.sampled_from("gzipbrstd*,;=q01. x"), max_size=80))
-def test_whatever_is_accepted_is_understood(accepted: str) -> None:
+def test_any_accept_encoding_value_can_be_parsed(accepted: str) -> None:
     assert best_of(accepted, ("zstd", "br", "gzip")) in ("zstd", "br", "gzip", "")
 
 
-def test_codings_may_be_fewer_and_in_another_order() -> None:
+def test_encodings_and_their_order_are_configurable() -> None:
     assert coding_of(got(plugin=made(encodings=["gzip", "br"]))) == "gzip"
     assert coding_of(got("zstd", plugin=made(encodings="gzip"))) is None
 
 
-# --- What is left alone -----------------------------------------------------------------------
+# --- Responses that are not compressed --------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_codings_may_be_fewer_and_in_another_order() -> None:
         "200 OK\nContent-Type: text/html\nRepr-Digest: sha-256=:AAAA:",
     ],
 )
-def test_what_is_left_alone(response: str) -> None:
+def test_ineligible_response_is_not_compressed(response: str) -> None:
     outcome = got(response=response)
 
     assert outcome.got.body == TEXT
@@ -150,7 +150,9 @@ def test_what_is_left_alone(response: str) -> None:
         ("GET /", "304 Not Modified\nContent-Type: text/html", b""),
     ],
 )
-def test_what_has_no_body(request_line: str, response: str, body: bytes) -> None:
+def test_response_without_a_body_is_not_compressed(
+    request_line: str, response: str, body: bytes
+) -> None:
     outcome = got(response=response, body=body, request=request_line)
 
     assert outcome.got.body == b""
@@ -158,7 +160,7 @@ def test_what_has_no_body(request_line: str, response: str, body: bytes) -> None
 
 
 @pytest.mark.parametrize(("size", "coding"), [(0, None), (1023, None), (1024, "zstd")])
-def test_what_is_small_is_left_alone(size: int, coding: str | None) -> None:
+def test_small_response_is_not_compressed(size: int, coding: str | None) -> None:
     outcome = got(body=TEXT[:size])
 
     assert coding_of(outcome) == coding
@@ -181,11 +183,11 @@ def test_what_is_small_is_left_alone(size: int, coding: str | None) -> None:
         ("json", None),
     ],
 )
-def test_types(kind: str, coding: str | None) -> None:
+def test_default_compressible_content_types(kind: str, coding: str | None) -> None:
     assert coding_of(got(response=f"200 OK\nContent-Type: {kind}")) == coding
 
 
-def test_types_may_be_others() -> None:
+def test_content_types_are_configurable() -> None:
     plugin = made(types=["application/zip", "model/*"])
 
     def coding(kind: str) -> str | None:
@@ -198,7 +200,7 @@ def test_types_may_be_others() -> None:
     ]
 
 
-# --- What else changes ------------------------------------------------------------------------
+# --- Header changes ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -211,7 +213,7 @@ def test_types_may_be_others() -> None:
     ],
 )
 @pytest.mark.parametrize("accepted", [ALL, None])
-def test_caches_are_told_that_it_depends(
+def test_vary_includes_accept_encoding(
     vary: str | None, expected: list[str], accepted: str | None
 ) -> None:
     response = "200 OK\nContent-Type: text/html" + (f"\nVary: {vary}" if vary else "")
@@ -220,7 +222,7 @@ def test_caches_are_told_that_it_depends(
 
 
 @pytest.mark.parametrize(("etag", "expected"), [('"a"', 'W/"a"'), ('W/"a"', 'W/"a"')])
-def test_a_tag_becomes_weak(etag: str, expected: str) -> None:
+def test_etag_becomes_weak(etag: str, expected: str) -> None:
     response = f"200 OK\nContent-Type: text/html\nETag: {etag}\nAccept-Ranges: bytes"
 
     headers = got(response=response).got.headers
@@ -235,7 +237,7 @@ def test_a_tag_becomes_weak(etag: str, expected: str) -> None:
     ("asked", "expected"),
     [('W/"a"', 'W/"a"'), ('"x", W/"a"', 'W/"a"'), ('"a"', '"a"'), ("*", '"a"')],
 )
-def test_whoever_asks_about_a_weak_tag_hears_of_that_one(asked: str, expected: str) -> None:
+def test_revalidation_of_a_weak_etag_returns_the_weak_etag(asked: str, expected: str) -> None:
     outcome = got(
         response='304 Not Modified\nETag: "a"', body=b"", request=f"GET /\nIf-None-Match: {asked}"
     )
@@ -253,14 +255,14 @@ def test_whoever_asks_about_a_weak_tag_hears_of_that_one(asked: str, expected: s
         ('If-Match: W/"a"\nRange: bytes=1-', 'W/"a"'),
     ],
 )
-def test_whoever_changes_what_it_read_is_believed(asked: str, sent: str) -> None:
+def test_if_match_is_translated_for_the_backend(asked: str, sent: str) -> None:
     outcome = got(None, "204 No Content", b"", request=f"PUT /\n{asked}")
 
     assert outcome.sent is not None
     assert outcome.sent.headers.all("If-Match") == [sent]
 
 
-def test_backends_may_be_told_not_to_compress() -> None:
+def test_offload_removes_accept_encoding() -> None:
     for offload in (True, False):
         outcome = got(plugin=made(offload=offload))
         assert outcome.sent is not None
@@ -268,7 +270,7 @@ def test_backends_may_be_told_not_to_compress() -> None:
         assert coding_of(outcome) == "zstd"
 
 
-# --- As it comes ------------------------------------------------------------------------------
+# --- Streaming --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("coding", ["gzip", "br", "zstd"])
@@ -277,7 +279,7 @@ def test_a_body_of_unknown_length_is_not_held_back(coding: str) -> None:
     outcome = got(
         coding,
         "200 OK\nContent-Type: text/html\nTransfer-Encoding: chunked",
-        pieces,  # As a backend sends them, one by one.
+        pieces,  # The backend sends these one at a time.
     )
     chunks = outcome.got.chunks
     assert unpacked(outcome) == b"".join(pieces)
@@ -286,7 +288,7 @@ def test_a_body_of_unknown_length_is_not_held_back(coding: str) -> None:
 
 
 def so_far(coding: str, chunks: list[bytes]) -> bytes:
-    """What a client can read of a body that has not ended."""
+    """Decompress as much as possible of an incomplete body."""
     match coding:
         case "gzip":
             made = zlib.decompressobj(31)
@@ -300,7 +302,7 @@ def so_far(coding: str, chunks: list[bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("coding", ["gzip", "br", "zstd"])
-def test_events_come_one_by_one_if_at_all(coding: str) -> None:
+def test_compressed_events_are_flushed_individually(coding: str) -> None:
     plugin = made(types=["text/event-stream"])
     response = "200 OK\nContent-Type: text/event-stream\nContent-Length: 5000"
     outcome = got(coding, response, [b"data: 1\n\n", b"data: 2\n\n"], plugin)
@@ -313,7 +315,7 @@ def test_events_come_one_by_one_if_at_all(coding: str) -> None:
     body=st.lists(st.binary(max_size=3000), max_size=20),
     known=st.booleans(),
 )
-def test_what_is_unpacked_is_what_was_sent(coding: str, body: list[bytes], known: bool) -> None:
+def test_decompressed_body_equals_the_original(coding: str, body: list[bytes], known: bool) -> None:
     whole = b"".join(body)
     framing = f"Content-Length: {len(whole)}" if known else "Transfer-Encoding: chunked"
     response = f"200 OK\nContent-Type: text/html\n{framing}"
@@ -324,7 +326,7 @@ def test_what_is_unpacked_is_what_was_sent(coding: str, body: list[bytes], known
 
 @pytest.mark.parametrize("coding", ["gzip", "br", "zstd"])
 @pytest.mark.parametrize("size", [2_000, 200_000, 2_000_000])
-def test_sizes(coding: str, size: int) -> None:
+def test_bodies_of_various_sizes_round_trip(coding: str, size: int) -> None:
     whole = (TEXT * (size // len(TEXT) + 1))[:size]
     pieces = [whole[at : at + 65_536] for at in range(0, size, 65_536)]
     response = f"200 OK\nContent-Type: text/html\nContent-Length: {size}"
@@ -334,10 +336,10 @@ def test_sizes(coding: str, size: int) -> None:
     assert len(outcome.got.body) < size / 10
 
 
-# --- How many ---------------------------------------------------------------------------------
+# --- Limits -----------------------------------------------------------------------------------
 
 
-async def test_more_bodies_than_allowed_pass_as_they_are() -> None:
+async def test_responses_over_the_concurrency_limit_are_not_compressed() -> None:
     bench, gate = FakeContext(), asyncio.Event()
     plugin: Any = made(bench, max_concurrent=1)
 
@@ -363,7 +365,7 @@ async def test_more_bodies_than_allowed_pass_as_they_are() -> None:
     assert bench.counts == {"gzip": 2, "skipped": 1}
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_lookup_caches_are_bounded() -> None:
     plugin: Any = made()
     most = plugin.start.__globals__["KNOWN_MAX"]
     for number in range(most + 10):
@@ -391,6 +393,6 @@ def test_what_is_remembered_is_bounded() -> None:
         ({"levels": {"lz4": 1}}, "lz4"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

@@ -1,4 +1,4 @@
-"""Which sites' pages may use what is here."""
+"""cors: allowed origins, preflight requests and response headers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def preflight(origin: str, config: dict[str, Any]) -> Got:
     return outcome.got
 
 
-def test_a_preflight_is_answered_here() -> None:
+def test_preflight_is_handled_by_the_plugin() -> None:
     got = preflight("https://a.example", {**ONE, "credentials": True, "max_age": "1m"})
     assert got.status == 204
     assert got.headers.get("access-control-allow-origin") == "https://a.example"
@@ -35,14 +35,14 @@ def test_a_preflight_is_answered_here() -> None:
     assert "Origin" in (got.headers.get("vary") or "")
 
 
-def test_a_stranger_s_preflight_is_refused() -> None:
+def test_preflight_from_an_unknown_origin_is_refused() -> None:
     got = preflight("https://evil.example", ONE)
     assert got.status == 403
     assert "access-control-allow-origin" not in got.headers
     assert "Origin" in (got.headers.get("vary") or "")
 
 
-def test_an_options_of_the_application_goes_on() -> None:
+def test_options_request_that_is_not_a_preflight_is_forwarded() -> None:
     assert call(PLUGIN, "OPTIONS /\nOrigin: https://a.example", config=ONE).sent is not None
 
 
@@ -62,19 +62,19 @@ def test_an_options_of_the_application_goes_on() -> None:
         ("null", "null", True),
     ],
 )
-def test_origins(pattern: str, origin: str, may: bool) -> None:
+def test_origin_matching(pattern: str, origin: str, may: bool) -> None:
     got = call(PLUGIN, f"GET /\nOrigin: {origin}", config={"origins": pattern}).got
     assert got.headers.get("access-control-allow-origin") == (origin if may else None)
     assert got.headers.all("vary") == ["Origin"]
 
 
-def test_everybody() -> None:
+def test_wildcard_allows_all_origins() -> None:
     got = call(PLUGIN, "GET /\nOrigin: https://x.example", config={"origins": "*"}).got
     assert got.headers.get("access-control-allow-origin") == "*"
     assert "vary" not in got.headers
 
 
-def test_what_the_backend_says_of_it_is_taken_out() -> None:
+def test_backend_cors_headers_are_removed() -> None:
     got = call(
         PLUGIN,
         "GET /\nOrigin: https://evil.example",
@@ -94,12 +94,12 @@ def test_what_the_backend_says_of_it_is_taken_out() -> None:
         ([], ["Origin"]),
     ],
 )
-def test_vary_is_read_by_names(vary: list[str], becomes: list[str]) -> None:
+def test_vary_is_parsed_as_a_list_of_names(vary: list[str], becomes: list[str]) -> None:
     response = "".join(["200 OK", *(f"\nVary: {value}" for value in vary)])
     assert call(PLUGIN, config=ONE, response=response).got.headers.all("vary") == becomes
 
 
-def test_errors_of_ours_carry_the_fields() -> None:
+def test_proxy_errors_include_cors_headers() -> None:
     got = call(PLUGIN, "GET /\nOrigin: https://a.example", config=ONE, backends=()).got
     assert got.status == 503
     assert got.headers.get("access-control-allow-origin") == "https://a.example"
@@ -107,7 +107,7 @@ def test_errors_of_ours_carry_the_fields() -> None:
 
 
 @given(st.text(st.sampled_from("htps:/.*a@evil-xmple?#\\"), max_size=30))
-def test_only_names_below_it_fit_a_star(origin: str) -> None:
+def test_wildcard_host_matches_only_subdomains(origin: str) -> None:
     config = {"origins": "https://*.a.example"}
     made = make(PLUGIN, config)
     for said in (origin, f"https://{origin}", f"https://{origin}.a.example"):
@@ -137,6 +137,6 @@ def test_only_names_below_it_fit_a_star(origin: str) -> None:
         ({"origins": "https://a*.example"}, "whole first label"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

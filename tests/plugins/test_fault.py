@@ -1,4 +1,4 @@
-"""Harm as asked for, and as much of it."""
+"""fault: injected errors and delays, at the configured rate."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lb.testing import FakeContext, call, make
 PLUGIN = Path(__file__).parents[2] / "plugins" / "fault.py"
 
 
-def test_a_share_is_refused() -> None:
+def test_configured_fraction_of_requests_fails() -> None:
     bench = FakeContext(seed=7)
     made = make(PLUGIN, {"abort": "30%", "status": 502}, bench)
     statuses = [call(made).got.status for _ in range(500)]
@@ -23,7 +23,7 @@ def test_a_share_is_refused() -> None:
     assert bench.counts["aborted"] == statuses.count(502)
 
 
-def test_who_is_to_wait_waits_and_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_selected_requests_are_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
     waited: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -41,7 +41,7 @@ def test_who_is_to_wait_waits_and_nobody_else(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize(("value", "status"), [("abort", 503), ("", 200), ("no", 200)])
-def test_by_a_header(value: str, status: int) -> None:
+def test_fault_can_be_triggered_by_a_header(value: str, status: int) -> None:
     made = make(PLUGIN, {"header": "x-fault"})
     assert call(made, f"GET /\nX-Fault: {value}").got.status == status
     assert call(made, "GET /").got.status == 200
@@ -56,6 +56,6 @@ def test_by_a_header(value: str, status: int) -> None:
         ({"abort": 1}, "no unit"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

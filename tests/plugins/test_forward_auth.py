@@ -1,4 +1,4 @@
-"""forward_auth: what the other one is shown, and what becomes of his answer."""
+"""forward_auth: the request sent to the auth service, and how its response is used."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "forward_auth.py"
 
 
 class Judge:
-    """Answers what it is told to, and remembers who asked."""
+    """A fake auth service that returns a preset response and records requests."""
 
     def __init__(self, status: int = 200, headers: Any = (), body: bytes = b"") -> None:
         self.status = status
@@ -55,13 +55,13 @@ async def asking(
 
 
 async def asked_once(judge: Judge, request: str = "GET /", **how: Any) -> Outcome:
-    """Send one request past a judge, config and context among `how`."""
+    """Send one request through the plugin; `how` may include config and context."""
     given = {key: how.pop(key) for key in ("body", "client", "scheme") if key in how}
     async with asking(judge.answer, **how) as plugin:
         return await call_async(plugin, request, **given)
 
 
-async def test_the_other_one_is_shown_the_request_and_never_its_body() -> None:
+async def test_auth_service_receives_the_request_without_its_body() -> None:
     judge = Judge()
 
     outcome = await asked_once(
@@ -99,7 +99,7 @@ async def test_the_other_one_is_shown_the_request_and_never_its_body() -> None:
 @pytest.mark.parametrize(
     ("method", "expected"), [("GET", "GET"), ("HEAD", "HEAD"), ("POST", "POST"), ("same", "PUT")]
 )
-async def test_the_method(method: str, expected: str) -> None:
+async def test_method_of_the_auth_request(method: str, expected: str) -> None:
     judge = Judge()
     outcome = await asked_once(judge, "PUT /", body=b"x", method=method)
 
@@ -117,7 +117,7 @@ async def test_the_method(method: str, expected: str) -> None:
         ("[::1]:443", "[::1]:443"),
     ],
 )
-async def test_no_spelling_of_a_host_or_a_method_is_another(host: str, shown: str) -> None:
+async def test_forwarded_host_and_method_are_normalized(host: str, shown: str) -> None:
     judge = Judge()
 
     await asked_once(judge, f"delete /\nHost: {host}", scheme="http")
@@ -126,14 +126,14 @@ async def test_no_spelling_of_a_host_or_a_method_is_another(host: str, shown: st
     assert (asked["X-Forwarded-Host"], asked["X-Forwarded-Method"]) == (shown, "DELETE")
 
 
-async def test_octets_that_are_no_ascii_arrive_as_they_are() -> None:
+async def test_non_ascii_bytes_are_passed_unchanged() -> None:
     judge = Judge()
     await asked_once(judge, "GET /\nCookie: a=" + "Zoë".encode().decode("latin-1"))
 
     assert judge.asked[0].headers["Cookie"] == "a=Zoë"
 
 
-async def test_the_backend_gets_what_was_said_and_not_what_the_client_wrote() -> None:
+async def test_auth_response_headers_replace_client_headers() -> None:
     judge = Judge(202, [("X-User", "alice"), ("x-group", "a"), ("X-Group", "b"), ("X-No", "1")])
 
     outcome = await asked_once(
@@ -151,7 +151,7 @@ async def test_the_backend_gets_what_was_said_and_not_what_the_client_wrote() ->
 
 
 @pytest.mark.parametrize("status", [301, 302, 401, 403, 404, 429, 500])
-async def test_any_other_answer_is_the_clients(status: int) -> None:
+async def test_denial_is_returned_to_the_client(status: int) -> None:
     fields = [
         ("Location", "https://login.example.com/?a=b"),
         ("Set-Cookie", "a=b; HttpOnly"),
@@ -183,7 +183,7 @@ async def test_any_other_answer_is_the_clients(status: int) -> None:
     assert outcome.reply.outcome == ("denied" if status >= 400 else "ok")
 
 
-async def test_a_compressed_answer_is_passed_on_as_it_is() -> None:
+async def test_compressed_denial_is_passed_unchanged() -> None:
     judge = Judge(403, [("Content-Encoding", "gzip")], gzip.compress(b"no"))
 
     got = (await asked_once(judge)).got
@@ -191,11 +191,11 @@ async def test_a_compressed_answer_is_passed_on_as_it_is() -> None:
     assert gzip.decompress(got.body) == b"no"
 
 
-async def test_an_answer_without_a_body() -> None:
+async def test_auth_response_without_a_body_is_returned() -> None:
     assert (await asked_once(Judge(304))).got.status == 304
 
 
-# --- Without an answer ------------------------------------------------------------------------
+# --- Auth service failures --------------------------------------------------------------------
 
 
 async def huge(request: web.Request) -> web.StreamResponse:
@@ -210,7 +210,7 @@ async def cut(request: web.Request) -> web.StreamResponse:
 
 @pytest.mark.parametrize("handler", [never, huge, cut, odd])
 @pytest.mark.parametrize("on_failure", ["closed", "open"])
-async def test_without_an_answer(
+async def test_auth_service_failure_returns_503(
     handler: Handler, on_failure: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench = FakeContext()
@@ -230,7 +230,7 @@ async def test_without_an_answer(
 
 
 @pytest.mark.parametrize(("on_failure", "status"), [("closed", 503), ("open", 200)])
-async def test_two_questions_take_no_longer_than_a_hook_may(
+async def test_two_auth_requests_share_the_hook_timeout(
     on_failure: str, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     judge = Judge()
@@ -244,7 +244,7 @@ async def test_two_questions_take_no_longer_than_a_hook_may(
             assert (await call_async(plugin, "GET /a;b")).got.status == status
 
 
-async def test_nobody_listens() -> None:
+async def test_unreachable_auth_service_returns_503() -> None:
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         port = held.getsockname()[1]
@@ -253,7 +253,7 @@ async def test_nobody_listens() -> None:
         stopped(plugin)
 
 
-async def test_more_questions_than_allowed_are_not_asked() -> None:
+async def test_requests_over_the_concurrency_limit_return_503() -> None:
     gate, there = asyncio.Event(), asyncio.Event()
     judge = Judge()
 
@@ -271,7 +271,7 @@ async def test_more_questions_than_allowed_are_not_asked() -> None:
         assert (await call_async(plugin)).got.status == 200
 
 
-async def test_who_leaves_makes_room() -> None:
+async def test_cancelled_request_frees_its_slot() -> None:
     there = asyncio.Event()
     judge = Judge()
 
@@ -292,7 +292,7 @@ async def test_who_leaves_makes_room() -> None:
 # --- Connections ------------------------------------------------------------------------------
 
 
-async def test_connections_are_kept_and_cookies_are_not() -> None:
+async def test_connections_are_reused_and_cookies_are_not_stored() -> None:
     judge = Judge(200, [("Set-Cookie", "session=alice")])
     async with asking(judge.answer) as plugin:
         for _ in range(5):
@@ -302,7 +302,7 @@ async def test_connections_are_kept_and_cookies_are_not() -> None:
     assert [request.headers.get("Cookie") for request in judge.asked] == [None] * 5
 
 
-def test_a_plugin_that_asked_nobody_has_nothing_to_close() -> None:
+def test_unused_plugin_stops_cleanly() -> None:
     make(PLUGIN, {"url": "http://127.0.0.1:1/"}, FakeContext()).stop()
 
 
@@ -329,12 +329,12 @@ def test_a_plugin_that_asked_nobody_has_nothing_to_close() -> None:
         ({"url": "http://a/", "method": "PUT"}, "method"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)
 
 
-async def test_two_credentials_are_nobodys() -> None:
+async def test_duplicate_credentials_return_400() -> None:
     judge = Judge()
     outcome = await asked_once(
         judge, "GET /\nAuthorization: Basic YTph\nAuthorization: Basic YjpiCg=="

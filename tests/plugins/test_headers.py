@@ -1,4 +1,4 @@
-"""Fields set, appended, removed and renamed, both ways."""
+"""headers: setting, appending, removing and renaming request and response headers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lb.testing import call, make
 PLUGIN = Path(__file__).parents[2] / "plugins" / "headers.py"
 
 
-def test_requests() -> None:
+def test_request_headers_are_modified() -> None:
     outcome = call(
         PLUGIN,
         "GET /\nX-Old: 1\nX-Gone: a\nX-Gone: b\nX-More: 1",
@@ -37,7 +37,7 @@ def test_requests() -> None:
     ]
 
 
-def test_responses_know_the_backend() -> None:
+def test_response_headers_can_use_the_backend_placeholder() -> None:
     outcome = call(
         PLUGIN,
         response="200 OK\nServer: x\nX-B: old",
@@ -46,26 +46,26 @@ def test_responses_know_the_backend() -> None:
     assert list(outcome.got.headers) == [("X-B", "b1 test-1 r")]
 
 
-def test_responses_may_say_what_requests_may_not() -> None:
+def test_responses_may_set_headers_that_requests_may_not() -> None:
     config = {"response": {"set": {"X-Request-ID": "{id}"}, "remove": "x-real-ip"}}
     got = call(PLUGIN, config=config, response="200 OK\nX-Real-IP: 10.0.0.1").got
     assert list(got.headers) == [("X-Request-ID", "test-1")]
 
 
-def test_a_via_of_what_stands_behind_can_be_taken_out() -> None:
+def test_backend_via_header_can_be_removed() -> None:
     config = {"response": {"remove": ["Via", "X-Varnish"]}}
     got = call(PLUGIN, config=config, response="200 OK\nVia: 1.1 varnish\nX-Varnish: 7").got
     assert list(got.headers) == []
     assert got.headers.get("via") is None
 
 
-def test_braces_of_json_are_no_placeholders() -> None:
+def test_json_braces_are_not_placeholders() -> None:
     said = '{"report_to": "{route}", "max_age": 1}'
     got = call(PLUGIN, config={"response": {"set": {"NEL": said}}}).got
     assert got.headers.get("nel") == '{"report_to": "r", "max_age": 1}'
 
 
-def test_nothing_is_looked_at_where_nothing_is_done() -> None:
+def test_unused_hooks_are_not_installed() -> None:
     made = make(PLUGIN, {"response": {"set": {"a": "b"}}})
     assert not hasattr(made, "on_request")
 
@@ -87,7 +87,7 @@ def test_nothing_is_looked_at_where_nothing_is_done() -> None:
         ({"request": {"put": {}}}, "put"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)
 
@@ -96,7 +96,9 @@ def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
     ("request_", "errors", "changed"),
     [("GET /pages", False, True), ("GET /none", False, False), ("GET /none", True, True)],
 )
-def test_errors_that_no_backend_sent(request_: str, errors: bool, changed: bool) -> None:
+def test_response_rules_on_proxy_generated_errors(
+    request_: str, errors: bool, changed: bool
+) -> None:
     config = {"response": {"set": {"Cache-Control": "public"}}, "errors": errors}
     backends = ("b1",) if request_ == "GET /pages" else ()
     got = call(PLUGIN, request_, config=config, response="404 Not Found", backends=backends).got

@@ -1,4 +1,4 @@
-"""Addresses let in, or kept out."""
+"""ip_filter: allowing and denying client addresses."""
 
 from __future__ import annotations
 
@@ -40,13 +40,15 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "ip_filter.py"
         ({"deny": "10.0.0.0/8"}, "unknown", 403),
     ],
 )
-def test_who_gets_in(config: dict[str, Any], client: str, status: int) -> None:
+def test_clients_are_allowed_or_denied_by_address(
+    config: dict[str, Any], client: str, status: int
+) -> None:
     made = make(PLUGIN, config)
     assert call(made, client=client).got.status == status
-    assert call(made, client=client).got.status == status  # As remembered.
+    assert call(made, client=client).got.status == status  # The second call uses the cache.
 
 
-def test_those_who_are_out_are_counted() -> None:
+def test_denied_clients_are_counted() -> None:
     bench = FakeContext()
     made = make(PLUGIN, {"deny": "192.0.2.0/24"}, bench)
     call(made)
@@ -69,7 +71,7 @@ NETWORKS = st.builds(
     st.integers(0, 255),
     st.booleans(),
 )
-def test_the_longest_network_decides(
+def test_longest_prefix_wins(
     rules: list[tuple[IPv4Network, bool]], first: int, otherwise: bool
 ) -> None:
     module: Any = load("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
@@ -86,7 +88,7 @@ def test_the_longest_network_decides(
 
 
 @given(st.ip_addresses())
-def test_numbers_are_those_of_addresses(address: IPv4Address | IPv6Address) -> None:
+def test_addresses_convert_to_integers(address: IPv4Address | IPv6Address) -> None:
     module: Any = load("ip_filter", PLUGIN.read_bytes(), str(PLUGIN))
     mapped = getattr(address, "ipv4_mapped", None)
     if address.version == 4:
@@ -104,6 +106,6 @@ def test_numbers_are_those_of_addresses(address: IPv4Address | IPv6Address) -> N
         ({"deny": "10.0.0.0/8", "status": 200}, "between 400"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

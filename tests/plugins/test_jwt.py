@@ -1,4 +1,4 @@
-"""jwt: whose tokens are good, for how long, and what the backend gets of them."""
+"""jwt: token validation, caching and the claims passed to the backend."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from plugins.jwt_kit import (
     why,
 )
 
-# --- Which tokens -----------------------------------------------------------------------------
+# --- Token validation -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,9 @@ from plugins.jwt_kit import (
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("source", ["key_file", "jwks_file"])
-def test_algorithms(kind: str, algorithm: str, source: str, tmp_path: Path) -> None:
+def test_public_key_algorithms_are_verified(
+    kind: str, algorithm: str, source: str, tmp_path: Path
+) -> None:
     file = tmp_path / "keys"
     content = {"key_file": pem(kind), "jwks_file": json.dumps({"keys": [jwk(kind, "1")]})}
     file.write_text(content[source])
@@ -57,7 +59,7 @@ def test_algorithms(kind: str, algorithm: str, source: str, tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("algorithm", ["HS256", "HS384", "HS512"])
-def test_secrets(algorithm: str) -> None:
+def test_hmac_algorithms_are_verified(algorithm: str) -> None:
     plugin = made(algorithms=[algorithm])
 
     assert status(plugin, secret_token(algorithm=algorithm)) == 200
@@ -75,8 +77,8 @@ def test_a_token_does_not_choose_its_algorithm(word: object, tmp_path: Path) -> 
         assert status(plugin, unsigned({"alg": word, "typ": "JWT"}, signature)) == 401
 
 
-def test_a_public_key_is_nobodys_secret(tmp_path: Path) -> None:
-    """Signed by HMAC with the PEM as its key: the oldest trick there is."""
+def test_public_key_is_not_accepted_as_an_hmac_key(tmp_path: Path) -> None:
+    """Algorithm confusion: the token is signed with HMAC, using the public key's PEM as the key."""
     file = tmp_path / "key.pem"
     file.write_text(pem("RSA"))
     forged = unsigned({"alg": "HS256", "typ": "JWT"}).rstrip(".")
@@ -112,7 +114,9 @@ def test_a_public_key_is_nobodys_secret(tmp_path: Path) -> None:
         ({}, {"sub": 7}, None),
     ],
 )
-def test_claims(config: dict[str, Any], claims: dict[str, Any], expected: str | None) -> None:
+def test_claims_are_validated(
+    config: dict[str, Any], claims: dict[str, Any], expected: str | None
+) -> None:
     plugin = made(**config)
 
     if expected is None:
@@ -121,7 +125,7 @@ def test_claims(config: dict[str, Any], claims: dict[str, Any], expected: str | 
         assert why(plugin, secret_token(claims)) == expected
 
 
-def test_one_without_an_end_is_refused_unless_allowed() -> None:
+def test_token_without_expiry_is_refused_unless_allowed() -> None:
     endless = jwt.encode({"sub": "alice"}, SECRET, "HS256")
 
     assert why(made(), endless) == "a required claim is missing"
@@ -141,7 +145,7 @@ def test_one_without_an_end_is_refused_unless_allowed() -> None:
     ],
     ids=range(14),
 )  # fmt: skip
-def test_what_is_no_token_is_refused_and_nothing_fails(odd: str) -> None:
+def test_malformed_token_is_refused_without_raising(odd: str) -> None:
     assert why(made(), odd) in (
         "the token is not a JWT",
         "the token is malformed",
@@ -150,19 +154,19 @@ def test_what_is_no_token_is_refused_and_nothing_fails(odd: str) -> None:
 
 
 @given(st.data())
-def test_a_token_that_was_touched_is_refused(data: st.DataObject) -> None:
+def test_tampered_token_is_refused(data: st.DataObject) -> None:
     good = secret_token()
-    # The last character of a part may have bits that say nothing.
+    # The last base64 character of a segment may contain unused bits.
     at = data.draw(st.integers(0, len(good) - 2).filter(lambda at: good[at + 1] != "."))
     letter = data.draw(st.sampled_from("abcXYZ019-_").filter(lambda letter: letter != good[at]))
 
     assert status(made(), good[:at] + letter + good[at + 1 :]) == 401
 
 
-# --- Where it is, and what goes on ------------------------------------------------------------
+# --- Token location and forwarding ------------------------------------------------------------
 
 
-def test_without_a_token_it_asks_for_one() -> None:
+def test_missing_token_returns_a_challenge() -> None:
     outcome = call(made(realm="a pi"))
 
     assert outcome.got.status == 401
@@ -185,14 +189,16 @@ def test_without_a_token_it_asks_for_one() -> None:
         ({"header": "x-token"}, "Authorization: Bearer {}", 401),
     ],
 )
-def test_where_the_token_is(config: dict[str, Any], head: str, expected: int) -> None:
+def test_token_is_read_from_the_configured_location(
+    config: dict[str, Any], head: str, expected: int
+) -> None:
     plugin = made(**config)
     request = "GET /\n" + head.replace("{}", secret_token())
 
     assert [call(plugin, request).got.status for _ in range(2)] == [expected, expected]
 
 
-def test_claims_become_headers_and_nobody_else_writes_them() -> None:
+def test_claims_become_headers_that_clients_cannot_spoof() -> None:
     names = {
         "sub": "x-user",
         "admin": "x-admin",
@@ -206,7 +212,7 @@ def test_claims_become_headers_and_nobody_else_writes_them() -> None:
         {"admin": True, "roles": ["a", "b"], "level": 3, "who": {"ä": 1}, "sub": "Zoë"}
     )
     forged = "".join(f"\n{name}: forged" for name in names.values())
-    for _ in range(2):  # Judged, and remembered.
+    for _ in range(2):  # The second request uses the cache.
         sent = ask(plugin, good, forged).sent
         assert sent is not None
         assert {name: sent.headers.all(name) for name in names.values()} == {
@@ -220,13 +226,13 @@ def test_claims_become_headers_and_nobody_else_writes_them() -> None:
 
 
 @pytest.mark.parametrize("value", ["a\r\nx-admin: 1", "a\0", "x" * 5000, "\x7f"])
-def test_a_claim_that_no_header_can_hold_refuses_the_token(value: str) -> None:
+def test_token_with_a_claim_invalid_in_a_header_is_refused(value: str) -> None:
     assert why(made(claims={"sub": "x-user"}), secret_token({"sub": value})) == (
         "a claim cannot be passed to the backend in a header"
     )
 
 
-def test_a_list_whose_commas_would_mislead_is_passed_as_json() -> None:
+def test_list_claim_containing_commas_is_passed_as_json() -> None:
     sent = ask(made(claims={"roles": "x-roles"}), secret_token({"roles": ["a,b", "c"]})).sent
 
     assert sent is not None
@@ -234,14 +240,14 @@ def test_a_list_whose_commas_would_mislead_is_passed_as_json() -> None:
 
 
 @pytest.mark.parametrize("strip", [True, False])
-def test_the_token_goes_on_or_not(strip: bool) -> None:
+def test_token_is_forwarded_unless_stripped(strip: bool) -> None:
     sent = ask(made(strip=strip), secret_token()).sent
 
     assert sent is not None
     assert ("authorization" in sent.headers) is not strip
 
 
-def test_a_good_token_is_remembered_until_it_ends() -> None:
+def test_valid_token_is_cached_until_it_expires() -> None:
     bench = FakeContext()
     plugin = made(bench)
     good = secret_token({"exp": From(600)})
@@ -252,12 +258,13 @@ def test_a_good_token_is_remembered_until_it_ends() -> None:
     bench.time += 580
     assert status(plugin, good) == 200
     assert bench.counts["verified"] == 1
-    bench.time += 40  # Its end and the leeway are past by this clock, so it is judged again.
+    # By this clock the expiry and leeway have passed, so the token is verified again.
+    bench.time += 40
     assert status(plugin, good) == 200
     assert bench.counts["verified"] == 2
 
 
-def test_a_bad_one_is_not() -> None:
+def test_invalid_token_is_not_cached() -> None:
     bench = FakeContext()
     plugin = made(bench)
     for _ in range(2):
@@ -295,7 +302,7 @@ HS: dict[str, Any] = {"algorithms": ["HS256"], "secret": SECRET}
         ({**HS, "realm": "\n"}, "realm"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)
 
@@ -318,7 +325,7 @@ def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> N
         ("Authorization: Bearer {mine}\nCookie: login={mine}; a=1", "login={mine}; a=1"),
     ],
 )
-def test_only_the_token_that_was_checked_goes_on(fields: str, sent: str | None) -> None:
+def test_only_the_verified_token_is_forwarded(fields: str, sent: str | None) -> None:
     tokens = {"mine": secret_token(), "forged": unsigned({"alg": "none"})}
 
     outcome = call(made(cookie="login"), "GET /\n" + fields.format(**tokens))
@@ -328,7 +335,7 @@ def test_only_the_token_that_was_checked_goes_on(fields: str, sent: str | None) 
     assert "; ".join(cookies) == (sent or "").format(**tokens)
 
 
-def test_another_token_by_another_scheme() -> None:
+def test_second_token_under_another_scheme_is_refused() -> None:
     cookie = f"\nCookie: login={secret_token()}"
     for scheme in ("JWT ", "Bearer\t", "", 'Token token="'):
         asked = f"GET /\nAuthorization: {scheme}{unsigned({'alg': 'none'})}{cookie}"
@@ -338,7 +345,7 @@ def test_another_token_by_another_scheme() -> None:
 @pytest.mark.parametrize(
     "name", ["access_token", "%61ccess%5Ftoken", "a=1;Access_Token", "a=%&access_token"]
 )
-def test_a_second_token_in_the_query(name: str) -> None:
+def test_different_token_in_the_query_is_refused(name: str) -> None:
     mine = secret_token()
     bearer = f"\nAuthorization: Bearer {mine}"
 

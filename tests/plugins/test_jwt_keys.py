@@ -1,4 +1,4 @@
-"""jwt: where keys come from, and what becomes of bad ones."""
+"""jwt: loading keys from files and URLs, and handling invalid keys."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def write_keys(file: Path, *keys: dict[str, Any]) -> None:
     os.replace(new, file)
 
 
-def test_keys_in_a_file_change(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_changed_key_file_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "jwks.json"
     write_keys(file, jwk("RSA", "one"))
     bench = FakeContext()
@@ -69,7 +69,9 @@ def test_keys_in_a_file_change(tmp_path: Path, caplog: pytest.LogCaptureFixture)
         ({**jwk("RSA", "1"), "n": "!"}, False),
     ],
 )
-def test_which_keys_of_a_set_are_used(key: dict[str, Any], fine: bool, tmp_path: Path) -> None:
+def test_only_suitable_keys_of_a_set_are_used(
+    key: dict[str, Any], fine: bool, tmp_path: Path
+) -> None:
     file = tmp_path / "jwks.json"
     write_keys(file, key, jwk("P-256", "other"))
     plugin = made(jwks_file=str(file), algorithms=["RS256", "ES256"])
@@ -77,7 +79,7 @@ def test_which_keys_of_a_set_are_used(key: dict[str, Any], fine: bool, tmp_path:
     assert (status(plugin, token(kid="1")) == 200) is fine
 
 
-def test_a_token_that_names_no_key_is_tried_with_those_that_fit(tmp_path: Path) -> None:
+def test_token_without_kid_is_tried_with_all_compatible_keys(tmp_path: Path) -> None:
     file = tmp_path / "jwks.json"
     write_keys(file, jwk("P-256'", "a"), jwk("P-256", "b"), jwk("RSA", "c"))
     plugin = made(jwks_file=str(file), algorithms=["ES256"])
@@ -90,7 +92,7 @@ def test_a_token_that_names_no_key_is_tried_with_those_that_fit(tmp_path: Path) 
 
 
 class Issuer:
-    """Publishes keys, as long as it is well."""
+    """A fake issuer that serves keys while it is healthy."""
 
     def __init__(self, *keys: dict[str, Any]) -> None:
         self.keys = list(keys)
@@ -114,7 +116,7 @@ async def periodically(bench: FakeContext) -> None:
     await bench.settle()
 
 
-async def test_keys_are_fetched_and_fetched_again() -> None:
+async def test_keys_are_fetched_and_refreshed() -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
         plugin = made(bench, jwks_url=f"{url}/jwks", refresh="10m")
@@ -148,7 +150,7 @@ async def test_the_last_good_keys_are_kept(
     )
 
 
-async def test_a_new_key_is_asked_for_at_once_and_not_again_and_again() -> None:
+async def test_unknown_kid_triggers_one_immediate_fetch() -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     async with serving(issuer.answer) as url:
         plugin = made(bench, jwks_url=url)
@@ -170,7 +172,7 @@ async def test_a_new_key_is_asked_for_at_once_and_not_again_and_again() -> None:
         assert issuer.asked == before + 2
 
 
-async def test_without_any_keys_it_is_our_fault() -> None:
+async def test_missing_keys_return_503() -> None:
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     issuer.status = 503
     async with serving(issuer.answer) as url:
@@ -186,8 +188,8 @@ async def test_without_any_keys_it_is_our_fault() -> None:
         assert await asked(plugin, token(kid="one")) == 200
 
 
-async def test_whoever_leaves_while_keys_are_fetched_leaves_them_to_others() -> None:
-    """Nor does he have them fetched again and again by that."""
+async def test_cancelled_request_does_not_cancel_a_shared_key_fetch() -> None:
+    """Repeated cancellations must not trigger repeated fetches either."""
     issuer, bench = Issuer(jwk("RSA", "one")), FakeContext()
     there, gate = asyncio.Event(), asyncio.Event()
     came = 0
@@ -214,10 +216,10 @@ async def test_whoever_leaves_while_keys_are_fetched_leaves_them_to_others() -> 
         plugin.stop()
 
 
-async def test_an_authority_that_the_system_has_learned_of_is_believed(
+async def test_newly_installed_system_ca_is_trusted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without a restart; and one without all extensions, as Python 3.13 would have them."""
+    """No restart is needed, and the CA may lack extensions that Python 3.13 requires."""
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")

@@ -1,4 +1,4 @@
-"""Plugins that need a library which is not there say how to get it."""
+"""Plugins whose optional library is missing explain how to install it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ URL = "http://127.0.0.1:9/"
         ("compress", "zstandard", {"encodings": ["zstd"]}),
     ],
 )
-def test_it_is_said_how_to_get_it(
+def test_missing_library_error_includes_the_install_command(
     plugin: str, library: str, config: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, library, None)
@@ -41,7 +41,7 @@ def test_it_is_said_how_to_get_it(
         make(FOLDER / f"{plugin}.py", config)
 
 
-def test_compress_does_with_what_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compress_falls_back_to_available_encodings(monkeypatch: pytest.MonkeyPatch) -> None:
     for library in ("brotli", "zstandard"):
         monkeypatch.setitem(sys.modules, library, None)
     outcome = call(

@@ -1,4 +1,4 @@
-"""Closed, but not to everybody."""
+"""maintenance: the 503 page, exempt clients and the switch file."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from lb.testing import FakeContext, call, make
 PLUGIN = Path(__file__).parents[2] / "plugins" / "maintenance.py"
 
 
-def test_closed() -> None:
+def test_returns_503_with_retry_after() -> None:
     got = call(PLUGIN, config={"body": "later\n", "retry_after": "5m"}).got
     assert (got.status, got.body) == (503, b"later\n")
     assert got.headers.get("retry-after") == "300"
     assert got.headers.get("cache-control") == "no-store"
 
 
-def test_a_page_of_its_own(tmp_path: Path) -> None:
+def test_custom_page_is_served(tmp_path: Path) -> None:
     page = tmp_path / "back-soon.html"
     page.write_bytes(b"<h1>soon</h1>")
     config = {"page": str(page), "content_type": "text/html"}
@@ -30,18 +30,18 @@ def test_a_page_of_its_own(tmp_path: Path) -> None:
     assert got.headers.get("content-type") == "text/html"
 
 
-def test_a_page_has_a_bound(tmp_path: Path) -> None:
+def test_page_size_is_limited(tmp_path: Path) -> None:
     page = tmp_path / "page"
     page.write_bytes(b"x" * ((1 << 20) + 1))
     with pytest.raises(ValueError, match="larger than 1048576 bytes"):
         make(PLUGIN, {"page": str(page)})
 
 
-def test_nobody_is_told_to_come_at_once() -> None:
+def test_retry_after_is_at_least_one_second() -> None:
     assert call(PLUGIN, config={"retry_after": "200ms"}).got.headers.get("retry-after") == "1"
 
 
-def test_who_gets_through_and_where() -> None:
+def test_exempt_requests_pass() -> None:
     made = make(PLUGIN, {"allow": ["10.0.0.0/8", "2001:db8::/32"], "exempt_paths": ["/healthz/"]})
     local = make(PLUGIN, {"allow": "unix"})
     assert call(local, client="unix:").got.status == 200
@@ -59,7 +59,7 @@ def test_who_gets_through_and_where() -> None:
         assert call(made, f"GET {path}", client=client).got.status == status, (client, path)
 
 
-def test_a_switch_is_looked_at_now_and_then(tmp_path: Path) -> None:
+def test_switch_file_is_polled(tmp_path: Path) -> None:
     switch, bench = tmp_path / "closed", FakeContext()
     made = make(PLUGIN, {"flag_file": str(switch)}, bench)
     ((seconds, look),) = bench.periodic
@@ -74,9 +74,7 @@ def test_a_switch_is_looked_at_now_and_then(tmp_path: Path) -> None:
     assert call(made).got.status == 200
 
 
-def test_a_new_version_of_the_page_is_shown(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_changed_page_is_reloaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     page, bench = tmp_path / "page.html", FakeContext()
     page.write_text("back at nine")
     made = make(PLUGIN, {"page": str(page)}, bench)
@@ -94,8 +92,8 @@ def test_a_new_version_of_the_page_is_shown(
     assert sum("still using the previous page" in text for text in caplog.messages) == 1
 
 
-def test_a_file_is_another_one_once_others_may_read_it(tmp_path: Path) -> None:
-    """Who was told that it can't be read makes it readable, and writes nothing."""
+def test_permission_change_counts_as_a_file_change(tmp_path: Path) -> None:
+    """An operator fixes an unreadable file with chmod, without writing to it."""
     file = tmp_path / "users"
     file.touch(0o600)
     before = stamp_of(str(file))
@@ -115,6 +113,6 @@ def test_a_file_is_another_one_once_others_may_read_it(tmp_path: Path) -> None:
         ({"content_type": ""}, "printable ASCII"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises((OperatorError, ValueError), match=says):
         make(PLUGIN, config)

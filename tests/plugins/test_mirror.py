@@ -1,4 +1,4 @@
-"""mirror: what a copy is like, and that the original never notices."""
+"""mirror: the contents of mirrored requests, and isolation from the original request."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "mirror.py"
 
 
 class Shadow:
-    """Takes copies, and answers with a status and a body."""
+    """A fake mirror target that records requests and returns a preset response."""
 
     def __init__(self, status: int = 200, body: bytes = b"") -> None:
         self.status = status
@@ -43,14 +43,14 @@ class Shadow:
 
 
 class Live(FakeContext):
-    """A context that does what is spawned at once, as a worker does."""
+    """A context that starts spawned tasks immediately, as a worker does."""
 
     def __init__(self, **how: Any) -> None:
         super().__init__(**how)
         self.tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, work: Any) -> None:
-        """Begin it."""
+        """Start the task."""
         task = asyncio.get_running_loop().create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -67,16 +67,16 @@ async def mirroring(
 
 
 async def copied(shadow: Shadow, *requests: str, **how: Any) -> list[Outcome]:
-    """Send requests past a shadow, config and context among `how`."""
+    """Send requests through the plugin; `how` may include config and context."""
     given = {key: how.pop(key) for key in ("body", "client", "scheme") if key in how}
     async with mirroring(shadow.answer, **how) as plugin:
         return [await call_async(plugin, each, **given) for each in requests]
 
 
-# --- What a copy is like ----------------------------------------------------------------------
+# --- Mirrored requests ------------------------------------------------------------------------
 
 
-async def test_a_copy_is_the_request_and_says_that_it_is_one() -> None:
+async def test_copy_matches_the_request_and_is_marked_as_mirrored() -> None:
     shadow = Shadow(500, b"who cares")
     body = gzip.compress(b"onetwo")
 
@@ -111,7 +111,7 @@ async def test_a_copy_is_the_request_and_says_that_it_is_one() -> None:
 
 
 async def test_a_body_keeps_its_length() -> None:
-    """Or the original would come in chunks, which not every backend takes."""
+    """Otherwise the original would be chunked, which some backends do not support."""
     shadow = Shadow()
     bench = FakeContext()
     async with mirroring(shadow.answer, bench) as plugin:
@@ -127,7 +127,7 @@ async def test_a_body_keeps_its_length() -> None:
         assert seen == [(1, False)]
 
 
-async def test_where_it_goes() -> None:
+async def test_copy_is_sent_to_the_configured_url() -> None:
     shadow = Shadow()
     await copied(shadow, "GET /a?b=c", base="/base/", host="url")
 
@@ -135,7 +135,7 @@ async def test_where_it_goes() -> None:
     assert shadow.headers[0]["host"][0].startswith("127.0.0.1:")
 
 
-async def test_what_is_nobodys_business_is_left_out() -> None:
+async def test_sensitive_headers_can_be_omitted() -> None:
     shadow = Shadow()
     (outcome,) = await copied(
         shadow,
@@ -157,21 +157,21 @@ async def test_a_copy_is_not_copied() -> None:
     assert not shadow.got
 
 
-async def test_what_becomes_another_protocol_is_not_copied() -> None:
+async def test_upgrade_request_is_not_copied() -> None:
     shadow = Shadow()
     await copied(shadow, "GET /\nConnection: Upgrade\nUpgrade: websocket")
 
     assert not shadow.got
 
 
-async def test_a_share() -> None:
+async def test_configured_fraction_is_mirrored() -> None:
     shadow = Shadow()
     await copied(shadow, *["GET /"] * 200, share="25%", bench=FakeContext(seed=7))
 
     assert 30 <= len(shadow.got) <= 70
 
 
-async def test_where_an_answer_leads_is_not_followed_and_cookies_are_not_kept() -> None:
+async def test_redirects_are_not_followed_and_cookies_are_not_stored() -> None:
     shadow = Shadow(302)
     await copied(shadow, "GET /", "GET /")
 
@@ -180,7 +180,7 @@ async def test_where_an_answer_leads_is_not_followed_and_cookies_are_not_kept() 
     assert len(shadow.peers) == 1, "the connection is kept"
 
 
-# --- What it costs ----------------------------------------------------------------------------
+# --- Limits -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("declared", [True, False])
@@ -200,7 +200,7 @@ async def test_a_body_that_is_too_large_is_not_copied(declared: bool) -> None:
     assert bench.counts["too_large"] == 2, "the first one made room for the second"
 
 
-async def test_one_that_is_just_not_too_large_is() -> None:
+async def test_body_at_the_size_limit_is_copied() -> None:
     shadow = Shadow()
     await copied(
         shadow, "POST /\nTransfer-Encoding: chunked", body=[b"x" * 1000] * 2, body_max="2000B"
@@ -209,7 +209,7 @@ async def test_one_that_is_just_not_too_large_is() -> None:
     assert [len(body) for _, _, body in shadow.got] == [2000]
 
 
-async def test_the_original_waits_for_no_copy_and_copies_are_few() -> None:
+async def test_original_never_waits_and_concurrent_copies_are_limited() -> None:
     gate, bench, shadow = asyncio.Event(), Live(), Shadow()
 
     async def slowly(request: web.Request) -> web.StreamResponse:
@@ -229,7 +229,7 @@ async def test_the_original_waits_for_no_copy_and_copies_are_few() -> None:
         assert bench.counts["sent"] == 3
 
 
-async def test_a_body_that_never_comes_whole_is_let_go() -> None:
+async def test_incomplete_body_is_dropped() -> None:
     bench, shadow = FakeContext(), Shadow()
     async with mirroring(shadow.answer, bench, max_concurrent=1) as plugin:
 
@@ -249,7 +249,7 @@ async def test_a_body_that_never_comes_whole_is_let_go() -> None:
 
 
 @pytest.mark.parametrize("handler", [never, odd])
-async def test_a_copy_that_fails_is_counted_and_said_now_and_then(
+async def test_failed_copies_are_counted_and_logging_is_throttled(
     handler: Handler, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench = FakeContext()
@@ -261,7 +261,7 @@ async def test_a_copy_that_fails_is_counted_and_said_now_and_then(
     assert sum("mirror: cannot send" in text for text in caplog.messages) == 1
 
 
-async def test_nobody_listens() -> None:
+async def test_unreachable_target_does_not_affect_the_original() -> None:
     bench = FakeContext()
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
@@ -272,7 +272,7 @@ async def test_nobody_listens() -> None:
     assert bench.counts == {"failed": 1}
 
 
-async def test_of_a_long_answer_only_so_much_is_read() -> None:
+async def test_long_mirror_response_is_read_only_up_to_a_limit() -> None:
     shadow, bench = Shadow(200, b"x" * 4_000_000), FakeContext()
     await copied(shadow, "GET /", "GET /", bench=bench)
 
@@ -298,6 +298,6 @@ async def test_of_a_long_answer_only_so_much_is_read() -> None:
         ({"url": "http://a/", "share": "200%"}, "share"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

@@ -1,4 +1,4 @@
-"""A list of networks, asked for clients."""
+"""Matching client addresses against a list of networks."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ from lb.plugin import Networks
         ([], "10.1.2.3", False),
     ],
 )
-def test_who_is_in_it(networks: list[str], client: str, holds: bool) -> None:
+def test_address_membership(networks: list[str], client: str, holds: bool) -> None:
     asked = Networks(networks)
     assert (client in asked) is holds
-    assert (client in asked) is holds  # As remembered.
+    assert (client in asked) is holds  # The second lookup uses the cache.
     assert bool(asked) is bool(networks)
 
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1), st.integers(0, 32))
-def test_clothes_change_nothing(client: int, base: int, length: int) -> None:
+def test_ipv4_mapped_address_matches_like_ipv4(client: int, base: int, length: int) -> None:
     network = IPv4Network((base >> (32 - length) << (32 - length), length))
     address = IPv4Address(client)
     dressed = f"::ffff:{network.network_address}/{length + 96}"
@@ -50,15 +50,15 @@ def test_clothes_change_nothing(client: int, base: int, length: int) -> None:
         assert (f"::ffff:{address}" in asked) is (address in network)
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_lookup_cache_is_bounded() -> None:
     asked = Networks(["10.0.0.0/8"])
     for number in range(CLIENTS_KEPT_MAX + 10):
         assert str(IPv4Address((10 << 24) + number)) in asked
         assert len(asked._known) <= CLIENTS_KEPT_MAX
 
 
-def test_a_long_list_that_changes_a_little_is_not_read_anew() -> None:
-    """Workers serve nobody meanwhile, and thousands of blocked clients end one by one."""
+def test_small_change_to_a_long_list_avoids_a_full_reparse() -> None:
+    """Parsing blocks the worker, and thousands of client blocks can expire one by one."""
     words = [str(IPv4Address((10 << 24) + number)) for number in range(10_000)]
 
     def seconds() -> float:
@@ -74,5 +74,5 @@ def test_a_long_list_that_changes_a_little_is_not_read_anew() -> None:
     ("client", "one"),
     [("10.1.2.3", "10.1.2.3"), ("2001:db8::1:9", "2001:db8::"), ("unix:", "unix:")],
 )
-def test_what_counts_as_one_client(client: str, one: str) -> None:
+def test_addresses_are_grouped_into_client_networks(client: str, one: str) -> None:
     assert network_of(client) == one

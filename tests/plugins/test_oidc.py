@@ -1,4 +1,4 @@
-"""oidc: a login from the first page to the backend, by a provider that looks at what it gets."""
+"""oidc: the full login flow, against a fake provider that validates its requests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def encoded(data: bytes) -> str:
 
 
 class Provider:
-    """An OpenID provider where alice is logged in; `said` is added to what it claims of her."""
+    """An OpenID provider where alice is logged in; `said` adds to her claims."""
 
     def __init__(self, **said: Any) -> None:
         self.said = {"email": "alice@example.com", "groups": ["ops", "dev"], **said}
@@ -46,10 +46,10 @@ class Provider:
         self.url = ""
         self.up = True
         self.codes: dict[str, dict[str, str]] = {}
-        self.lies: tuple[int, bytes] | None = None  # In place of what it would answer to a code.
+        self.lies: tuple[int, bytes] | None = None  # Overrides the token response.
 
     def authorize(self, location: str) -> str:
-        """Return the query with which a browser comes back from that address."""
+        """Return the callback query for a browser that visits this address."""
         assert location.startswith(f"{self.url}/authorize?")
         asked = {name: values[0] for name, values in parse_qs(urlsplit(location).query).items()}
         assert asked["response_type"] == "code"
@@ -104,7 +104,7 @@ class Provider:
 
 
 class Browser:
-    """Keeps cookies, and asks as browsers do."""
+    """A fake browser with a cookie jar."""
 
     def __init__(self, plugin: Plugin[Any]) -> None:
         self.plugin = plugin
@@ -137,14 +137,14 @@ async def browsing(provider: Provider, **config: Any) -> AsyncIterator[Browser]:
         stopped(plugin)
 
 
-async def test_a_login_leads_back_to_the_page_and_the_backend_learns_who_it_is() -> None:
+async def test_login_returns_to_the_page_and_passes_the_identity() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         back = await browser.log_in(provider)
         assert back.got.status == 302
         assert back.got.headers.get("location") == "https://shop.example/orders?page=2"
 
-        # And what it got over http, from before there was TLS.
+        # Add cookies received over HTTP before TLS was enabled.
         browser.cookies |= {name[7:]: value for name, value in browser.cookies.items()}
         page = await browser.ask(f"{PAGE}\nX-User: root\nX-Groups: root")
         assert page.reply is None
@@ -157,7 +157,7 @@ async def test_a_login_leads_back_to_the_page_and_the_backend_learns_who_it_is()
         assert again.got.status == 400, "without its state it is anybody's"
 
 
-async def test_all_with_the_same_secret_know_a_session_and_no_others_do() -> None:
+async def test_session_is_valid_only_where_the_key_is_shared() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         await browser.log_in(provider)
@@ -189,7 +189,7 @@ async def test_all_with_the_same_secret_know_a_session_and_no_others_do() -> Non
         "GET /ws\nAccept: text/html\nConnection: Upgrade\nUpgrade: websocket",
     ],
 )
-async def test_what_is_no_page_is_told_and_not_sent_away(request_: str) -> None:
+async def test_non_page_request_gets_401_instead_of_a_redirect(request_: str) -> None:
     async with browsing(Provider()) as browser:
         assert (await browser.ask(request_)).got.status == 401
 
@@ -212,7 +212,7 @@ async def test_what_is_no_page_is_told_and_not_sent_away(request_: str) -> None:
         ({"roles": [f"role-{n}" for n in range(9999)]}, {"roles": ["role-17"]}, True),
     ],
 )
-async def test_who_is_allowed(
+async def test_access_rules_allow_or_deny_the_user(
     said: dict[str, Any], allow: dict[str, list[str]], passes: bool
 ) -> None:
     provider = Provider(**said)
@@ -223,7 +223,7 @@ async def test_who_is_allowed(
         assert passes or b"/-/logout" in page.got.body
 
 
-async def test_what_the_token_does_not_say_is_asked_for() -> None:
+async def test_missing_claims_are_fetched_from_userinfo() -> None:
     provider = Provider(email=None)
     del provider.said["email"], provider.said["groups"]
     provider.userinfo = {"sub": "1", "email": "alice@example.com"}
@@ -241,7 +241,7 @@ async def test_what_the_token_does_not_say_is_asked_for() -> None:
         assert page.sent.headers.get("x-user") is None, "that was about somebody else"
 
 
-async def test_a_client_that_has_to_write_its_secret_into_the_form() -> None:
+async def test_client_credentials_can_be_sent_in_the_form_body() -> None:
     provider = Provider()
     provider.about = {"token_endpoint_auth_methods_supported": ["client_secret_post"]}
     async with browsing(provider) as browser:
@@ -257,7 +257,7 @@ async def test_a_client_that_has_to_write_its_secret_into_the_form() -> None:
         ({"nonce": "x"}, "to a different login"),
     ],
 )
-async def test_a_token_that_is_not_for_this_login(
+async def test_token_for_another_login_is_rejected(
     said: dict[str, Any], why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     provider = Provider(**said)
@@ -267,7 +267,7 @@ async def test_a_token_that_is_not_for_this_login(
     assert why in caplog.text
 
 
-async def test_a_login_is_its_browsers_alone() -> None:
+async def test_login_is_bound_to_the_browser_that_started_it() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         sent = await browser.ask(PAGE)
@@ -282,12 +282,12 @@ async def test_a_login_is_its_browsers_alone() -> None:
         assert (await browser.ask(back)).got.status == 302, "somebody went back in the browser"
 
 
-async def test_tabs_that_are_opened_at_once_all_arrive() -> None:
+async def test_concurrent_logins_from_several_tabs_succeed() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         backs = []
         for tab in "123":
-            browser.cookies.clear()  # None of them has got an answer when the last one asks.
+            browser.cookies.clear()  # All tabs send their request before any receives a response.
             sent = await browser.ask(f"GET /{tab}\nHost: shop.example\nAccept: text/html")
             backs.append(provider.authorize(sent.got.headers.get("location") or ""))
         for tab, back in zip("123", backs, strict=True):
@@ -298,7 +298,7 @@ async def test_tabs_that_are_opened_at_once_all_arrive() -> None:
             assert led.got.headers.get("location") == f"https://shop.example/{tab}"
 
 
-async def test_a_login_outlives_a_change_of_secrets() -> None:
+async def test_login_survives_key_rotation() -> None:
     provider = Provider()
     older, newer = "a secret of the cookies", "a newer secret, of today"
     async with browsing(provider, cookie_secret=[older, newer]) as browser:
@@ -311,7 +311,7 @@ async def test_a_login_outlives_a_change_of_secrets() -> None:
         stopped(other)
 
 
-async def test_who_is_allowed_here_is_not_kept_out_by_a_session_from_there() -> None:
+async def test_session_from_another_route_does_not_block_an_allowed_user() -> None:
     provider = Provider()
     async with browsing(provider, claims={}, allow={"groups": ["ops"]}) as browser:
         await browser.log_in(provider)
@@ -322,7 +322,7 @@ async def test_who_is_allowed_here_is_not_kept_out_by_a_session_from_there() -> 
         stopped(other)
 
 
-async def test_a_claim_that_no_header_can_hold_fails_its_login_and_nothing_later(
+async def test_claim_invalid_in_a_header_fails_at_login(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     provider = Provider(email="alice\n@example.com")
@@ -332,7 +332,7 @@ async def test_a_claim_that_no_header_can_hold_fails_its_login_and_nothing_later
     assert "cannot be passed to the backend" in caplog.text
 
 
-async def test_a_provider_that_says_null_of_what_it_has_not() -> None:
+async def test_null_values_from_the_provider_are_tolerated() -> None:
     provider = Provider()
     del provider.said["groups"]
     names = "userinfo_endpoint", "end_session_endpoint", "token_endpoint_auth_methods_supported"
@@ -343,7 +343,7 @@ async def test_a_provider_that_says_null_of_what_it_has_not() -> None:
         assert (await browser.ask("GET /-/logout\nHost: shop.example")).got.status == 200
 
 
-async def test_nobody_is_led_to_another_site() -> None:
+async def test_login_cannot_redirect_to_another_site() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         request = "GET //evil.example/x\nHost: shop.example\nAccept: text/html"
@@ -351,7 +351,7 @@ async def test_nobody_is_led_to_another_site() -> None:
         assert back.got.headers.get("location") == "https://shop.example//evil.example/x"
 
 
-async def test_what_the_provider_says_of_a_failure_is_shown_as_text() -> None:
+async def test_provider_error_is_html_escaped() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         sent = await browser.ask(PAGE)
@@ -363,7 +363,7 @@ async def test_what_the_provider_says_of_a_failure_is_shown_as_text() -> None:
         assert b"returned an error: &lt;b&gt;no" in back.got.body
 
 
-async def test_sessions_live_on_while_the_provider_does_not(
+async def test_sessions_survive_a_provider_outage(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     provider = Provider()
@@ -385,7 +385,7 @@ async def test_sessions_live_on_while_the_provider_does_not(
     assert "/.well-known/openid-configuration answers 503" in caplog.text
 
 
-async def test_a_crowd_asks_a_provider_once_who_it_is() -> None:
+async def test_concurrent_requests_share_one_discovery_fetch() -> None:
     provider, came = Provider(), 0
 
     async def counted(request: web.Request) -> web.StreamResponse:
@@ -402,24 +402,24 @@ async def test_a_crowd_asks_a_provider_once_who_it_is() -> None:
         stopped(plugin)
 
 
-async def test_an_issuer_that_is_called_otherwise_is_said_at_once(
+async def test_issuer_mismatch_is_logged_immediately(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     provider = Provider()
     provider.about = {"issuer": "https://login.example.com/"}
     async with browsing(provider) as browser:
-        await browser.ask("GET /")  # Nobody tries to log in.
+        await browser.ask("GET /")  # No login is attempted.
     assert "reports the issuer https://login.example.com/; set issuer" in caplog.text
 
 
-async def test_claims_that_fit_into_no_cookie(caplog: pytest.LogCaptureFixture) -> None:
+async def test_claims_too_large_for_a_cookie_return_500(caplog: pytest.LogCaptureFixture) -> None:
     provider = Provider(groups=["g" * 100] * 40)
     async with browsing(provider) as browser:
         assert (await browser.log_in(provider)).got.status == 500
     assert "configure fewer claims" in caplog.text
 
 
-async def test_logging_out() -> None:
+async def test_logout_ends_the_session() -> None:
     provider = Provider()
     async with browsing(provider) as browser:
         await browser.log_in(provider)
@@ -428,7 +428,7 @@ async def test_logging_out() -> None:
         assert (await browser.ask(PAGE)).got.status == 302
 
 
-async def test_a_session_ends_and_an_altered_one_is_none() -> None:
+async def test_session_has_an_expiry_and_tampering_invalidates_it() -> None:
     provider = Provider()
     async with browsing(provider, session_ttl="2h") as browser:
         await browser.log_in(provider)
@@ -445,7 +445,7 @@ async def test_a_session_ends_and_an_altered_one_is_none() -> None:
         assert (await browser.ask(PAGE)).reply is None
 
 
-async def test_an_old_session_is_over() -> None:
+async def test_expired_session_is_rejected() -> None:
     provider = Provider()
     async with browsing(provider, session_ttl="1s") as browser:
         await browser.log_in(provider)
@@ -466,7 +466,7 @@ async def test_an_old_session_is_over() -> None:
         ({"claims": {"email": "host"}}, "Accord manages this header"),
     ],
 )
-def test_settings_that_are_refused(change: dict[str, Any], why: str) -> None:
+def test_invalid_config_is_refused(change: dict[str, Any], why: str) -> None:
     with pytest.raises(OperatorError, match=why):
         make(PLUGIN, {"issuer": "https://login.example.com", **SETTINGS, **change})
 
@@ -495,7 +495,7 @@ TOKENS = {
 
 
 @pytest.mark.parametrize("lie", DISCOVERY.values(), ids=DISCOVERY)
-async def test_a_provider_that_lies_of_itself_leads_nobody_astray(lie: dict[str, Any]) -> None:
+async def test_bad_discovery_document_causes_no_foreign_redirect(lie: dict[str, Any]) -> None:
     provider = Provider()
     provider.userinfo = {"sub": "1"}
     provider.about = lie
@@ -513,7 +513,7 @@ async def test_a_provider_that_lies_of_itself_leads_nobody_astray(lie: dict[str,
 
 
 @pytest.mark.parametrize("lie", TOKENS.values(), ids=TOKENS)
-async def test_a_provider_that_answers_with_rubbish_lets_nobody_in(lie: bytes) -> None:
+async def test_malformed_token_response_creates_no_session(lie: bytes) -> None:
     provider = Provider()
     provider.lies = 200, lie
     async with browsing(provider) as browser:
@@ -521,8 +521,8 @@ async def test_a_provider_that_answers_with_rubbish_lets_nobody_in(lie: bytes) -
         assert (await browser.ask(PAGE)).got.status == 302, "no session came of it"
 
 
-async def test_what_is_said_of_somebody_else_is_not_believed() -> None:
-    """Nor of nobody: without a `sub` in the token there is nothing to compare."""
+async def test_userinfo_for_another_subject_is_ignored() -> None:
+    """This also covers a token without `sub`, which leaves nothing to compare."""
     for sub in ("2", None):
         provider = Provider(sub=sub and "1")
         provider.userinfo = {"sub": sub, "level": "9"}
@@ -531,7 +531,7 @@ async def test_what_is_said_of_somebody_else_is_not_believed() -> None:
             assert (await browser.ask(PAGE)).got.status in (302, 403)
 
 
-async def test_our_password_is_not_logged_though_the_provider_repeats_it(
+async def test_credentials_echoed_by_the_provider_are_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     provider = Provider()

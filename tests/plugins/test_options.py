@@ -1,4 +1,4 @@
-"""How a plugin declares what its users may write."""
+"""How a plugin declares its config options."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Config:
     burst: int | None = option("How many.", None)
 
 
-def test_an_option_has_a_meaning_and_may_have_a_default() -> None:
+def test_option_has_a_description_and_an_optional_default() -> None:
     config = Config(1.0)
 
     assert (config.paths, config.names, config.inner, config.burst) == (["/"], {}, [1], None)
@@ -34,7 +34,7 @@ def test_an_option_has_a_meaning_and_may_have_a_default() -> None:
         Config()
 
 
-def test_no_two_uses_share_a_list() -> None:
+def test_mutable_defaults_are_not_shared() -> None:
     Config(1.0).paths.append("/x")
     Config(1.0).names["a"] = "b"
 
@@ -42,7 +42,7 @@ def test_no_two_uses_share_a_list() -> None:
 
 
 @pytest.mark.parametrize("name", INCLUDED.names("plugin"))
-def test_the_page_has_every_option(name: str) -> None:
+def test_reference_page_lists_every_option(name: str) -> None:
     code = INCLUDED.code("plugin", name)
     assert code is not None
     config = class_of(code, name).Config

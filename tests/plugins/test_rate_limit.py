@@ -1,4 +1,4 @@
-"""rate_limit: who is counted, how often one may come, and what a client is told."""
+"""rate_limit: rates, client keys, shared limits and response headers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def allowed(plugin: Plugin[Any], times: int = 100, **given: Any) -> int:
     return sum(passes(plugin, **given) for _ in range(times))
 
 
-# --- How often --------------------------------------------------------------------------------
+# --- Rate and burst ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -44,20 +44,20 @@ def allowed(plugin: Plugin[Any], times: int = 100, **given: Any) -> int:
         ("1/m", 20, 20),
     ],
 )
-def test_the_burst(rate: str, burst: int | None, max_concurrent: int) -> None:
+def test_burst_size(rate: str, burst: int | None, max_concurrent: int) -> None:
     config = {"rate": rate} if burst is None else {"rate": rate, "burst": burst}
 
     assert allowed(made(**config), 50) == max_concurrent
 
 
-def test_some_are_not_counted() -> None:
+def test_exempt_clients_are_not_counted() -> None:
     plugin = made(burst=2, allow=["10.0.0.0/8", "unix"])
 
     assert allowed(plugin, 9, client="10.1.2.3") == 9
     assert allowed(plugin, 9, client="192.0.2.1") == 2
 
 
-def test_it_comes_back_as_the_rate_says() -> None:
+def test_allowance_refills_at_the_configured_rate() -> None:
     bench = FakeContext()
     plugin = made(bench, burst=2)
     assert allowed(plugin) == 2
@@ -87,7 +87,7 @@ def test_never_more_than_rate_and_burst(rate: int, burst: int, waits: list[float
 
 
 @given(rate=st.integers(1, 1000), burst=st.integers(1, 50), count=st.integers(1, 60))
-def test_who_keeps_to_the_rate_is_never_turned_away(rate: int, burst: int, count: int) -> None:
+def test_client_within_the_rate_is_never_rejected(rate: int, burst: int, count: int) -> None:
     bench = FakeContext()
     plugin = make(PLUGIN, {"rate": f"{rate}/s", "burst": burst}, bench)
     for number in range(count):
@@ -95,7 +95,7 @@ def test_who_keeps_to_the_rate_is_never_turned_away(rate: int, burst: int, count
         assert passes(plugin)
 
 
-def test_who_is_turned_away_loses_nothing_by_asking() -> None:
+def test_rejected_requests_consume_no_allowance() -> None:
     bench = FakeContext()
     plugin = made(bench, burst=1)
     assert passes(plugin)
@@ -105,7 +105,7 @@ def test_who_is_turned_away_loses_nothing_by_asking() -> None:
     assert passes(plugin)
 
 
-def test_a_slower_limit_of_before_a_reload_does_not_last() -> None:
+def test_slower_limit_does_not_persist_after_a_reload() -> None:
     bench = FakeContext()
     slow = make(PLUGIN, {"rate": "1/h", "burst": 10}, bench)
     assert allowed(slow) == 10
@@ -116,7 +116,7 @@ def test_a_slower_limit_of_before_a_reload_does_not_last() -> None:
     assert passes(fast)
 
 
-# --- Who --------------------------------------------------------------------------------------
+# --- Client keys ------------------------------------------------------------------------------
 
 ONE: dict[str, Any] = {"burst": 1}
 
@@ -136,7 +136,7 @@ ONE: dict[str, Any] = {"burst": 1}
         ("3130:2e30:2e30:2e31::", "10.0.0.1", False),
     ],
 )
-def test_addresses(first: str, second: str, same: bool) -> None:
+def test_clients_are_keyed_by_address(first: str, second: str, same: bool) -> None:
     plugin = made(**ONE)
     assert passes(plugin, client=first)
 
@@ -146,7 +146,7 @@ def test_addresses(first: str, second: str, same: bool) -> None:
 @pytest.mark.parametrize(
     ("key", "field"), [("header:x-key", "X-Key: {}"), ("cookie:key", "Cookie: a=b; key={}")]
 )
-def test_headers_and_cookies(key: str, field: str) -> None:
+def test_clients_are_keyed_by_header_or_cookie(key: str, field: str) -> None:
     plugin = made(key=key, **ONE)
     long = "x" * 500
 
@@ -168,21 +168,21 @@ def test_without_a_value_the_address_is_counted(key: str) -> None:
     assert passes(plugin, client="192.0.2.2")
 
 
-def test_nobody_is_charged_for_a_value_that_looks_like_his_address() -> None:
+def test_key_value_does_not_collide_with_a_client_address() -> None:
     plugin = made(key="header:x-key", **ONE)
     assert passes(plugin, "GET /\nX-Key: 192.0.2.1", client="192.0.2.9")
 
     assert passes(plugin, client="192.0.2.1")
 
 
-def test_all_are_counted_together() -> None:
+def test_all_clients_can_share_one_limit() -> None:
     plugin = made(key="all", **ONE)
 
     assert passes(plugin, client="192.0.2.1")
     assert not passes(plugin, client="192.0.2.2")
 
 
-def test_each_use_counts_for_itself() -> None:
+def test_each_use_of_the_plugin_has_its_own_counters() -> None:
     bench = FakeContext(config_path="route.a")
     first = made(bench, **ONE)
     bench.config_path = "route.b"
@@ -193,7 +193,7 @@ def test_each_use_counts_for_itself() -> None:
     assert not passes(first)
 
 
-def test_what_is_remembered_of_networks_is_bounded() -> None:
+def test_network_cache_is_bounded() -> None:
     plugin = made(key="client_ip")
     module = __import__("sys").modules[type(plugin).__module__]
     by_address = plugin._key_of  # type: ignore[attr-defined]
@@ -208,10 +208,10 @@ def test_what_is_remembered_of_networks_is_bounded() -> None:
     assert len(known) <= module.NETWORKS_MAX
 
 
-# --- The group, and the workers ---------------------------------------------------------------
+# --- Clusters and workers ---------------------------------------------------------------------
 
 
-def test_a_limit_of_the_group_is_divided_by_who_lives() -> None:
+def test_cluster_limit_is_divided_among_live_instances() -> None:
     bench = FakeContext(instances=5)
     plugin = made(bench, scope="cluster")
     assert allowed(plugin) == 2
@@ -225,7 +225,7 @@ def test_a_limit_of_the_group_is_divided_by_who_lives() -> None:
     assert allowed(plugin) == 10
 
 
-def test_in_a_large_group_one_request_is_the_least() -> None:
+def test_each_instance_of_a_large_cluster_allows_at_least_one_request() -> None:
     bench = FakeContext(instances=50)
     plugin = made(bench, scope="cluster")
 
@@ -236,7 +236,7 @@ def test_in_a_large_group_one_request_is_the_least() -> None:
     assert passes(plugin)
 
 
-def test_a_limit_of_an_instance_does_not_care_how_many_there_are() -> None:
+def test_instance_limit_ignores_cluster_size() -> None:
     bench = FakeContext(instances=5)
 
     assert allowed(made(bench)) == 10
@@ -244,7 +244,7 @@ def test_a_limit_of_an_instance_does_not_care_how_many_there_are() -> None:
 
 
 class Worker(FakeContext):
-    """A context with the table of an instance's workers."""
+    """A context with the table that an instance's workers share."""
 
     def __init__(self, tables: SharedTables) -> None:
         super().__init__()
@@ -263,7 +263,7 @@ def test_workers_count_together() -> None:
     assert [allowed(first, 6), allowed(second, 6), allowed(first, 6)] == [6, 4, 0]
 
 
-# --- What is said -----------------------------------------------------------------------------
+# --- Response headers -------------------------------------------------------------------------
 
 
 def refused(plugin: Plugin[Any]) -> Outcome:
@@ -283,7 +283,7 @@ def refused(plugin: Plugin[Any]) -> Outcome:
         ({"rate": "100/s", "burst": 250}, "1", '"default";q=300;w=3', None),
     ],
 )
-def test_a_429_says_when_to_come_again(
+def test_429_includes_retry_after(
     config: dict[str, Any], wait: str, policy: str, limit: str | None
 ) -> None:
     bench = FakeContext()
@@ -298,7 +298,7 @@ def test_a_429_says_when_to_come_again(
     assert bench.counts["limited"] == 1
 
 
-def test_who_waits_as_long_as_he_is_told_is_let_in() -> None:
+def test_request_after_retry_after_is_allowed() -> None:
     bench = FakeContext()
     plugin = made(bench, rate="7/m", burst=3)
     outcome = refused(plugin)
@@ -307,12 +307,12 @@ def test_who_waits_as_long_as_he_is_told_is_let_in() -> None:
     assert passes(plugin)
 
 
-def test_by_default_only_a_429_tells() -> None:
+def test_only_429_has_rate_limit_headers_by_default() -> None:
     assert call(made()).got.headers.get("RateLimit") is None
     assert not hasattr(made(), "on_response"), "or every response would have to be shown to it"
 
 
-def test_all_answers_tell_if_asked() -> None:
+def test_rate_limit_headers_can_be_added_to_all_responses() -> None:
     plugin = made(burst=2, send_headers="always")
     limits = [call(plugin).got.headers.all("RateLimit") for _ in range(3)]
 
@@ -337,6 +337,6 @@ def test_all_answers_tell_if_asked() -> None:
         ({"rate": "1/s", "policy": 'a"b'}, "policy"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

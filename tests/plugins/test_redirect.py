@@ -1,4 +1,4 @@
-"""Clients sent elsewhere, and never further than meant."""
+"""redirect: target URLs and protection against open redirects."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def where(head: str, config: dict[str, Any], **more: Any) -> tuple[int, str | No
         ({"to": "\\1", "match": "x(.*)"}, "GET /", "refused"),
     ],
 )
-def test_where(config: dict[str, Any], head: str, expected: Any) -> None:
+def test_redirect_status_and_location(config: dict[str, Any], head: str, expected: Any) -> None:
     if expected == "refused":
         with pytest.raises(OperatorError):
             make(PLUGIN, config)
@@ -58,7 +58,7 @@ def test_where(config: dict[str, Any], head: str, expected: Any) -> None:
         assert where(head, config) == expected
 
 
-def test_who_came_by_https_stays() -> None:
+def test_https_request_is_not_redirected_to_https() -> None:
     assert where("GET /", {"https": True}, scheme="https") == (200, None)
 
 
@@ -92,12 +92,12 @@ def test_no_request_chooses_the_host(path: str, query: str) -> None:
         except ClientError:
             continue
         assert location is not None
-        # As a browser reads it: a backslash is a slash, tabs are nothing (URL standard, 4.4).
+        # Browsers treat a backslash as a slash and ignore tabs (URL standard, 4.4).
         read = location.replace("\\", "/").replace("\t", "")
         assert urlsplit(urljoin("https://here/b", read)).netloc == host
 
 
-def test_who_says_no_host_cannot_be_sent_to_it() -> None:
+def test_redirect_that_needs_a_missing_host_returns_400() -> None:
     got = call(PLUGIN, "GET /\nHost: ", config={"https": True}).got
     assert got.status == 400
     assert call(PLUGIN, "GET /\nHost: ", config={"to": "/x"}).got.status == 308
@@ -124,6 +124,6 @@ def test_who_says_no_host_cannot_be_sent_to_it() -> None:
         ({"to": "/x", "match": "("}, "not a regular expression"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

@@ -1,4 +1,4 @@
-"""What a request is called."""
+"""request_id: generating request IDs and accepting them from clients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "request_id.py"
 UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}"
 
 
-def test_as_it_is_and_told() -> None:
+def test_default_id_is_kept_and_reported() -> None:
     outcome = call(PLUGIN, "GET /\nX-Request-ID: mine-mine-mine")
     assert outcome.sent is not None
     assert outcome.sent.id == "test-1"
@@ -23,7 +23,7 @@ def test_as_it_is_and_told() -> None:
 
 
 @pytest.mark.parametrize(("form", "pattern"), [("uuid", UUID), ("hex", "[0-9a-f]{32}")])
-def test_forms(form: str, pattern: str) -> None:
+def test_id_formats(form: str, pattern: str) -> None:
     sent = call(PLUGIN, config={"format": form, "echo": "x-trace"}).sent
     assert sent is not None
     assert re.fullmatch(pattern, sent.id)
@@ -33,7 +33,7 @@ def test_forms(form: str, pattern: str) -> None:
     ("claimed", "taken"),
     [("abc-12345", True), ("short", False), ('has"quote12', False), ("x" * 129, False)],
 )
-def test_a_client_s_own_if_it_is_sane(claimed: str, taken: bool) -> None:
+def test_client_id_is_accepted_if_well_formed(claimed: str, taken: bool) -> None:
     sent = call(PLUGIN, f"GET /\nX-Request-ID: {claimed}", config={"accept": True}).sent
     assert sent is not None
     assert (sent.id == claimed) is taken
@@ -43,14 +43,14 @@ def test_a_client_s_own_if_it_is_sane(claimed: str, taken: bool) -> None:
     ("client", "taken"),
     [("10.1.2.3", True), ("::ffff:10.1.2.3", True), ("192.0.2.1", False), ("unix:", False)],
 )
-def test_only_from_those_who_are_believed(client: str, taken: bool) -> None:
+def test_id_is_accepted_only_from_trusted_clients(client: str, taken: bool) -> None:
     config = {"accept": True, "accept_from": "10.0.0.0/8"}
     sent = call(PLUGIN, "GET /\nX-Request-ID: theirs-123", config=config, client=client).sent
     assert sent is not None
     assert (sent.id == "theirs-123") is taken
 
 
-def test_from_socket_files_if_they_are_named() -> None:
+def test_id_is_accepted_from_unix_sockets_if_listed() -> None:
     config = {"accept": True, "accept_from": "unix"}
     sent = call(PLUGIN, "GET /\nX-Request-ID: theirs-123", config=config, client="unix:").sent
     assert sent is not None
@@ -65,6 +65,6 @@ def test_from_socket_files_if_they_are_named() -> None:
         ({"format": "uuid7"}, "uuid"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

@@ -1,4 +1,4 @@
-"""Another path for the backend than the client's."""
+"""rewrite: changing the path and host sent to the backend."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ PLUGIN = Path(__file__).parents[2] / "plugins" / "rewrite.py"
         ({"strip_prefix": "/a", "add_prefix": "/b"}, "/a", "/b"),
     ],
 )
-def test_paths(config: dict[str, Any], target: str, becomes: str) -> None:
+def test_path_is_rewritten(config: dict[str, Any], target: str, becomes: str) -> None:
     sent = call(PLUGIN, f"GET {target}", config=config).sent
     assert sent is not None
     assert sent.target == becomes
 
 
-def test_the_host() -> None:
+def test_host_is_rewritten() -> None:
     sent = call(PLUGIN, "GET /", config={"host": "inner.example:81"}).sent
     assert sent is not None
     assert sent.host == "inner.example:81"
@@ -55,7 +55,7 @@ def test_the_host() -> None:
     ("to", "target"),
     [(r"/..\1", "/u/x"), (r"/%\1", "/u/x"), (r"\1", "/u"), (r"/%00\1", "/u"), ("/ ", "/u")],
 )
-def test_what_would_be_no_path_is_400(to: str, target: str) -> None:
+def test_invalid_rewritten_path_returns_400(to: str, target: str) -> None:
     outcome = call(PLUGIN, f"GET {target}", config={"match": "^/u(.*)", "to": to})
     assert outcome.got.status == 400
 
@@ -66,12 +66,12 @@ SEGMENTS = st.lists(
 
 
 @given(SEGMENTS)
-def test_nobody_gets_around_a_prefix(segments: list[str]) -> None:
+def test_rewritten_path_cannot_escape_the_prefix(segments: list[str]) -> None:
     path = "/" + "/".join(segments)
     try:
         seen = normalise(path)
     except ClientError:
-        return  # Nobody's, and never gets here.
+        return  # Such a path is rejected before it reaches the plugin.
     sent = call(PLUGIN, f"GET {path}", config={"strip_prefix": "/api", "add_prefix": "/v2"}).sent
     assert sent is not None
     assert normalise(sent.target).startswith("/v2")
@@ -79,7 +79,7 @@ def test_nobody_gets_around_a_prefix(segments: list[str]) -> None:
     assert normalise(sent.target) == "/v2" + (seen[4:] if inside else seen)
 
 
-def test_a_request_for_the_whole_server_goes_on() -> None:
+def test_asterisk_target_is_forwarded_unchanged() -> None:
     sent = call(PLUGIN, "OPTIONS *", config={"strip_prefix": "/api"}).sent
     assert sent is not None
     assert sent.target == "*"
@@ -98,6 +98,6 @@ def test_a_request_for_the_whole_server_goes_on() -> None:
         ({"host": "a b"}, "is not a valid host"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)

@@ -1,4 +1,4 @@
-"""A client stays with its backend, and chooses none."""
+"""sticky: a client stays with its backend but cannot choose one."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_client_comes_back_to_its_backend_and_gets_no_second_cookie() -> None:
     assert again.got.headers.all("set-cookie") == []
 
 
-def test_a_backend_that_left_is_followed_by_another_and_a_new_cookie() -> None:
+def test_removed_backend_is_replaced_and_a_new_cookie_is_set() -> None:
     made = make(PLUGIN, {"secret": SECRET})
     cookie = cookie_of(made, "10.0.0.2:80")
     left = ("10.0.0.1:80", "10.0.0.3:80")
@@ -46,7 +46,7 @@ def test_a_backend_that_left_is_followed_by_another_and_a_new_cookie() -> None:
     assert outcome.got.headers.all("set-cookie")
 
 
-def test_a_backend_that_comes_is_known_by_its_cookie() -> None:
+def test_cookie_matches_a_newly_added_backend() -> None:
     made = make(PLUGIN, {"secret": SECRET})
     assert sent_with(made, "lb_sticky=made-up", BACKENDS[:2]).preferred == ""
     assert sent_with(made, "lb_sticky=made-up", BACKENDS[:2]).preferred == ""
@@ -54,7 +54,7 @@ def test_a_backend_that_comes_is_known_by_its_cookie() -> None:
     assert sent_with(made, cookie).preferred == BACKENDS[2]
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookup_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     made = make(PLUGIN, {"secret": [SECRET, "the older one of the two"]})
     monkeypatch.setitem(type(made).start.__globals__, "TOKENS_KEPT_MAX", 8)
     inside: Any = made
@@ -70,18 +70,18 @@ def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("value", ["", "x", "A" * 24, "10.0.0.2:80", "\xe9" * 24])
-def test_nobody_chooses_by_writing_one(value: str) -> None:
+def test_forged_cookie_selects_no_backend(value: str) -> None:
     made = make(PLUGIN, {"secret": SECRET})
     assert sent_with(made, f"lb_sticky={value}").preferred == ""
 
 
-def test_another_upstream_s_cookie_means_nothing() -> None:
+def test_cookie_of_another_upstream_is_ignored() -> None:
     made = make(PLUGIN, {"secret": SECRET})
     cookie = cookie_of(made, "10.0.0.2:80", upstream="other")
     assert sent_with(made, cookie).preferred == ""
 
 
-def test_a_secret_is_changed_without_losing_anybody() -> None:
+def test_key_rotation_keeps_existing_sessions() -> None:
     old = make(PLUGIN, {"secret": SECRET})
     cookie = cookie_of(old, "10.0.0.2:80")
     both = make(PLUGIN, {"secret": ["the newer one of the two", SECRET]})
@@ -104,7 +104,7 @@ def test_a_secret_is_changed_without_losing_anybody() -> None:
         ({"max_age": "1h", "path": "/app"}, "http", "Path=/app; Max-Age=3600"),
     ],
 )
-def test_attributes(config: dict[str, Any], scheme: str, words: str) -> None:
+def test_cookie_attributes(config: dict[str, Any], scheme: str, words: str) -> None:
     made = make(PLUGIN, {"secret": SECRET, **config})
     assert words in cookie_of(made, "10.0.0.1:80", scheme=scheme)
 
@@ -121,13 +121,13 @@ def test_attributes(config: dict[str, Any], scheme: str, words: str) -> None:
         ({"secret": SECRET, "same_site": "lax"}, "Lax"),
     ],
 )
-def test_what_cannot_be_is_refused(config: dict[str, Any], says: str) -> None:
+def test_invalid_config_is_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(OperatorError, match=says):
         make(PLUGIN, config)
 
 
-def test_a_session_in_a_header_stays_where_it_began() -> None:
-    """As of MCP servers, whose clients keep no cookies."""
+def test_header_session_stays_with_its_backend() -> None:
+    """MCP servers need this, because their clients do not store cookies."""
     begun = call(
         PLUGIN,
         "POST /mcp",
@@ -147,7 +147,7 @@ def test_a_session_in_a_header_stays_where_it_began() -> None:
     assert again.sent.headers.all("mcp-session-id") == ["5f.lb-x"]
 
 
-def test_a_session_that_is_not_ours_passes_as_it_is() -> None:
+def test_foreign_session_header_is_passed_unchanged() -> None:
     sent = call(PLUGIN, "POST /\nX-Session: abc", config={"secret": SECRET, "header": "x-session"})
     assert sent.sent is not None
     assert sent.sent.headers.get("x-session") == "abc"

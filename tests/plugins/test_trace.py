@@ -1,4 +1,4 @@
-"""trace: W3C's context is carried on or begun, and a collector understands what we tell it."""
+"""trace: W3C trace context propagation and OTLP export."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OURS = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-0([01])")
 
 
 def sent(outcome: Outcome) -> tuple[str, str, str]:
-    """Return trace, span and flag as the backend gets them."""
+    """Return the trace ID, span ID and sampled flag that the backend receives."""
     assert outcome.sent is not None
     [value] = outcome.sent.headers.all("traceparent")
     match = OURS.fullmatch(value)
@@ -35,7 +35,7 @@ def sent(outcome: Outcome) -> tuple[str, str, str]:
 
 @pytest.mark.parametrize("flags", ["00", "01"])
 @pytest.mark.parametrize("given", ["00-{}-{}-{}", "01-{}-{}-{}-more"])
-def test_a_trace_goes_on_with_a_span_of_ours(given: str, flags: str) -> None:
+def test_incoming_trace_continues_with_a_new_span(given: str, flags: str) -> None:
     parent = given.format(TRACE, PARENT, flags)
     outcome = call(PLUGIN, f"GET /\ntraceparent: {parent}\ntracestate: a=b", config=ENDPOINT)
 
@@ -59,7 +59,7 @@ def test_a_trace_goes_on_with_a_span_of_ours(given: str, flags: str) -> None:
         f"traceparent: 00-{TRACE}-{PARENT}-01\ntraceparent: 00-{TRACE}-{PARENT}-01",
     ],
 )
-def test_what_is_no_context_begins_a_trace(fields: str) -> None:
+def test_invalid_context_starts_a_new_trace(fields: str) -> None:
     asked = f"GET /\ntracestate: a=b\n{fields}".strip()
     outcome = call(PLUGIN, asked, config=ENDPOINT | {"sample": "100%"})
 
@@ -70,7 +70,7 @@ def test_what_is_no_context_begins_a_trace(fields: str) -> None:
     assert outcome.sent.headers.get("tracestate") is None
 
 
-def test_a_client_may_be_disbelieved() -> None:
+def test_client_trace_context_can_be_ignored() -> None:
     asked = f"GET /\ntraceparent: 00-{TRACE}-{PARENT}-01"
     trace, _, flag = sent(call(PLUGIN, asked, config=ENDPOINT | {"accept": False, "sample": "0%"}))
     assert (trace != TRACE, flag) == (True, "0")
@@ -84,10 +84,12 @@ def test_a_client_may_be_disbelieved() -> None:
         (f"00-{TRACE}-{PARENT}-01", False, None),
     ],
 )
-def test_without_a_collector_the_services_trace_as_if_nobody_stood_before_them(
+def test_without_a_collector_trace_context_is_passed_through(
     given: str | None, accept: bool, passed: str | None
 ) -> None:
-    """OpenTelemetry records what its parent has sampled, and all where there is none."""
+    """
+    OpenTelemetry follows the parent's sampling decision, and samples everything without a parent.
+    """
     fields = f"\ntraceparent: {given}\ntracestate: a=b" if given else ""
     outcome = call(PLUGIN, f"GET /{fields}", config={"accept": accept})
 
@@ -97,7 +99,7 @@ def test_without_a_collector_the_services_trace_as_if_nobody_stood_before_them(
 
 
 def decoded(body: bytes) -> Any:
-    """Read it by OpenTelemetry's own definition, whose JSON has ids in hex and not in base64."""
+    """Parse with OpenTelemetry's own schema. OTLP JSON encodes IDs in hex rather than base64."""
 
     def in_base64(plain: dict[str, Any]) -> dict[str, Any]:
         ids = {key: value for key, value in plain.items() if key.endswith("Id")}
@@ -110,7 +112,7 @@ def decoded(body: bytes) -> Any:
     return json_format.ParseDict(plain, service.ExportTraceServiceRequest())
 
 
-def test_a_collector_understands_what_it_is_told() -> None:
+def test_exported_spans_are_valid_otlp() -> None:
     got: list[bytes] = []
 
     async def collect(request: web.Request) -> web.Response:

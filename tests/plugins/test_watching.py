@@ -1,4 +1,4 @@
-"""A plugin may look at a body without a hand on it."""
+"""A plugin can observe a body without modifying it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lb.testing import FakeContext, call, call_async
 
 
 class Ear:
-    """Keeps what it hears."""
+    """Records the body chunks that it observes."""
 
     def __init__(self) -> None:
         self.heard: list[bytes] = []
@@ -31,7 +31,7 @@ class Listens(Plugin[None]):
         req.state["resized"] = req.resized
 
 
-def test_what_is_watched_passes_unchanged_and_keeps_its_length() -> None:
+def test_watched_body_keeps_its_content_and_length() -> None:
     plugin = Listens(None, FakeContext())
 
     outcome = call(plugin, "POST /", body=[b"on", b"e"])
@@ -43,7 +43,7 @@ def test_what_is_watched_passes_unchanged_and_keeps_its_length() -> None:
     assert outcome.state["resized"] is False
 
 
-def test_a_plugin_knows_where_the_file_has_it() -> None:
+def test_plugin_knows_its_location_in_the_config() -> None:
     assert (
         Listens(None, FakeContext(config_path="listener.web#2")).ctx.config_path == "listener.web#2"
     )

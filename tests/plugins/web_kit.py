@@ -1,4 +1,4 @@
-"""A real HTTP server in the loop of a test, for plugins that ask others."""
+"""A real HTTP server on the test's event loop, for plugins that make requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @asynccontextmanager
 async def serving(handler: Handler, tls: ssl.SSLContext | None = None) -> AsyncIterator[str]:
-    """Answer whatever is asked on a free port; gives the URL, without a slash at its end."""
+    """Serve on a free port and yield the URL without a trailing slash."""
     app = web.Application(client_max_size=64 * 1024 * 1024)
     app.router.add_route("*", "/{path:.*}", handler)
     runner = web.AppRunner(app, access_log=None, handler_cancellation=True, shutdown_timeout=1)
@@ -30,7 +30,7 @@ async def serving(handler: Handler, tls: ssl.SSLContext | None = None) -> AsyncI
 
 
 def stopped(plugin: Plugin[Any]) -> None:
-    """Stop a plugin, which lets go of its connections at once."""
+    """Stop a plugin and assert that it closes its connections immediately."""
     plugin.stop()
     session = plugin._web._session  # type: ignore[attr-defined]
     assert session is None or session.closed, "at once"
@@ -42,7 +42,7 @@ async def never(request: web.Request) -> web.StreamResponse:
 
 
 async def odd(request: web.Request) -> web.StreamResponse:
-    """Answer what is no HTTP."""
+    """Respond with invalid HTTP."""
     assert request.transport is not None
     request.transport.write(b"what?\r\n\r\n")
     request.transport.close()

@@ -1,4 +1,4 @@
-"""The access log: no fault of where it goes costs a request, nor more lines than it must."""
+"""Access log output failures never affect requests and lose as few lines as possible."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def wait_until(true: Callable[[], object], what: str) -> None:
         wait.wait(0.005)
 
 
-# Where the lines go.
+# Outputs.
 
 
 def test_a_file_gets_the_lines_at_a_flush(tmp_path: Path, meters: Meters) -> None:
@@ -95,7 +95,7 @@ def test_off_writes_nothing(meters: Meters) -> None:
 
 
 @pytest.mark.parametrize("format_", ["json", "combined"])
-def test_what_clients_sent_in_their_fields_is_not_remembered(meters: Meters, format_: str) -> None:
+def test_request_header_values_are_not_retained(meters: Meters, format_: str) -> None:
     log = open_log(meters, os.devnull, format_)
     log.append(record(octets=b"Cookie: secret\r\n" if log.wants_head else b""))
     log.flush()
@@ -124,7 +124,7 @@ def test_the_old_file_is_written_until_the_new_one_can_be_opened(
     path, moved = tmp_path / "access.log", tmp_path / "access.log.1"
     log = open_log(meters, path)
     path.rename(moved)
-    path.mkdir()  # Root, too, cannot open that as a file.
+    path.mkdir()  # Even root cannot open a directory as a file.
     log.reopen()
     log.append(record(request_id=b"first"))
     log.tick(1.0)
@@ -140,7 +140,7 @@ def test_the_old_file_is_written_until_the_new_one_can_be_opened(
     log.close()
 
 
-def test_other_settings_take_over_in_place(tmp_path: Path, meters: Meters) -> None:
+def test_new_settings_apply_in_place(tmp_path: Path, meters: Meters) -> None:
     log = open_log(meters, tmp_path / "one")
     append, records = log.append, log.records
     append(record())
@@ -178,9 +178,7 @@ def test_a_path_that_cannot_be_opened_is_tried_again(
     assert "is writable again" in caplog.text
 
 
-def test_dev_full_costs_lines_and_nothing_else(
-    meters: Meters, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_full_device_only_drops_lines(meters: Meters, caplog: pytest.LogCaptureFixture) -> None:
     log = open_log(meters, "/dev/full")
     for now in range(1, 11):
         log.append(record())
@@ -193,7 +191,7 @@ def test_dev_full_costs_lines_and_nothing_else(
 def test_a_disk_that_fills_up_tears_one_line_and_logging_resumes(
     tmp_path: Path, meters: Meters
 ) -> None:
-    """A file size limit stands in for the full disk: the kernel writes what fits, then none."""
+    """A file size limit simulates a full disk: the kernel writes what fits, then fails."""
     path = tmp_path / "access.log"
     log = open_log(meters, path, "{id} {client} {status}")
     log.append(record(request_id=b"a" * 40))
@@ -202,7 +200,7 @@ def test_a_disk_that_fills_up_tears_one_line_and_logging_resumes(
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (full_line * 2 + 10, before[1]))
     try:
-        for letter in (b"b", b"c", b"d"):  # One flush: b fits, c is torn, d is gone.
+        for letter in (b"b", b"c", b"d"):  # In one flush, b fits, c is truncated and d is lost.
             log.append(record(request_id=letter * 40))
         log.tick(1.0)
         log.append(record(request_id=b"e" * 40))
@@ -270,7 +268,7 @@ def test_a_pipe_gets_whole_lines_in_small_writes(fifo: Path, meters: Meters) -> 
 MANY = [("k" * 250, 0.1, "x", "e" * 107)] * 30
 
 
-def test_long_fields_are_cut_for_a_pipe_and_not_for_a_file(
+def test_long_fields_are_truncated_for_a_pipe_but_not_for_a_file(
     tmp_path: Path, fifo: Path, meters: Meters
 ) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
@@ -297,7 +295,7 @@ def test_long_fields_are_cut_for_a_pipe_and_not_for_a_file(
     assert dropped(meters) == 0
 
 
-def test_a_long_line_of_a_template_is_cut_too(fifo: Path, meters: Meters) -> None:
+def test_long_template_line_is_truncated(fifo: Path, meters: Meters) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log = open_log(meters, fifo, "{method} {header:cookie} {status}")
     log.append(record(octets=b"GET /\r\nCookie: " + b"\x01c" * 8_000 + b"\r\n\r\n"))
@@ -323,7 +321,7 @@ def test_a_fifo_without_a_reader_is_tried_again(fifo: Path, meters: Meters) -> N
     assert dropped(meters) == 1
 
 
-def test_a_reader_that_stops_costs_lines_and_no_time(
+def test_stalled_reader_drops_lines_without_blocking(
     fifo: Path, meters: Meters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(line_writer, "QUEUE_PIECES_MAX", 4)
@@ -338,7 +336,7 @@ def test_a_reader_that_stops_costs_lines_and_no_time(
     lost = dropped(meters)
     assert 9_000 < lost < 10_000
 
-    # It reads again: what waited comes whole, and so does what is logged now.
+    # The reader resumes, and receives both queued and new lines intact.
     received = bytearray()
 
     def caught_up() -> bool:
@@ -357,7 +355,7 @@ def test_a_reader_that_stops_costs_lines_and_no_time(
     assert dropped(meters) == lost
 
 
-def test_a_reader_that_has_gone_costs_lines_until_another_comes(fifo: Path, meters: Meters) -> None:
+def test_lines_are_dropped_until_a_new_reader_connects(fifo: Path, meters: Meters) -> None:
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
     log = open_log(meters, fifo)
     log.append(record())
@@ -391,11 +389,11 @@ def test_closing_does_not_wait_for_a_reader_that_stopped(
     started = time.monotonic()
     target.close(wait=0.1)
     assert time.monotonic() - started < 1.0
-    os.close(reader)  # The thread's write fails, and it ends.
+    os.close(reader)  # The thread's write fails and the thread exits.
 
 
 def inherit(monkeypatch: pytest.MonkeyPatch, descriptor: int) -> None:
-    """Let `descriptor` stand for the standard output."""
+    """Use `descriptor` as standard output."""
     monkeypatch.setitem(line_writer.INHERITED, "stdout", descriptor)
 
 
@@ -416,9 +414,7 @@ def test_stdout_that_is_a_socket_stays_blocking_and_open(
         ours.send(b"still open")
 
 
-def test_stdout_that_somebody_made_non_blocking_is_waited_for(
-    meters: Meters, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_non_blocking_stdout_is_waited_for(meters: Meters, monkeypatch: pytest.MonkeyPatch) -> None:
     reader, writer = os.pipe()
     fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4_096)
     os.set_blocking(writer, False)
@@ -459,10 +455,10 @@ def test_stdout_that_is_a_file_is_written_in_one_go(
     assert len((tmp_path / "out").read_bytes()) > 10_000
 
 
-def test_stdout_that_is_cut_has_no_hole(
+def test_truncated_stdout_file_has_no_hole(
     tmp_path: Path, meters: Meters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`lb run > out`, and logrotate with copytruncate."""
+    """This occurs with `lb run > out` and logrotate's copytruncate."""
     with (tmp_path / "out").open("wb") as file:
         inherit(monkeypatch, file.fileno())
         log = open_log(meters, "stdout")
@@ -475,7 +471,7 @@ def test_stdout_that_is_cut_has_no_hole(
 
 
 @given(st.lists(st.integers(1, 9_000), max_size=30))
-def test_pieces_hold_whole_lines_and_are_small(sizes: list[int]) -> None:
+def test_chunks_are_small_and_contain_whole_lines(sizes: list[int]) -> None:
     lines = [b"x" * (size - 1) + b"\n" for size in sizes]
     pieces = list(pack(lines))
     assert b"".join(piece for piece, _ in pieces) == b"".join(lines)
@@ -495,9 +491,9 @@ def test_lost_lines_show_in_the_metrics() -> None:
     assert total == 1
 
 
-def test_our_own_mistake_does_not_come_back_at_every_flush(tmp_path: Path, meters: Meters) -> None:
+def test_formatting_error_does_not_recur_at_every_flush(tmp_path: Path, meters: Meters) -> None:
     log = open_log(meters, tmp_path / "log")
-    log.append(Record())  # Of which nothing is known.
+    log.append(Record())  # A record with no attributes set.
     with pytest.raises(AttributeError):
         log.flush()
     log.append(record())

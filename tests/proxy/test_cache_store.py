@@ -1,4 +1,4 @@
-"""What a worker's cache makes room for, and what it does where there is none."""
+"""Eviction in a worker's cache, and behavior when no space can be freed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ def keep(store: CacheStore, path: bytes, size: int) -> bool:
     return store.keep(Kept(store.place(key), what, b"x" * size, Terms(60.0), 0.0, 0))
 
 
-def test_what_is_on_its_way_may_take_all_the_room() -> None:
-    """Once all that was kept has gone, there is nothing more to let go of."""
+def test_in_flight_responses_may_use_the_whole_cache() -> None:
+    """Once every cached response is evicted, no more space can be freed."""
     store = CacheStore()
     store.limit(100_000)
     assert keep(store, b"/1", 10_000)

@@ -1,4 +1,4 @@
-"""What one worker hears of writes that another has let through."""
+"""Workers learn of write requests that other workers forwarded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a worker has to do at an edition, where an upstream has many endpoints."""
+"""The cost of a config update in a worker when an upstream has many endpoints."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MANY = 200
 
 
 class Name(str):
-    """Counts with how many others it is compared."""
+    """A string that counts its comparisons."""
 
     __slots__ = ()
     __hash__ = str.__hash__
@@ -31,8 +31,8 @@ def endpoints(network: int) -> list[Endpoint]:
     return [Endpoint(name, str(name)) for name in names]
 
 
-async def test_who_comes_is_not_compared_with_all_who_leave() -> None:
-    """After two changes of a thousand backends a worker stood still for a third of a second."""
+async def test_replacing_endpoints_is_not_quadratic() -> None:
+    """Two changes of a thousand backends used to block a worker for a third of a second."""
     loop = asyncio.get_running_loop()
     with mmap.mmap(-1, 4 << 20) as memory:
         meters = Meters(memory)

@@ -1,4 +1,4 @@
-"""When a worker counts as drowning, and what it does about it."""
+"""Overload detection and load shedding in a worker."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from lb.proxy.sockets.deadlines import TICK_S
         ([0.6, 0.6, 0.6], 0.1),
         ([0.6] * 5, 0.3),
         ([0.6] * 30, SHED_MAX),
-        ([0.6, 0.1] * 10, 0.0),  # Now and then: that is no load.
-        ([30.0, 30.0, 30.0], 0.0),  # The machine slept.
-        ([0.6] * 5 + [0.3] * 5, 0.3),  # Neither well nor drowning.
+        ([0.6, 0.1] * 10, 0.0),  # Occasional lag is not overload.
+        ([30.0, 30.0, 30.0], 0.0),  # The machine was suspended.
+        ([0.6] * 5 + [0.3] * 5, 0.3),  # Between healthy and overloaded.
         ([0.6] * 5 + [0.1] * 5, 0.0),
     ],
 )
-def test_shedding(lags: list[float], shed: float) -> None:
+def test_shedding_follows_loop_lag(lags: list[float], shed: float) -> None:
     load, now = Load(), 100.0
     load.look(now)
     for lag in lags:

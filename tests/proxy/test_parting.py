@@ -1,4 +1,4 @@
-"""How clients leave a worker that ends: none loses a request, and not all come back at once."""
+"""A draining worker loses no requests and closes client connections gradually."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
 
 
 def ask(sock: socket.socket, octets: bytes = GET) -> bytes:
-    """Return the head of the answer."""
+    """Send a request and return the response headers."""
     sock.sendall(octets)
     head, body = read_response(sock)
     assert body == b"ok"
     return head
 
 
-def test_all_stay_for_half_of_the_time_then_leave_evenly() -> None:
+def test_connections_stay_for_half_the_drain_then_close_evenly() -> None:
     steps = [may_stay(20_000, at / 1000) for at in range(1001)]
     assert steps[: int(STAY * 1000) + 1] == [20_000] * (int(STAY * 1000) + 1)
     assert steps[int(LEFT * 1000) :] == [0] * (1001 - int(LEFT * 1000))
@@ -42,18 +42,18 @@ def test_all_stay_for_half_of_the_time_then_leave_evenly() -> None:
     assert may_stay(1, 0.6) == 0
 
 
-def test_who_asks_again_is_told_and_who_idles_leaves_one_after_the_other() -> None:
-    """By a clock of the test's own: a machine that stood still would have all leave at once."""
+def test_active_clients_get_connection_close_and_idle_ones_close_gradually() -> None:
+    """Uses a fake clock, because a stalled machine would close all connections together."""
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
         socks = [stack.enter_context(proxy.connect()) for _ in range(12)]
         assert not any(b"Connection: close" in ask(sock) for sock in socks)
         parting = Parting(0.0, 1.0, 1.0)
 
         def stay(share: float) -> int:
-            """Return how many do after that share of the time."""
+            """Return how many connections remain after that fraction of the drain time."""
             proxy.call(lambda: parting.go_on(tuple(proxy.server.clients), share))
             for _ in range(3):
-                proxy.call(lambda: None)  # Turns of the loop, in which closed transports end.
+                proxy.call(lambda: None)  # Run loop iterations so that closed transports finish.
             return proxy.clients
 
         assert stay(STAY) == 12
@@ -63,7 +63,7 @@ def test_who_asks_again_is_told_and_who_idles_leaves_one_after_the_other() -> No
         assert all(read_all(sock) == b"" for sock in socks)
 
 
-def test_who_idles_may_stay_for_half_of_the_time_if_another_follows_us() -> None:
+def test_idle_client_stays_for_half_the_drain_if_there_is_a_successor() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         ask(sock)
         began = monotonic()
@@ -72,12 +72,12 @@ def test_who_idles_may_stay_for_half_of_the_time_if_another_follows_us() -> None
         assert read_all(sock) == b""
 
 
-def test_a_request_that_has_come_is_not_closed_upon() -> None:
+def test_received_request_is_served_before_closing() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
         ask(sock)
 
         def meet() -> None:
-            """Leave in the turn of the loop in which a request comes."""
+            """Start closing in the loop iteration in which a request arrives."""
             (client,) = proxy.server.clients
             client.drain()
             sock.sendall(POST)
@@ -89,8 +89,8 @@ def test_a_request_that_has_come_is_not_closed_upon() -> None:
         assert b"Connection: close" in head
 
 
-def test_who_was_told_that_it_may_go_on_may() -> None:
-    """An answer's head had left before the drain began, and the client's next POST was lost."""
+def test_connection_promised_keep_alive_serves_another_request() -> None:
+    """If response headers were sent before the drain began, the client's next POST was lost."""
     go = threading.Event()
 
     def half(connection: Connection, number: int) -> None:
@@ -110,7 +110,7 @@ def test_who_was_told_that_it_may_go_on_may() -> None:
         assert b"Connection: close" in ask(sock, POST)
 
 
-def test_http2_says_goodbye_with_the_next_answer() -> None:
+def test_http2_sends_goaway_with_the_next_response() -> None:
     with (
         Origin(answering(response())) as origin,
         Proxy([origin]) as proxy,
@@ -124,7 +124,7 @@ def test_http2_says_goodbye_with_the_next_answer() -> None:
         assert client.wait_for_end() == [0, 0]
 
 
-def test_who_comes_while_we_are_about_to_stop_is_served_and_told() -> None:
+def test_request_just_before_a_stop_is_served_with_connection_close() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as old:
         ask(old)
         proxy.call(lambda: proxy.listeners.say_goodbye(30.0))

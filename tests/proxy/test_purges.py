@@ -1,4 +1,4 @@
-"""Which kept answers a worker may not give any more."""
+"""Which cached responses a purge invalidates in a worker."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ANSWER = (("product-17", "shelf"), "shop.example", "/catalogue/17", "shop")
 
 
 def row(revision: int, tag: str = "", path: str = "", at: float = 1.0) -> list[object]:
-    """As it comes in an edition."""
+    """Return a purge as it appears in a worker config snapshot."""
     return [revision, at, tag, "", path, ""]
 
 
@@ -37,7 +37,7 @@ def row(revision: int, tag: str = "", path: str = "", at: float = 1.0) -> list[o
         (Scope(tag="shelf", path="/basket"), False),
     ],
 )
-def test_what_a_purge_is_about(scope: Scope, is_void: bool) -> None:
+def test_purge_invalidates_responses_in_its_scope(scope: Scope, is_void: bool) -> None:
     purges = Purges()
     before = purges.number
     purges.add([scope])
@@ -47,14 +47,14 @@ def test_what_a_purge_is_about(scope: Scope, is_void: bool) -> None:
 
 
 @pytest.mark.parametrize("path", ["/catalogue%2F17", "/catalogue\\17", "/catalogue;v=1/17"])
-def test_another_spelling_is_no_way_around(path: str) -> None:
+def test_purge_matches_equivalent_path_spellings(path: str) -> None:
     purges = Purges()
     purges.add([Scope(path="/catalogue/17")])
 
     assert purges.void(0, (), "shop.example", path, "shop")
 
 
-def test_only_what_is_new_in_an_edition_counts() -> None:
+def test_only_new_purges_in_a_snapshot_apply() -> None:
     purges = Purges()
     purges.adopt([row(7, "a")])
     began = purges.number
@@ -67,7 +67,7 @@ def test_only_what_is_new_in_an_edition_counts() -> None:
     assert purges.number == number, "nothing is looked at again"
 
 
-def test_another_group_s_revisions_may_be_lower() -> None:
+def test_purges_from_another_cluster_may_have_lower_revisions() -> None:
     purges = Purges()
     purges.adopt([row(7_000, "a")])
     began = purges.number
@@ -77,7 +77,7 @@ def test_another_group_s_revisions_may_be_lower() -> None:
     assert purges.void(began, ["b"], "", "/", "")
 
 
-def test_what_is_older_than_all_that_is_remembered_is_void() -> None:
+def test_response_older_than_the_purge_history_is_invalid() -> None:
     purges = Purges()
     began = purges.number
     for revision in range(PURGES_MAX):
@@ -91,7 +91,7 @@ def test_what_is_older_than_all_that_is_remembered_is_void() -> None:
     assert not purges.void(later, ["x"], "", "/", "")
 
 
-def test_who_was_away_for_more_than_is_remembered_gives_nothing_old() -> None:
+def test_gap_in_the_purge_history_invalidates_older_responses() -> None:
     purges = Purges()
     purges.adopt([row(1, "a")])
     began = purges.number

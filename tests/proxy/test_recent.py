@@ -1,4 +1,4 @@
-"""Which exchanges a worker remembers."""
+"""A worker's history of recent requests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_newest_are_found_and_the_oldest_forgotten(in_lines: bool) -> None:
     assert ids(recent, 1) == []
 
 
-def test_those_that_failed_are_remembered_for_longer() -> None:
+def test_failed_requests_are_retained_longer() -> None:
     recent = RecentExchanges()
     for number in range(FAILED_MAX + 1):
         recent.failed.append(named(number, status=502))
@@ -48,7 +48,7 @@ def test_those_that_failed_are_remembered_for_longer() -> None:
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])
-def test_who_asks_now_does_not_hide_behind_hours_of_calm(in_lines: bool) -> None:
+def test_recent_client_rate_is_not_diluted_by_idle_time(in_lines: bool) -> None:
     recent = RecentExchanges()
     for second in range(0, 1_000, 5):
         batch = [named(1, ended=float(second), client_address="192.0.2.1")] * 5
@@ -60,7 +60,7 @@ def test_who_asks_now_does_not_hide_behind_hours_of_calm(in_lines: bool) -> None
     assert told == {"192.0.2.66": 3.0, "192.0.2.1": 1.0}
 
 
-def test_what_fills_the_memory_at_once_is_counted_by_the_time_that_it_took() -> None:
+def test_rate_of_a_full_history_uses_its_actual_time_span() -> None:
     recent = RecentExchanges()
     for tenth in range(10):
         recent.take([named(1, ended=1_000 + tenth / 20)] * 250)
@@ -69,7 +69,7 @@ def test_what_fills_the_memory_at_once_is_counted_by_the_time_that_it_took() -> 
 
 
 @pytest.mark.parametrize("in_lines", [True, False], ids=["lines", "records"])
-def test_who_asks_most_comes_first(in_lines: bool) -> None:
+def test_clients_are_sorted_by_request_rate(in_lines: bool) -> None:
     recent = RecentExchanges()
     assert json.loads(recent.clients(0.0)) == []
     asked = {

@@ -1,4 +1,4 @@
-"""What requests are counted by comes and goes with the config."""
+"""Metric series are added and removed with the config."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from wire.kit import GET, Origin, Proxy, answering, read_response, response, unt
 
 
 def install(proxy: Proxy, origin: Origin, build: str, listeners: tuple[Listener, ...] = ()) -> None:
-    """Have all requests go by a route and an upstream of that name, and by no other."""
+    """Install a config whose only route and upstream have this name."""
     plans = replace(
         proxy._plans,
         listeners=(proxy.listener, *listeners),
@@ -36,7 +36,7 @@ def await_count(proxy: Proxy, route: str) -> None:
     until(lambda: routes(proxy).get(route) == 1, f"one request of {route}")
 
 
-def test_counts_of_routes_that_left_make_room() -> None:
+def test_series_of_removed_routes_are_evicted() -> None:
     with Origin(answering(response())) as origin, Proxy([origin]) as proxy:
         for build in range(12):
             extra = Listener(f"extra-{build}", (f"127.0.0.1:{build + 1}",))
@@ -49,8 +49,8 @@ def test_counts_of_routes_that_left_make_room() -> None:
         assert set(proxy.server._limits) <= {"web", "extra-11", "extra-10"}
 
 
-def test_a_request_of_an_earlier_config_is_counted_as_its_own() -> None:
-    """It ends long after the reload that took its route away, when others could have its place."""
+def test_request_is_counted_under_the_config_it_started_with() -> None:
+    """The request ends long after its route was removed, when its slot could have been reused."""
     go = threading.Event()
 
     with (

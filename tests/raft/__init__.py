@@ -1,1 +1,1 @@
-"""The consensus core, as its papers and other people's bugs describe it."""
+"""Tests of the consensus core, based on the papers and on bugs in other implementations."""

@@ -1,13 +1,14 @@
-"""A disk with a page cache, for power cuts: what is not synced may be there afterwards, or not.
+"""
+A simulated disk with a page cache, on which unsynced data may or may not survive a power cut.
 
-- Each file has what was written and what is sure. `sync` makes the first the second.
-- A power cut keeps any subset of the 512-byte sectors that were written and not synced, and
-  any subset of the names that were made, moved or taken away and not synced.
-- A sync that fails has dropped what it should have written, as Linux may: the next one
-  succeeds, reading still shows the data, and a power cut loses it.
-- `stop_before(n)` cuts the power before the n-th system call that changes anything.
+- Each file has written contents and durable contents. `sync` makes the written contents durable.
+- A power cut keeps any subset of the unsynced 512-byte sectors, and any subset of the unsynced
+  creations, renames and deletions.
+- A failed sync drops its data, as Linux may: the next sync succeeds and reads still return the
+  data, but a power cut loses it.
+- `stop_before(n)` cuts the power before the n-th mutating system call.
 
-Whatever is random comes from the `rng` that the disk was given.
+All randomness comes from the disk's `rng`.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ SECTOR = 512
 
 
 class PowerCut(BaseException):
-    """The machine stopped. No code of ours may catch this, or go on after it."""
+    """The machine lost power. Code under test must not catch this or continue after it."""
 
 
 class Contents:
-    """A file's bytes, written and sure. It outlives its names, like an inode."""
+    """A file's written and durable bytes. Like an inode, it outlives its names."""
 
     def __init__(self, path: str) -> None:
-        self.path = path  # By which it was last seen.
+        self.path = path  # The last known path.
         self.written = bytearray()
         self.sure = bytearray()
         self.dirty: set[int] = set()  # Sectors written and not synced.
@@ -79,11 +80,12 @@ class Contents:
 
 @dataclass
 class Folder:
-    """A directory's names, as they are seen and as they are sure, and what lies between."""
+    """A directory's visible entries, its durable entries and the unsynced changes between them."""
 
     seen: dict[str, Contents] = field(default_factory=dict)
     sure: dict[str, Contents] = field(default_factory=dict)
-    steps: list[dict[str, Contents | None]] = field(default_factory=list)  # None: name gone.
+    # None means that the name was removed.
+    steps: list[dict[str, Contents | None]] = field(default_factory=list)
 
     def change(self, step: dict[str, Contents | None]) -> None:
         self.steps.append(step)
@@ -94,7 +96,7 @@ class Folder:
         self.steps.clear()
 
     def files(self) -> list[Contents]:
-        """All that has, had, or may again have a name here, in an order that never varies."""
+        """Return, in a stable order, all files that have, had or may regain a name here."""
         held = [*self.seen.values(), *self.sure.values()]
         held += [contents for step in self.steps for contents in step.values() if contents]
         return list({id(contents): contents for contents in held}.values())
@@ -116,7 +118,7 @@ def apply_step(names: dict[str, Contents], step: dict[str, Contents | None]) -> 
 
 
 class FakeFile:
-    """A handle; of no use once the power was cut."""
+    """A file handle, which a power cut invalidates."""
 
     def __init__(self, disk: FakeDisk, contents: Contents) -> None:
         self._disk = disk
@@ -155,23 +157,23 @@ class FakeFile:
 
 
 class FakeDisk:
-    """A `FileSystem` in memory. One machine's: give each member its own."""
+    """An in-memory `FileSystem` for one machine. Each member needs its own."""
 
     def __init__(self, rng: random.Random, capacity: int | None = None) -> None:
         self.rng = rng
         self.capacity = capacity  # In bytes; None: never full.
         self.folders: dict[str, Folder] = {"": Folder()}
         self.boot = 0
-        self.calls = 0  # System calls that change something, so far.
-        self.trace: list[str] | None = None  # Set to a list, it fills with those calls.
+        self.calls = 0  # The number of mutating system calls so far.
+        self.trace: list[str] | None = None  # If set to a list, it records those calls.
         self.fired: Counter[str] = Counter()  # Faults that happened, by kind.
         self.locks: dict[str, FakeFile] = {}
-        self.on_sync: Callable[[], None] = lambda: None  # Called before a file is sure.
+        self.on_sync: Callable[[], None] = lambda: None  # Called before a file becomes durable.
         self.fault: Callable[[str, str], int] | None = None  # (call, path) -> errno, or 0.
         self.keep = 0.5  # The chance of each unsynced sector and name to survive a power cut.
         self._stop_at: int | None = None
 
-    # --- What a `FileSystem` does -------------------------------------------------------------
+    # --- `FileSystem` interface ---------------------------------------------------------------
 
     def open(self, path: str, create: bool = False) -> FakeFile:
         folder, name = self._place(path)
@@ -196,7 +198,8 @@ class FakeDisk:
         return sorted(folder.seen) if folder else []
 
     def make_directory(self, path: str) -> None:
-        # Directories are sure at once: the log makes one in its life, and files matter more.
+        # Directories are durable immediately, because the log creates only one and files matter
+        # more.
         self.enter("make_directory", path)
         if path in self.folders:
             raise FileExistsError(errno.EEXIST, "exists", path)
@@ -229,10 +232,10 @@ class FakeDisk:
         self.locks[path] = FakeFile(self, self._find(path))
         return self.locks[path]
 
-    # --- What a test does ---------------------------------------------------------------------
+    # --- Test controls ------------------------------------------------------------------------
 
     def power_cut(self) -> None:
-        """Lose what a machine loses, and start it again. All open files are dead."""
+        """Simulate a power cut and reboot, which invalidates all open files."""
         for path in sorted(self.folders):
             folder = self.folders[path]
             for one in folder.files():
@@ -252,11 +255,11 @@ class FakeDisk:
         self._restart()
 
     def stop_before(self, call: int) -> None:
-        """Raise PowerCut in the place of the `call`-th system call from now, counted from 0."""
+        """Raise PowerCut instead of the `call`-th system call from now, counted from 0."""
         self._stop_at = self.calls + call
 
     def flip(self, path: str, offset: int, mask: int = 1) -> None:
-        """Damage one byte, on the disk and in what is read."""
+        """Corrupt one byte, both on disk and in the page cache."""
         contents = self._find(path)
         contents.written[offset] ^= mask
         if offset < len(contents.sure):
@@ -270,7 +273,7 @@ class FakeDisk:
         contents.dirty = {sector for sector in contents.dirty if sector * SECTOR < size}
 
     def put(self, path: str, data: bytes) -> None:
-        """Have a file with these contents, surely."""
+        """Create a durable file with these contents."""
         folder, name = self._place(path)
         contents = Contents(path)
         contents.write(data, 0)
@@ -282,10 +285,10 @@ class FakeDisk:
         """Bytes that files take up."""
         return sum(len(c.written) for folder in self.folders.values() for c in folder.seen.values())
 
-    # --- What files and calls share -----------------------------------------------------------
+    # --- Shared helpers -----------------------------------------------------------------------
 
     def enter(self, call: str, path: str) -> None:
-        """Begin a call that changes something: the power may go, or the call may fail."""
+        """Start a mutating call, which may fail or be interrupted by a power cut."""
         if self._stop_at is not None and self.calls >= self._stop_at:
             self._stop_at = None
             self.fired["stop"] += 1
@@ -325,7 +328,7 @@ class FakeDisk:
         return folder.seen[name]
 
 
-# --- A member's log on it, small enough to be tried at every byte ---------------------------------
+# --- A member's log, small enough to test at every byte ---------------------------------------
 
 PATH = "/raft"
 GROUP = Identity(b"sixteen bytes id", 7)
@@ -369,12 +372,12 @@ def indexes(recovered: Recovered) -> list[int]:
 
 
 def read_back(disk: FakeDisk) -> Recovered:
-    """What the log says, read without changing it."""
+    """Read the log without modifying it."""
     return read_log(disk, PATH).recovered
 
 
 def reopened(disk: FakeDisk, sizes: Sizes = SMALL) -> Recovered:
-    """What a member knows that starts on this disk, and that it can go on from there."""
+    """Return the state recovered from this disk, and assert that the log accepts new writes."""
     storage, recovered = Storage.open(disk, PATH, sizes)
     last = storage.last_index
     storage.write([persist(entry(last + 1, max(recovered.hard.term, 1)))])

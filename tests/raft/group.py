@@ -1,7 +1,8 @@
-"""A group of cores on a table: a network that does what one says, disks that can be made to wait.
+"""
+A deterministic group of consensus cores with a scripted network and pausable disks.
 
-No clock and no chance: every tick, delivery and write happens because a test said so. What must
-hold whatever happens is looked at all along: one leader a term, one entry an index.
+There is no clock or randomness: the test triggers every tick, delivery and write. Two invariants
+are checked throughout: one leader per term, and one entry per index.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from lb.raft.messages import (
 from lb.raft.node import Config, Node
 from raft.words import say_entry, say_message, say_place
 
-ROUNDS_MAX = 1_000  # Of one `settle`: more means that two members talk for ever.
+ROUNDS_MAX = 1_000  # Per `settle`; more rounds indicate an endless exchange of messages.
 
 
 class Latest(random.Random):
-    """A source of chance that always draws the greatest: no election comes by surprise."""
+    """A random source that always returns the maximum, so that no election starts unexpectedly."""
 
     def randrange(self, start: int, stop: int | None = None, step: int = 1) -> int:
         return (start if stop is None else stop) - step
@@ -44,19 +45,19 @@ class Latest(random.Random):
 
 @dataclass
 class Member:
-    """One instance: its core, what is on its disk, and what is on the way there."""
+    """One instance: its core, its durable state and its pending writes."""
 
     config: Config
     log: MemoryLog
     hard: HardState
     conf: ConfState
     rng: random.Random
-    node: Node | None = None  # None: it is down.
+    node: Node | None = None  # None while the member is down.
     disk_waits: bool = False
     apply_waits: bool = False
     writes: list[tuple[Persist, Snapshot | None]] = field(default_factory=list)
     unapplied: list[Entry] = field(default_factory=list)
-    state: list[str] = field(default_factory=list)  # The machine: all it was told, in order.
+    state: list[str] = field(default_factory=list)  # The state machine: applied entries, in order.
 
     @property
     def up(self) -> Node:
@@ -65,18 +66,18 @@ class Member:
 
 
 class Group:
-    """Members and the wires between them. `said` is what happened, a line each."""
+    """Members and the links between them. `said` records one line per event."""
 
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
         self.wires: list[Message] = []  # In the order in which they were sent.
         self.cuts: set[tuple[int, int]] = set()
         self.said: list[str] = []
-        self.quiet = False  # What is sent goes unsaid.
+        self.quiet = False  # If set, sent messages are not recorded.
         self._leaders: dict[int, int] = {}  # By term.
         self._applied: dict[int, str] = {}  # By index.
 
-    # --- A member's life ----------------------------------------------------------------------
+    # --- Member lifecycle ---------------------------------------------------------------------
 
     def start(self, number: int) -> None:
         """Start a member from what is on its disk."""
@@ -93,23 +94,23 @@ class Group:
         self._act(member)
 
     def crash(self, number: int) -> None:
-        """Lose all that is not on the disk."""
+        """Discard all state that is not on disk."""
         member = self.members[number]
         member.node = None
         member.writes.clear()
         member.unapplied.clear()
 
     def restart(self, number: int, options: dict[str, Any]) -> None:
-        """Start a member that is down again, with another configuration."""
+        """Restart a stopped member with a different configuration."""
         member = self.members[number]
         assert not member.node
         member.config = replace(member.config, **options)
         self.start(number)
 
-    # --- What happens to it -------------------------------------------------------------------
+    # --- Inputs -------------------------------------------------------------------------------
 
     def do(self, number: int, act: Callable[[Node], object]) -> None:
-        """Do something to a member that is up, and carry out what it hands out."""
+        """Run an action on a running member and process its output."""
         member = self.members[number]
         if member.node:
             before = dict(member.node.status().passed_over)
@@ -120,19 +121,19 @@ class Group:
             self._act(member)
 
     def ask(self, number: int, act: Callable[[Node], object]) -> None:
-        """Ask a member for something that it may refuse."""
+        """Make a request that the member may refuse."""
         try:
             self.do(number, act)
         except AccordError as refusal:
             self.said.append(f"{number} refuses: {refusal}")
 
     def change(self, number: int, what: str, whom: int) -> None:
-        """Ask for a change of members: `add-learner`, `promote` or `remove`."""
+        """Request a membership change: `add-learner`, `promote` or `remove`."""
         change = ConfChange(MemberChange[what.upper().replace("-", "_")], whom)
         self.ask(number, lambda node: node.propose_conf(change, what.encode()))
 
     def compact(self, number: int, index: int) -> None:
-        """Take a snapshot as of an index, and forget what the core lets go of the log up to it."""
+        """Take a snapshot at an index and compact the log as far as the core allows."""
         member = self.members[number]
         meta = SnapMeta(index, member.log.term(index), member.up.conf_at(index))
         assert member.up.status().applied >= index
@@ -141,10 +142,10 @@ class Group:
         member.log.compact(member.up.compact(index))
         self.do(number, lambda node: node.check())
 
-    # --- The duties of a driver ---------------------------------------------------------------
+    # --- Driver -------------------------------------------------------------------------------
 
     def _act(self, member: Member) -> None:
-        """Carry out what a core hands out, until it has nothing more."""
+        """Process a core's output until none remains."""
         while member.up.has_ready():
             self._carry_out(member, member.up.ready())
         self._check(member)
@@ -184,7 +185,7 @@ class Group:
             self._write(member)
 
     def _write(self, member: Member) -> None:
-        """Let the oldest write end: it is on the disk, the core hears of it, its messages leave."""
+        """Complete the oldest write: persist it, notify the core and send its messages."""
         persist, install = member.writes.pop(0)
         member.log.save(persist, install)
         member.hard = persist.hard or member.hard
@@ -210,7 +211,7 @@ class Group:
             member.up.applied(entries[-1].index)
 
     def _check(self, member: Member) -> None:
-        """Fail on what must never be: two leaders in a term."""
+        """Assert that no term has two leaders."""
         node = member.up
         node.check()
         status = node.status()
@@ -221,7 +222,7 @@ class Group:
     # --- Disks --------------------------------------------------------------------------------
 
     def hold_disk(self, number: int, waits: bool) -> None:
-        """Let a disk wait, or finish all that waited and go on."""
+        """Pause a disk, or complete its pending writes and resume."""
         member = self.members[number]
         member.disk_waits = waits
         if not waits:
@@ -229,26 +230,26 @@ class Group:
             self._act(member)
 
     def write(self, number: int) -> None:
-        """Let the oldest write of a disk that waits end."""
+        """Complete the oldest write of a paused disk."""
         member = self.members[number]
         self._write(member)
         self._act(member)
 
     def hold_apply(self, number: int, waits: bool) -> None:
-        """Let a machine wait, or apply all that waited and go on."""
+        """Pause a state machine, or apply its pending entries and resume."""
         member = self.members[number]
         member.apply_waits = waits
         if not waits:
             self._apply(member)
             self._act(member)
 
-    # --- Wires --------------------------------------------------------------------------------
+    # --- Network ------------------------------------------------------------------------------
 
     def _is_cut(self, message: Message) -> bool:
         return (message.frm, message.to) in self.cuts
 
     def pairs(self, link: str) -> set[tuple[int, int]]:
-        """Return what `1->2`, `1<->2` or `3` means: all that goes to 3 or comes from it."""
+        """Return the links for `1->2`, `1<->2` or `3` (all links to and from 3)."""
         if "<->" in link:
             one, other = map(int, link.split("<->"))
             return {(one, other), (other, one)}
@@ -259,7 +260,7 @@ class Group:
         return {pair for other in self.members for pair in ((one, other), (other, one))}
 
     def take(self, links: Iterable[str]) -> list[Message]:
-        """Take messages off the wires: those of some links, or all."""
+        """Remove and return the in-flight messages of some or all links."""
         chosen = set().union(*map(self.pairs, links))
         taken: list[Message] = []
         kept: list[Message] = []
@@ -270,12 +271,12 @@ class Group:
         return taken
 
     def deliver(self, message: Message) -> None:
-        """Give a message to whom it is for, unless its wire has been cut meanwhile."""
+        """Deliver a message unless its link has been cut since it was sent."""
         if message.to in self.members and not self._is_cut(message):
             self.do(message.to, lambda node: node.step(message))
 
     def settle(self) -> None:
-        """Deliver until nothing is on the wires."""
+        """Deliver messages until none is in flight."""
         for _ in range(ROUNDS_MAX):
             if not self.wires:
                 break
@@ -285,7 +286,7 @@ class Group:
             raise AssertionError("the members talk for ever")
 
     def run(self, ticks: int) -> None:
-        """Let time pass for all, and deliver what is on the wires after each tick."""
+        """Tick all members, and deliver in-flight messages after each tick."""
         for _ in range(ticks):
             for number in self.members:
                 self.do(number, lambda node: node.tick())

@@ -1,4 +1,4 @@
-"""Wherever one member exchanges messages with a quorum, somebody leads and writes are committed."""
+"""If one member can exchange messages with a quorum, a leader is elected and writes commit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ QUORUMS = {3: 2, 5: 3}
 
 
 def subsets(links: Iterable[Links]) -> Iterator[set[tuple[int, int]]]:
-    """Return every choice of these, each a link or a few that fail together."""
+    """Yield every subset of the items, each of which is one or more links that fail together."""
     links = tuple(links)
     for count in range(len(links) + 1):
         for chosen in combinations(links, count):
@@ -27,7 +27,7 @@ def subsets(links: Iterable[Links]) -> Iterator[set[tuple[int, int]]]:
 
 
 def has_hub(size: int, cuts: set[tuple[int, int]]) -> bool:
-    """Whether a member has both ways to a quorum, itself counted."""
+    """Return whether some member has two-way links to a quorum, counting itself."""
     members = range(1, size + 1)
     ways = {
         one: sum(not cuts & {(one, other), (other, one)} for other in members) for one in members
@@ -36,7 +36,7 @@ def has_hub(size: int, cuts: set[tuple[int, int]]) -> bool:
 
 
 def commits(group: Group) -> bool:
-    """Whether a write that is offered now and then to whoever leads is committed."""
+    """Return whether a write that is periodically proposed to the leader commits."""
     for _ in range(TICKS_MAX // STEP):
         leaders = [each.up for each in group.members.values() if each.up.role is Role.LEADER]
         before = {leader.id: leader.commit for leader in leaders}
@@ -58,7 +58,9 @@ BOTH_WAYS_OF_FIVE = list(subsets((pair, pair[::-1]) for pair in combinations((1,
     [(3, ONE_WAY_OF_THREE), (5, BOTH_WAYS_OF_FIVE[::16])],
     ids=["three", "five"],
 )
-def test_writes_go_on(rule: str, size: int, networks: list[set[tuple[int, int]]]) -> None:
+def test_writes_commit_despite_broken_links(
+    rule: str, size: int, networks: list[set[tuple[int, int]]]
+) -> None:
     members = [str(number) for number in range(1, size + 1)]
     for seed, cuts in enumerate(networks, 1):
         if not has_hub(size, cuts):
@@ -69,6 +71,6 @@ def test_writes_go_on(rule: str, size: int, networks: list[set[tuple[int, int]]]
         group.do(1, lambda node: node.campaign())
         group.settle()
         group.cuts = cuts
-        group.run(STEP)  # Until the leader knows whether it may go on.
+        group.run(STEP)  # Wait until the leader has checked its quorum.
 
         assert commits(group), f"cut: {sorted(cuts)}, seed {seed}"

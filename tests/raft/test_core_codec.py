@@ -1,4 +1,4 @@
-"""Messages as bytes: there and back, and nothing else gets in."""
+"""Message encoding: round trips and rejection of malformed input."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def messages(draw: st.DrawFn) -> Message:
 
 
 @given(messages())
-def test_there_and_back(message: Message) -> None:
+def test_message_round_trips(message: Message) -> None:
     assert decode(encode(message)) == message
 
 
 @given(messages(), st.data())
-def test_what_is_cut_short_or_added_to_is_refused(message: Message, data: st.DataObject) -> None:
+def test_truncated_or_extended_message_is_refused(message: Message, data: st.DataObject) -> None:
     whole = encode(message)
     end = data.draw(st.integers(0, len(whole) - 1))
 
@@ -64,7 +64,9 @@ def test_what_is_cut_short_or_added_to_is_refused(message: Message, data: st.Dat
 
 
 @given(messages(), st.data())
-def test_changed_bytes_are_another_message_or_none(message: Message, data: st.DataObject) -> None:
+def test_changed_bytes_decode_differently_or_are_refused(
+    message: Message, data: st.DataObject
+) -> None:
     changed = bytearray(encode(message))
     changed[data.draw(st.integers(0, len(changed) - 1))] ^= data.draw(st.integers(1, 255))
     try:
@@ -77,7 +79,7 @@ def test_changed_bytes_are_another_message_or_none(message: Message, data: st.Da
 
 
 @given(st.binary(max_size=300))
-def test_noise_is_refused_or_read_as_it_is(noise: bytes) -> None:
+def test_random_bytes_are_refused_or_round_trip(noise: bytes) -> None:
     try:
         message = decode(noise)
     except BadMessageError:
@@ -86,9 +88,9 @@ def test_noise_is_refused_or_read_as_it_is(noise: bytes) -> None:
     assert encode(message) == noise
 
 
-def test_lengths_are_held_against_what_is_there_before_anything_is_made() -> None:
+def test_lengths_are_validated_before_allocation() -> None:
     whole = bytearray(encode(Message(MessageType.APPEND, 1, 2, 3)))
-    whole[-4:] = (0xFFFFFFFF).to_bytes(4, "little")  # So many entries.
+    whole[-4:] = (0xFFFFFFFF).to_bytes(4, "little")  # Overwrite the entry count.
 
     with pytest.raises(BadMessageError, match="too many entries"):
         decode(bytes(whole))

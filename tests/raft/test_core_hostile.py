@@ -1,4 +1,4 @@
-"""Whatever well-formed messages say, in whatever order: a member answers or passes over."""
+"""A member handles or ignores any sequence of well-formed messages."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def carry_out(node: Node, log: MemoryLog) -> None:
 
 
 @given(st.lists(messages | st.sampled_from(("tick", "campaign")), max_size=25))
-def test_no_message_brings_a_member_down(script: list[Message | str]) -> None:
+def test_no_message_crashes_a_member(script: list[Message | str]) -> None:
     log = MemoryLog()
     config = Config(1, election_ticks=3, heartbeat_ticks=1)
     node = Node(config, log, HardState(), CONF, 0, random.Random(1))

@@ -1,4 +1,4 @@
-"""Nothing leaves before what it promises is on the disk, and old writes vouch for nothing new."""
+"""Messages wait until their state is durable, and stale writes make no new entry durable."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONF = ConfState(frozenset({1, 2, 3}))
 
 
 class Disk:
-    """A ledger and what is on its disk."""
+    """A ledger and its durable state."""
 
     def __init__(self, hard: HardState | None = None, entries: tuple[Entry, ...] = ()) -> None:
         self.view = MemoryLog(entries)
@@ -30,7 +30,7 @@ class Disk:
         return self.ledger.outbox.hand_out(self.ledger.hard, self.ledger.log)
 
     def write(self) -> Persist:
-        """Hand out a write, and have it end later."""
+        """Start a write that completes later."""
         _, persist = self.hand_out()
         assert persist is not None
         return persist
@@ -48,7 +48,7 @@ def promise(disk: Disk) -> None:
     disk.ledger.send(MessageType.APPEND_REPLY, 2, log_index=disk.ledger.log.last)
 
 
-def test_a_promise_goes_with_the_write_that_it_hangs_on() -> None:
+def test_reply_is_sent_with_the_write_it_depends_on() -> None:
     disk = Disk()
     disk.ledger.append((entry(1, 1),))
     promise(disk)
@@ -61,11 +61,11 @@ def test_a_promise_goes_with_the_write_that_it_hangs_on() -> None:
     assert [message.log_index for message in persist.then_send] == [1]
 
 
-def test_the_same_promise_again_waits_for_the_write_under_way() -> None:
+def test_repeated_reply_waits_for_the_pending_write() -> None:
     disk = Disk()
     disk.ledger.append((entry(1, 1),))
     first = disk.write()
-    promise(disk)  # An append that the network repeated: nothing is new, nothing is sure.
+    promise(disk)  # A duplicated append: there is nothing new, but nothing is durable yet.
 
     now, second = disk.hand_out()
 
@@ -104,7 +104,7 @@ def test_a_vote_and_its_term_are_one_record() -> None:
     assert disk.write().hard == HardState(2, 3, 0)
 
 
-def test_a_commit_index_alone_is_no_reason_to_write() -> None:
+def test_commit_index_change_alone_causes_no_write() -> None:
     disk = Disk(entries=(entry(1, 1),))
     disk.ledger.commit_to(1)
 
@@ -113,8 +113,8 @@ def test_a_commit_index_alone_is_no_reason_to_write() -> None:
     assert disk.write().hard == HardState(1, 0, 1)
 
 
-def test_a_write_that_was_written_over_makes_nothing_sure() -> None:
-    """Hazard 5: the very same entry is written, written over, and written again."""
+def test_overwritten_write_makes_nothing_stable() -> None:
+    """Hazard 5: the same entry is written, overwritten and written again."""
     disk = Disk(HardState(1))
     disk.ledger.append((entry(1, 1), entry(2, 1)))
     first = disk.write()
@@ -124,7 +124,7 @@ def test_a_write_that_was_written_over_makes_nothing_sure() -> None:
     second = disk.write()
     disk.ledger.adopt(3)
     disk.ledger.overwrite_from(2)
-    disk.ledger.append((entry(2, 1),))  # As before, index and term, by a leader that had it.
+    disk.ledger.append((entry(2, 1),))  # Another leader resends the same index and term.
     third = disk.write()
 
     disk.end(first)
@@ -135,7 +135,7 @@ def test_a_write_that_was_written_over_makes_nothing_sure() -> None:
     assert disk.ledger.log.stable == 2
 
 
-def test_what_was_on_the_disk_before_a_cut_stays_sure() -> None:
+def test_entries_before_a_truncation_stay_stable() -> None:
     disk = Disk(HardState(1), (entry(1, 1), entry(2, 1), entry(3, 1)))
     disk.ledger.adopt(2)
     disk.ledger.overwrite_from(3)
@@ -147,7 +147,7 @@ def test_what_was_on_the_disk_before_a_cut_stays_sure() -> None:
     assert [disk.view.term(index) for index in (1, 2, 3)] == [1, 1, 2]
 
 
-def test_nothing_is_written_behind_a_snapshot_until_it_is_sure() -> None:
+def test_writes_wait_until_a_snapshot_is_durable() -> None:
     disk = Disk(HardState(2), (entry(1, 1),))
     snapshot = Snapshot(SnapMeta(9, 2, CONF), b"state")
     disk.ledger.restore(snapshot)
@@ -164,7 +164,7 @@ def test_nothing_is_written_behind_a_snapshot_until_it_is_sure() -> None:
     assert disk.write().entries == (entry(10, 2),)
 
 
-def test_writes_under_way_have_a_bound() -> None:
+def test_pending_writes_are_limited() -> None:
     disk = Disk()
     for index in range(1, 5):
         disk.ledger.append((entry(index, 1),))
@@ -174,7 +174,7 @@ def test_writes_under_way_have_a_bound() -> None:
     assert not disk.ledger.outbox.has_work(disk.ledger.hard, disk.ledger.log)
 
 
-def test_one_acknowledgement_stands_for_all_before_it() -> None:
+def test_acknowledgement_covers_all_earlier_writes() -> None:
     disk = Disk()
     writes = []
     for index in (1, 2, 3):
@@ -186,5 +186,5 @@ def test_one_acknowledgement_stands_for_all_before_it() -> None:
     disk.ledger.acknowledge(writes[-1].seq)
 
     assert disk.ledger.log.stable == 3
-    disk.ledger.acknowledge(writes[0].seq)  # Late, and nothing new.
+    disk.ledger.acknowledge(writes[0].seq)  # A late acknowledgement has no effect.
     assert disk.ledger.log.stable == 3

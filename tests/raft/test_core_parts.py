@@ -1,4 +1,4 @@
-"""The small parts of the core, each by itself."""
+"""Unit tests for the components of the consensus core."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ def conf(voters: str, learners: str = "") -> ConfState:
         ("95", "12", 5),
         ("957", "123", 7),
         ("9571", "1234", 5),
-        ("99", "123", 9),  # Of the third nothing is known.
-        ("1119", "123", 1),  # 4 is no voter.
+        ("99", "123", 9),  # The third voter's index is unknown.
+        ("1119", "123", 1),  # 4 is not a voter.
         ("9", "", 0),
     ],
 )
-def test_what_a_quorum_has_reached(numbers: str, voters: str, index: int) -> None:
+def test_quorum_index(numbers: str, voters: str, index: int) -> None:
     known = {member: int(number) for member, number in enumerate(numbers, 1)}
 
     assert reached(known, frozenset(map(int, voters))) == index
@@ -75,14 +75,14 @@ def test_what_a_quorum_has_reached(numbers: str, voters: str, index: int) -> Non
         ("yn-y", Verdict.PENDING),
     ],
 )
-def test_votes_of_three(votes: str, verdict: Verdict) -> None:
+def test_vote_tally_with_three_voters(votes: str, verdict: Verdict) -> None:
     given_votes = {voter: vote == "y" for voter, vote in enumerate(votes, 1) if vote != "-"}
 
     assert tally(given_votes, frozenset({1, 2, 3})) is verdict
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
-def test_a_quorum_has_it_and_none_has_more(numbers: list[int]) -> None:
+def test_quorum_index_is_the_highest_index_on_a_majority(numbers: list[int]) -> None:
     known = dict(enumerate(numbers, 1))
     index = reached(known, known)
 
@@ -97,7 +97,7 @@ def test_a_quorum_has_it_and_none_has_more(numbers: list[int]) -> None:
     ("up_to", "count", "max_bytes", "place"),
     [(9, 3, 1 << 20, 6), (9, 9, 1 << 20, 4), (9, 9, 0, 9), (9, 0, 1 << 20, 9), (5, 9, 0, 5)],
 )
-def test_what_is_kept_of_a_log_is_bounded_by_count_and_bytes(
+def test_retained_log_is_bounded_by_count_and_bytes(
     up_to: int, count: int, max_bytes: int, place: int
 ) -> None:
     log = MemoryLog(entries("111111", 5), Snapshot(SnapMeta(4, 1), b""))
@@ -107,7 +107,7 @@ def test_what_is_kept_of_a_log_is_bounded_by_count_and_bytes(
     assert log.before(up_to, 9, two) == max(up_to - 2, 4)
 
 
-def test_the_tail_goes_before_what_the_disk_still_has() -> None:
+def test_unstable_tail_overrides_entries_on_disk() -> None:
     log = Log(MemoryLog(entries("1112")))
     log.cut(3)
     log.append(entries("33", start=3))
@@ -135,7 +135,7 @@ def test_pages_have_at_least_one_entry_and_cross_from_disk_to_tail() -> None:
     assert not log.entries(5, 5, 1000)
 
 
-def test_what_is_in_a_snapshot_is_gone_but_for_its_end() -> None:
+def test_compaction_keeps_only_the_term_of_the_snapshot_index() -> None:
     view = MemoryLog(entries("1123"))
     view.put_snapshot(Snapshot(SnapMeta(3, 2, conf("1")), b""))
     view.compact(2)
@@ -155,12 +155,14 @@ def test_what_is_in_a_snapshot_is_gone_but_for_its_end() -> None:
     [
         ("1144", 4, 4, (4, 4)),
         ("1144", 9, 4, (4, 4)),  # Past the end.
-        ("1144", 4, 3, (2, 1)),  # A whole term is passed over at once.
+        ("1144", 4, 3, (2, 1)),  # A whole term is skipped in one step.
         ("1144", 4, 0, (0, 0)),
         ("", 3, 2, (0, 0)),
     ],
 )
-def test_where_logs_may_agree(terms: str, index: int, term: int, place: tuple[int, int]) -> None:
+def test_last_possible_matching_index_is_found(
+    terms: str, index: int, term: int, place: tuple[int, int]
+) -> None:
     assert Log(MemoryLog(entries(terms))).last_at_most(index, term) == place
 
 
@@ -179,17 +181,17 @@ def progress(last: int = 10) -> Progress:
     return Progress(last, Inflights(count_max=2, bytes_max=1000), now=0)
 
 
-def test_a_refusal_counts_only_for_the_question_that_is_open() -> None:
+def test_rejection_counts_only_for_the_outstanding_probe() -> None:
     peer = progress()
 
-    assert not peer.refuse(rejected=7, hint=3)  # Asked was 10.
+    assert not peer.refuse(rejected=7, hint=3)  # The probe was for index 10.
     assert peer.refuse(rejected=10, hint=3)
     assert peer.next == 4
-    assert not peer.refuse(rejected=10, hint=1)  # The same again.
+    assert not peer.refuse(rejected=10, hint=1)  # A duplicate rejection.
     assert peer.next == 4
 
 
-def test_what_was_acknowledged_is_never_asked_again() -> None:
+def test_acknowledged_entries_are_never_probed_again() -> None:
     peer = progress()
     assert peer.acknowledge(5)
     peer.become_replicate()
@@ -201,7 +203,7 @@ def test_what_was_acknowledged_is_never_asked_again() -> None:
     assert (peer.state, peer.match, peer.next) == (ProgressState.PROBE, 5, 6)
 
 
-def test_a_full_window_pauses_and_an_answer_frees() -> None:
+def test_full_window_pauses_until_an_acknowledgement() -> None:
     peer = progress(last=0)
     peer.acknowledge(0)
     peer.become_replicate()
@@ -222,7 +224,7 @@ def test_a_learner_keeps_up_when_a_round_is_short() -> None:
     assert not peer.keeps_up(patience=10)
     peer.acknowledge(10)
     peer.count_round(last=50, now=30)
-    assert not peer.keeps_up(patience=10)  # The first took 30.
+    assert not peer.keeps_up(patience=10)  # The first round took 30 ticks.
     peer.acknowledge(50)
     peer.count_round(last=55, now=35)
     assert peer.keeps_up(patience=10)
@@ -239,13 +241,13 @@ def test_a_learner_keeps_up_when_a_round_is_short() -> None:
         (conf("1234"), MemberChange.REMOVE, 1, conf("234")),
         (conf("12", "3"), MemberChange.REMOVE, 3, conf("12")),
         (conf("123"), MemberChange.ADD_LEARNER, 3, None),
-        (conf("123"), MemberChange.PROMOTE, 4, None),  # Never from nothing to voter.
+        (conf("123"), MemberChange.PROMOTE, 4, None),  # A voter must first be a learner.
         (conf("123"), MemberChange.REMOVE, 4, None),
         (conf("1"), MemberChange.REMOVE, 1, None),
         (conf("1234567", "8"), MemberChange.PROMOTE, 8, None),
     ],
 )
-def test_changes(
+def test_membership_changes_are_validated(
     before: ConfState, what: MemberChange, member: int, after: ConfState | None
 ) -> None:
     data = ConfChange(what, member, b"name").encode()
@@ -258,7 +260,7 @@ def test_changes(
         assert conf_after(before, data) == after
 
 
-def test_members_are_what_the_log_says_also_when_it_is_cut() -> None:
+def test_membership_follows_the_log_after_truncation() -> None:
     add = ConfChange(MemberChange.ADD_LEARNER, 4).encode()
     promote = ConfChange(MemberChange.PROMOTE, 4).encode()
     members = Members(0, conf("123"))
@@ -276,7 +278,7 @@ def test_members_are_what_the_log_says_also_when_it_is_cut() -> None:
     assert members.in_force == conf("123")
 
 
-def test_who_is_leaving_may_campaign_until_that_is_committed() -> None:
+def test_removed_member_may_campaign_until_removal_commits() -> None:
     members = Members(0, conf("12"))
     members.append((Entry(3, 1, EntryKind.CONF, ConfChange(MemberChange.REMOVE, 2).encode()),))
 
@@ -288,7 +290,7 @@ def test_who_is_leaving_may_campaign_until_that_is_committed() -> None:
 # --- Calls and reads --------------------------------------------------------------------------
 
 
-def test_every_call_ends() -> None:
+def test_every_call_completes() -> None:
     calls = Calls(calls_max=4, rng=random.Random(1))
     proposal = calls.forward(b"p", is_read=False, until=10)
     calls.forward(b"q", is_read=False, until=10)
@@ -314,7 +316,7 @@ def test_every_call_ends() -> None:
     ]
 
 
-def test_what_is_committed_is_not_unknown_any_more() -> None:
+def test_committed_proposal_is_no_longer_reported_as_unknown() -> None:
     calls = Calls(calls_max=4, rng=random.Random(1))
     calls.place(b"p", 7, 2)
     calls.place(b"q", 8, 2)
@@ -347,7 +349,7 @@ def test_an_answer_to_an_older_round_confirms_no_newer_read() -> None:
 
     assert reads.acknowledge(2, 1)
     assert not reads.acknowledge(2, 1)
-    assert not reads.acknowledge(2, 3)  # Nobody has sent that one yet.
+    assert not reads.acknowledge(2, 3)  # That round has not been sent yet.
     assert reads.confirmed(1, voters) == [(Read(1, b"a"), 5)]
     assert reads.acknowledge(3, 2)
     assert reads.confirmed(1, voters) == [(Read(1, b"b"), 6)]

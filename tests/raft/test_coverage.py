@@ -1,4 +1,4 @@
-"""Every scenario and every hazard is covered by something that exists, or left out for a reason."""
+"""Every scenario and hazard has an existing test or a stated reason for its omission."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = "tests/raft/covered.md"
-NO_SUCH = {7, 14, 19, 22, 29, 30, 39, 42, 53, 56, 59, 63}  # Numbers that were never given.
+NO_SUCH = {7, 14, 19, 22, 29, 30, 39, 42, 53, 56, 59, 63}  # These numbers were never assigned.
 SCENARIOS = {f"T{number:02}" for number in range(1, 66) if number not in NO_SUCH}
 OURS = {"P01", "P02", "P03"}
 HAZARDS = {str(number) for number in range(1, 38)}
@@ -25,7 +25,7 @@ def test_every_number_has_a_row() -> None:
     assert set(TABLE) == SCENARIOS | OURS | HAZARDS
 
 
-def test_what_is_left_out_has_a_reason_and_no_test() -> None:
+def test_omitted_number_has_a_reason_and_no_test() -> None:
     covered = {number for number, _ in PLACES}
 
     assert covered | LEFT_OUT == set(TABLE)
@@ -34,7 +34,7 @@ def test_what_is_left_out_has_a_reason_and_no_test() -> None:
 
 
 def numbers_in(text: str) -> set[str]:
-    """Return what a text says that it covers: `T05`, `Hazards 3, 4`, `hazard 20`."""
+    """Return the numbers that a text claims to cover: `T05`, `Hazards 3, 4`, `hazard 20`."""
     lists = re.findall(r"\b[Hh]azards? ((?:\d+(?:, | and )?)+)", text)
     return set(re.findall(r"\b[TP]\d\d\b", text)) | {
         number for found in lists for number in re.findall(r"\d+", found)
@@ -42,7 +42,7 @@ def numbers_in(text: str) -> set[str]:
 
 
 @pytest.mark.parametrize(("number", "place"), PLACES)
-def test_what_covers_it_says_so(number: str, place: str) -> None:
+def test_covering_test_exists_and_cites_its_number(number: str, place: str) -> None:
     path, _, name = place.partition("::")
     text = (ROOT / path).read_text()
     if name:

@@ -1,4 +1,4 @@
-"""T08, hazard 34: election timeouts spread out, and votes that split do not split for ever."""
+"""T08, hazard 34: election timeouts are randomized, and split votes eventually resolve."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lb.raft.messages import ConfState, HardState, Role
 from lb.raft.node import Config, Node
 from raft.transcripts import make_group
 
-TICKS = 50  # As delivered: an election timeout is 50 ticks of 20 ms.
+TICKS = 50  # The default: an election timeout is 50 ticks of 20 ms.
 MEMBERS = frozenset({1, 2, 3, 4, 5})
 SEEDS = 300
 
@@ -36,7 +36,7 @@ def test_timeouts_span_the_whole_range() -> None:
     assert len(drawn) == TICKS, "every length comes up"
 
 
-def test_few_campaign_at_the_same_moment() -> None:
+def test_simultaneous_campaigns_are_rare() -> None:
     rng = random.Random(8)
     ties = 0
     for _ in range(SEEDS):
@@ -47,7 +47,7 @@ def test_few_campaign_at_the_same_moment() -> None:
 
 
 def terms_until_leader(seed: int) -> int:
-    """Let five coarse members start at the same moment, messages taking as long as a tick."""
+    """Start five members simultaneously, with coarse ticks and a message delay of one tick."""
     group = make_group(["1", "2", "3", "4", "5", f"seed={seed}", "pre_vote=off"])
     for number in group.members:
         group.start(number)
@@ -61,8 +61,8 @@ def terms_until_leader(seed: int) -> int:
     raise AssertionError(f"seed {seed}: no leader in 50 election timeouts")
 
 
-def test_split_votes_end() -> None:
-    """Ticks are coarse here on purpose: ten to an election timeout, and no pre-vote."""
+def test_split_votes_resolve() -> None:
+    """Ticks are deliberately coarse (ten per election timeout), and pre-vote is off."""
     rounds = [terms_until_leader(seed) for seed in range(1, SEEDS + 1)]
 
     assert statistics.median(rounds) <= 2

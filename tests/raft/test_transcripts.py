@@ -1,4 +1,4 @@
-"""Every transcript comes true, line for line."""
+"""Every transcript matches the actual behavior, line for line."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from raft.transcripts import TRANSCRIPTS, play, read_blocks, write_blocks
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_what_a_transcript_says_happens(path: Path) -> None:
+def test_transcript_matches_actual_behavior(path: Path) -> None:
     for said, real in zip(blocks := read_blocks(path.read_text()), play(blocks), strict=True):
         commands = "; ".join(said.commands)
         assert real.outcome == said.outcome, f"{path.name}:{said.line}: {commands}"
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_a_transcript_is_written_as_the_driver_would(path: Path) -> None:
+def test_transcript_is_in_canonical_format(path: Path) -> None:
     text = path.read_text()
 
     assert write_blocks(read_blocks(text)) == text

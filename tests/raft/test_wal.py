@@ -1,4 +1,4 @@
-"""The log's form: whole, torn or damaged, and never one taken for the other."""
+"""The write-ahead log format: intact, torn and corrupt logs are always told apart."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def frames_of(disk: FakeDisk) -> list[Frame]:
 
 
 def three_frames(data: bytes = b"") -> FakeDisk:
-    """A log of one segment: how it opens, and three frames, the last with `data`."""
+    """Return a one-segment log: its opening and three frames, the last containing `data`."""
     disk = fake_disk()
     new_log(
         disk,
@@ -79,21 +79,21 @@ def three_frames(data: bytes = b"") -> FakeDisk:
     return disk
 
 
-# --- Whole ------------------------------------------------------------------------------------
+# --- Intact -----------------------------------------------------------------------------------
 
 
-def test_the_checksum_is_the_one_that_everybody_means() -> None:
+def test_checksum_is_standard_crc32c() -> None:
     assert checksum(b"123456789") == 0xE3069283
     assert checksum(b"56789", checksum(b"1234")) == 0xE3069283
 
 
 @given(st.lists(RECORDS, max_size=8))
-def test_records_read_back_as_they_were(records: list[Record]) -> None:
+def test_records_round_trip(records: list[Record]) -> None:
     assert list(decode_records(encode_records(records))) == records
 
 
 @given(st.lists(st.lists(RECORDS, min_size=1, max_size=4), max_size=5))
-def test_frames_read_back_as_they_were(frames: list[list[Record]]) -> None:
+def test_frames_round_trip(frames: list[list[Record]]) -> None:
     header = SegmentHeader(GROUP, 3, 64 * SECTOR, 5, Link(8, 99))
     data, link = header.encode(), header.before
     for records in frames:
@@ -107,7 +107,7 @@ def test_frames_read_back_as_they_were(frames: list[list[Record]]) -> None:
     assert (segment.end, segment.link, segment.torn) == (len(data), link, None)
 
 
-def test_what_was_written_is_known_again() -> None:
+def test_written_state_is_recovered() -> None:
     recovered = reopened(three_frames())
 
     assert recovered.identity == GROUP
@@ -118,7 +118,7 @@ def test_what_was_written_is_known_again() -> None:
     assert recovered.notes == ()
 
 
-def test_a_log_that_holds_nothing_yet_still_has_its_vote_and_group() -> None:
+def test_empty_log_retains_its_vote_and_group() -> None:
     disk = fake_disk()
     new_log(disk).close()
 
@@ -130,8 +130,8 @@ def test_a_log_that_holds_nothing_yet_still_has_its_vote_and_group() -> None:
 # --- Torn -------------------------------------------------------------------------------------
 
 
-def test_cut_at_every_byte_of_the_last_frame() -> None:
-    """T58: the file ends early, as one does whose size was not sure yet."""
+def test_last_frame_truncated_at_any_byte_is_recovered() -> None:
+    """T58: the file ends early, as it does if its size was not yet durable."""
     whole = three_frames(b"x" * 700)
     last = frames_of(whole)[-1]
     name = segments(whole)[-1]
@@ -147,8 +147,8 @@ def test_cut_at_every_byte_of_the_last_frame() -> None:
 
 
 @pytest.mark.parametrize("data", [b"x" * 2000, bytes(2000), b"x" * 300 + bytes(1800) + b"y"])
-def test_any_subset_of_sectors_of_the_last_frame_unwritten(data: bytes) -> None:
-    """T61: a frame counts if nothing of it is missing, and else leaves no trace."""
+def test_last_frame_with_unwritten_sectors_is_discarded(data: bytes) -> None:
+    """T61: a frame is either recovered completely or discarded completely."""
     whole = three_frames(data)
     name = segments(whole)[-1]
     last = frames_of(whole)[-1]
@@ -168,7 +168,7 @@ def test_any_subset_of_sectors_of_the_last_frame_unwritten(data: bytes) -> None:
         assert indexes(recovered) == ([1, 2, 3, 4] if kept == sectors else [1, 2, 3]), written
 
 
-def test_what_was_cut_off_is_kept_aside_and_its_place_is_clean_again() -> None:
+def test_torn_tail_is_saved_aside_and_cleared() -> None:
     disk = three_frames(b"x" * 700)
     name = segments(disk)[-1]
     last = frames_of(disk)[-1]
@@ -186,8 +186,8 @@ def test_what_was_cut_off_is_kept_aside_and_its_place_is_clean_again() -> None:
     assert read_back(disk).notes == ()
 
 
-def test_a_segment_whose_opening_is_torn_gets_another() -> None:
-    """The rename was seen, the file's end was not: what the older segments say counts."""
+def test_torn_segment_opening_is_rewritten() -> None:
+    """The rename was durable but the end of the file was not, so the older segments apply."""
     disk = fake_disk()
     new_log(disk, *[persist(entry(i, data=b"x" * 900), hard=(1, 7, i - 1)) for i in range(1, 9)])
     name = segments(disk)[-1]
@@ -206,8 +206,8 @@ def test_a_segment_whose_opening_is_torn_gets_another() -> None:
 # --- Damaged ----------------------------------------------------------------------------------
 
 
-def test_each_byte_flipped_is_damage_found_where_it_is() -> None:
-    """No flip in what was written is ever taken for a torn tail, nor right behind it."""
+def test_any_flipped_byte_is_reported_at_its_offset() -> None:
+    """A bit flip in or directly after written data is never mistaken for a torn tail."""
     disk = three_frames(b"\0\0data with zeros \0\0\0" + bytes(1100))
     name = segments(disk)[-1]
     whole = disk.read(name)
@@ -225,7 +225,7 @@ def test_each_byte_flipped_is_damage_found_where_it_is() -> None:
             assert caught.value.file == name
 
 
-def test_a_byte_flipped_where_nothing_was_written_yet_costs_nothing() -> None:
+def test_flipped_byte_in_unused_space_is_harmless() -> None:
     disk = three_frames()
     disk.flip(segments(disk)[-1], SMALL.segment - 1)
 
@@ -244,10 +244,10 @@ def test_a_sector_missing_with_whole_frames_behind_it_is_damage(which: int) -> N
         read_back(disk)
 
 
-def test_a_flipped_length_does_not_pass_for_a_file_that_ends_early() -> None:
+def test_flipped_length_is_not_mistaken_for_truncation() -> None:
     disk = three_frames()
     name = segments(disk)[-1]
-    disk.flip(name, frames_of(disk)[-1].offset + 6, 0x40)  # 4 MiB more.
+    disk.flip(name, frames_of(disk)[-1].offset + 6, 0x40)  # Adds 4 MiB to the length.
 
     with pytest.raises(DamagedLog, match="header checksum mismatch"):
         read_back(disk)
@@ -315,7 +315,7 @@ def test_a_segment_of_another_group_or_place_is_damage() -> None:
         ),
     ],
 )
-def test_files_that_are_no_segments(data: bytes, why: str) -> None:
+def test_invalid_segment_files_are_rejected(data: bytes, why: str) -> None:
     with pytest.raises(DamagedLog, match=why):
         read_segment(segment_name(1), data, None, last=True)
 
@@ -347,7 +347,7 @@ def test_any_body_is_read_or_refused(body: bytes) -> None:
         assert len(encode_records(records)) == len(body)
 
 
-# --- From records to what a member knew -------------------------------------------------------
+# --- Replay -----------------------------------------------------------------------------------
 
 
 def replayed(*records: Record) -> Replay:
@@ -361,7 +361,7 @@ def mark(index: int, term: int, restart: bool = False) -> Mark:
     return Mark(SnapMeta(index, term, CONF), restart)
 
 
-def test_an_entry_takes_the_place_of_its_old_self_and_of_all_after_it() -> None:
+def test_entry_replaces_its_index_and_all_later_entries() -> None:
     replay = replayed(entry(1), entry(2), entry(3), entry(2, term=2))
 
     assert [(e.index, e.term) for e in replay.entries] == [(1, 1), (2, 2)]
@@ -370,7 +370,7 @@ def test_an_entry_takes_the_place_of_its_old_self_and_of_all_after_it() -> None:
 @pytest.mark.parametrize(
     ("restart", "left"), [(False, [1, 2, 3]), (True, [])], ids=["matching", "other history"]
 )
-def test_a_snapshot_keeps_what_matches_it_and_nothing_else(restart: bool, left: list[int]) -> None:
+def test_snapshot_keeps_only_matching_entries(restart: bool, left: list[int]) -> None:
     replay = replayed(entry(1), entry(2), entry(3), mark(2, 1, restart))
 
     hard, snapshot = replay.finish()
@@ -379,7 +379,7 @@ def test_a_snapshot_keeps_what_matches_it_and_nothing_else(restart: bool, left: 
     assert (hard.commit, snapshot.index) == (2, 2)
 
 
-def test_after_a_snapshot_the_log_may_begin_anew() -> None:
+def test_log_may_restart_after_a_snapshot() -> None:
     replay = replayed(entry(1), mark(8, 2, restart=True), entry(9, term=2))
 
     replay.finish()
@@ -398,12 +398,12 @@ def test_after_a_snapshot_the_log_may_begin_anew() -> None:
         ([entry(1), HardState(1, 0, 2)], "ends at entry 1, but entry 2 was committed"),
     ],
 )
-def test_records_that_cannot_follow_each_other(records: list[Record], why: str) -> None:
+def test_invalid_record_sequence_is_rejected(records: list[Record], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         replayed(*records).finish()
 
 
-def test_no_vote_and_term_is_never_taken_for_none() -> None:
+def test_missing_vote_and_term_record_is_an_error() -> None:
     with pytest.raises(ValueError, match="neither a vote nor a term"):
         Replay().finish()
 

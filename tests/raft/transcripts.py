@@ -1,11 +1,12 @@
-"""Transcripts: commands, a line of dashes, and what came of them.
+"""
+Transcripts: commands, a line of dashes, and the expected outcome.
 
-A transcript is read as a story and run as a test. `python -m raft.transcripts` (in `tests`;
-`make transcripts`) writes what happens now in the place of what is said to happen; a change of
-that is committed only by somebody who knows why it is right.
+A transcript is both a readable scenario and a test. `python -m raft.transcripts` (in `tests`, or
+`make transcripts`) replaces the expected outcomes with the actual ones. Commit such a change only
+if you know why it is correct.
 
-The commands are the methods `do_...` of `Script`. In the outcome first come the members whose
-role, term, leader or commit changed, then what happened, in order. `2/5` is index 5 of term 2.
+The commands are the `do_...` methods of `Script`. An outcome lists the members whose role, term,
+leader or commit index changed, followed by the events in order. `2/5` is index 5 of term 2.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ HERE = Path(__file__).parent
 DASHES = "----"
 TRANSCRIPTS = sorted(HERE.glob("*.txt"))
 QUICK = {"election_ticks": 10, "heartbeat_ticks": 1}
-HURRIED = {"settle", "run"}  # In a block with one of them, what is sent goes unsaid.
+HURRIED = {"settle", "run"}  # Blocks with these commands omit sent messages.
 SETTINGS = {"on": True, "off": False, "raft": "raft", "paxos": "paxos"}
 
 
@@ -76,7 +77,7 @@ def read_blocks(text: str) -> list[Block]:
 
 
 def write_blocks(blocks: list[Block]) -> str:
-    """Return a transcript's text."""
+    """Format blocks as a transcript."""
     parts = []
     for block in blocks:
         lines = [block.before] if block.before else []
@@ -87,7 +88,7 @@ def write_blocks(blocks: list[Block]) -> str:
 
 
 def play(blocks: list[Block]) -> list[Block]:
-    """Return the blocks with what really comes of their commands."""
+    """Run the blocks and return them with their actual outcomes."""
     script = Script()
     return [
         Block(block.before, block.commands, script.run(block.commands), block.line)
@@ -96,14 +97,14 @@ def play(blocks: list[Block]) -> list[Block]:
 
 
 class Script:
-    """One transcript's group, and the commands by which it is moved."""
+    """One transcript's group and the commands that drive it."""
 
     def __init__(self) -> None:
         self.group = Group()
-        self.told: dict[int, str] = {}  # What was last said of each member's state.
+        self.told: dict[int, str] = {}  # The last reported state of each member.
 
     def run(self, commands: tuple[str, ...]) -> str:
-        """Carry out commands; return what changed and what happened."""
+        """Run commands; return the state changes and events."""
         self.group.said.clear()
         self.group.quiet = any(command.split()[0] in HURRIED for command in commands)
         for command in commands:
@@ -112,7 +113,7 @@ class Script:
         return "\n".join([*self.changes(), *together(self.group.said)])
 
     def changes(self) -> list[str]:
-        """Return the state of each member of which it is not what was last said."""
+        """Return the state of each member that changed since it was last reported."""
         lines = []
         for number, member in sorted(self.group.members.items()):
             state = say_status(member.node.status()) if member.node else f"{number} down"
@@ -121,10 +122,12 @@ class Script:
             self.told[number] = state
         return lines
 
-    # --- Members and their time ---------------------------------------------------------------
+    # --- Members and ticks --------------------------------------------------------------------
 
     def do_group(self, *words: str) -> None:
-        """Begin anew: `group 1@1.1.2 2@1/3,vote=1 3 learners=3 pre_vote=off`; see `make_group`."""
+        """
+        Start a group: `group 1@1.1.2 2@1/3,vote=1 3 learners=3 pre_vote=off`; see `make_group`.
+        """
         before = self.group
         self.group = make_group(words)
         self.group.said, self.group.quiet = before.said, before.quiet
@@ -133,16 +136,16 @@ class Script:
             self.group.start(number)
 
     def do_tick(self, number: str, times: str = "1") -> None:
-        """Let time pass for one member."""
+        """Tick one member."""
         for _ in range(int(times)):
             self.group.do(int(number), lambda node: node.tick())
 
     def do_campaign(self, number: str) -> None:
-        """Say that a member's election timeout has passed."""
+        """Expire a member's election timeout."""
         self.group.do(int(number), lambda node: node.campaign())
 
     def do_crash(self, number: str) -> None:
-        """Lose all that is not on the member's disk."""
+        """Discard all of a member's state that is not on disk."""
         self.group.crash(int(number))
 
     def do_restart(self, number: str, *options: str) -> None:
@@ -150,11 +153,11 @@ class Script:
         self.group.restart(int(number), parse_options(options))
 
     def do_disk(self, number: str, *words: str) -> None:
-        """`disk 1 waits`: what is to be written stays in memory. `disk 1 goes on`."""
+        """`disk 1 waits` holds writes in memory; `disk 1 goes on` resumes."""
         self.group.hold_disk(int(number), waits=words == ("waits",))
 
     def do_write(self, number: str) -> None:
-        """Let the oldest write of a waiting disk end."""
+        """Complete the oldest write of a paused disk."""
         self.group.write(int(number))
 
     def do_apply(self, number: str, *words: str) -> None:
@@ -164,38 +167,38 @@ class Script:
     # --- Messages -----------------------------------------------------------------------------
 
     def do_deliver(self, *links: str) -> None:
-        """Deliver what is on the wires now, or on some of them; answers stay on the wires."""
+        """Deliver the in-flight messages of some or all links; replies stay in flight."""
         for message in self.group.take(links):
             self.group.deliver(message)
 
     def do_settle(self) -> None:
-        """Deliver until nothing is on the wires; what was sent goes unsaid."""
+        """Deliver messages until none is in flight, without reporting them."""
         self.group.settle()
 
     def do_drop(self, *links: str) -> None:
-        """Lose what is on the wires."""
+        """Drop in-flight messages."""
         self.group.take(links)
 
     def do_cut(self, link: str) -> None:
-        """`cut 1->2` one way, `cut 1<->2` both, `cut 3` all that goes to it and comes from it."""
+        """`cut 1->2` cuts one direction, `cut 1<->2` both, and `cut 3` all links of member 3."""
         self.group.cuts |= self.group.pairs(link)
 
     def do_run(self, ticks: str) -> None:
-        """Let time pass for all, and deliver what is on the wires after each tick."""
+        """Tick all members, and deliver in-flight messages after each tick."""
         self.group.run(int(ticks))
 
     def do_heal(self) -> None:
-        """Mend all cuts; what was lost is lost."""
+        """Restore all links. Dropped messages stay lost."""
         self.group.cuts.clear()
 
     def do_send(self, *words: str) -> None:
-        """Deliver a message that nobody sent: `send 2->1 Vote term=5 last=3/7`."""
+        """Inject a message: `send 2->1 Vote term=5 last=3/7`."""
         self.group.deliver(parse_message(words))
 
-    # --- What users and drivers ask -----------------------------------------------------------
+    # --- Requests from users and drivers ------------------------------------------------------
 
     def do_propose(self, number: str, text: str) -> None:
-        """Propose an entry; `refused` says why it was not taken."""
+        """Propose an entry; a `refused` line gives the reason for a rejection."""
         self.group.ask(int(number), lambda node: node.propose(text.encode(), text.encode()))
 
     def do_read(self, number: str, ctx: str) -> None:
@@ -203,7 +206,7 @@ class Script:
         self.group.ask(int(number), lambda node: node.read_index(ctx.encode()))
 
     def do_transfer(self, number: str, to: str) -> None:
-        """Ask a member to hand leadership over."""
+        """Ask a member to transfer leadership."""
         self.group.ask(int(number), lambda node: node.transfer(int(to)))
 
     def do_conf(self, number: str, what: str, whom: str) -> None:
@@ -211,18 +214,18 @@ class Script:
         self.group.change(int(number), what, int(whom))
 
     def do_compact(self, number: str, index: str) -> None:
-        """Take a snapshot at an index and forget the log up to it."""
+        """Take a snapshot at an index and compact the log up to it."""
         self.group.compact(int(number), int(index))
 
     def do_unreachable(self, number: str, peer: str) -> None:
-        """Say that a message to a peer could not be sent."""
+        """Report that a message to a peer could not be sent."""
         self.group.do(int(number), lambda node: node.report_unreachable(int(peer)))
 
     def do_gone(self, number: str, peer: str) -> None:
-        """Say that a peer's process has ended."""
+        """Report that a peer's process has exited."""
         self.group.do(int(number), lambda node: node.report_gone(int(peer)))
 
-    # --- Looking ------------------------------------------------------------------------------
+    # --- Inspection ---------------------------------------------------------------------------
 
     def do_show(self, what: str) -> None:
         """`show logs`, `wires`, `writes`, `progress`, `members` or `state`."""
@@ -233,7 +236,7 @@ class Script:
         return [(number, member) for number, member in self.group.members.items() if member.node]
 
     def say_logs(self) -> list[str]:
-        """What is on the disks: where a snapshot leads to, and the entries that are kept."""
+        """Show each disk's snapshot position and retained entries."""
         lines = []
         for number, member in self.group.members.items():
             log = member.log
@@ -244,11 +247,11 @@ class Script:
         return lines
 
     def say_wires(self) -> list[str]:
-        """What is on its way, in the order of sending."""
+        """Show the in-flight messages in sending order."""
         return [say_message(message) for message in self.group.wires] or ["nothing"]
 
     def say_writes(self) -> list[str]:
-        """What waits to be written."""
+        """Show the pending writes."""
         lines = []
         for number, member in self.group.members.items():
             for persist, _ in member.writes:
@@ -259,7 +262,7 @@ class Script:
         return lines or ["nothing"]
 
     def say_progress(self) -> list[str]:
-        """What leaders know of the others."""
+        """Show each leader's replication progress."""
         return [
             f"{number} of {say_peer(peer, status)}"
             for number, member in self.up()
@@ -267,16 +270,16 @@ class Script:
         ]
 
     def say_members(self) -> list[str]:
-        """The configuration in force, in each member's eyes."""
+        """Show each member's active configuration."""
         return [f"{number}: {say_members(member.up.status().conf)}" for number, member in self.up()]
 
     def say_state(self) -> list[str]:
-        """Every member, whether it changed or not."""
+        """Show the state of every member, changed or not."""
         return [say_status(member.up.status()) for _, member in self.up()]
 
 
 def together(said: list[str]) -> list[str]:
-    """Return what happened, with what one member applies in a row in one line."""
+    """Return the events, with a member's consecutive applies merged into one line."""
     lines: list[str] = []
     for line in said:
         head, applies, what = line.partition(" applies ")
@@ -298,13 +301,13 @@ def parse_options(words: Iterable[str]) -> dict[str, Any]:
 
 def make_group(words: Sequence[str]) -> Group:
     """
-    Make what `group` says.
+    Build a group from the arguments of the `group` command.
 
-    Members are numbers, each with its log (`1@1.1.2` by terms, `1@2/5` five entries of term 2)
-    and what else it starts with (`3@1,term=4,vote=2,commit=1,pre_vote=off`; `applies=off`: what is
-    committed waits, as where its machine would do other things than the others'). `voters=1,2` and
-    `learners=3`: who counts; else all vote. `seed=7`: timeouts are drawn, else the longest holds.
-    Any other option is one of `Config`, for all.
+    Members are numbers, each with its log (`1@1.1.2` by terms, `1@2/5` for five entries of term 2)
+    and other initial state (`3@1,term=4,vote=2,commit=1,pre_vote=off`). `applies=off` holds back
+    committed entries, for a member whose state machine would otherwise diverge. `voters=1,2` and
+    `learners=3` set the membership; by default all members vote. `seed=7` randomizes timeouts,
+    which otherwise have their maximum. Any other option sets a `Config` field for all members.
     """
     options = dict(word.split("=", 1) for word in words if not word[0].isdigit())
     described = [word.split(",") for word in words if word[0].isdigit()]
@@ -330,7 +333,7 @@ def make_group(words: Sequence[str]) -> Group:
 
 
 def rewrite() -> None:
-    """Write what happens now into all transcripts, and say which have changed."""
+    """Rewrite all transcripts with their actual outcomes, and print which ones changed."""
     for path in TRANSCRIPTS:
         text = path.read_text()
         now = write_blocks(play(read_blocks(text)))

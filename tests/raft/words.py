@@ -1,4 +1,4 @@
-"""How transcripts say things: groups, messages, entries and states, as text and back."""
+"""Formatting and parsing of groups, messages, entries and states in transcripts."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ TYPES = {name: kind for kind, name in NAMES.items()}
 
 
 def say_place(term: int, index: int) -> str:
-    """Return a place in a log: its term and its index."""
+    """Format a log position as term and index."""
     return f"{term}/{index}"
 
 
 def parse_place(text: str) -> tuple[int, int]:
-    """Return a place's term and index."""
+    """Parse a log position into term and index."""
     term, index = text.split("/")
     return int(term), int(index)
 
 
 def parse_log(text: str) -> list[Entry]:
-    """`1.1.2` is a log by its terms, `2/5` one of five entries of term 2; each holds its index."""
+    """Parse a log: `1.1.2` lists terms, `2/5` is five entries of term 2. Each holds its index."""
     if "/" in text:
         term, last = parse_place(text)
         terms = [term] * last
@@ -51,7 +51,7 @@ def normal(index: int, term: int, text: str) -> Entry:
 
 
 def say_what(entry: Entry) -> str:
-    """Return what an entry holds."""
+    """Format an entry's payload."""
     match entry.kind:
         case EntryKind.NOOP:
             return "noop"
@@ -63,7 +63,7 @@ def say_what(entry: Entry) -> str:
 
 
 def say_entry(entry: Entry) -> str:
-    """Return an entry's place and what it holds."""
+    """Format an entry's position and payload."""
     return f"{say_place(entry.term, entry.index)}:{say_what(entry)}"
 
 
@@ -73,7 +73,7 @@ def say_entries(entries: Sequence[Entry]) -> str:
 
 
 def parse_entries(text: str) -> tuple[Entry, ...]:
-    """Return entries of `3/4:x,3/5:noop`."""
+    """Parse entries such as `3/4:x,3/5:noop`."""
     entries = []
     for word in text.split(",") if text else ():
         place, what = word.split(":")
@@ -94,7 +94,7 @@ def parse_set(text: str) -> frozenset[int]:
 
 
 def say_members(conf: ConfState) -> str:
-    """Return who the members are."""
+    """Format a membership configuration."""
     learners = f"+{say_set(conf.learners)}" if conf.learners else ""
     return f"voters={say_set(conf.voters)}{learners}"
 
@@ -103,7 +103,7 @@ def say_members(conf: ConfState) -> str:
 
 
 def say_message(message: Message) -> str:
-    """Return a message as one line: only those fields that mean something in it."""
+    """Format a message as one line, with only the fields relevant to its type."""
     link = f"{message.frm}->{message.to} {NAMES[message.type]} term={message.term}"
     if message.reject and message.type not in SAID_BY_REJECT:
         return f"{link} no{say_refusal(message)}"
@@ -111,7 +111,7 @@ def say_message(message: Message) -> str:
 
 
 def say_refusal(message: Message) -> str:
-    """Return what a no says besides."""
+    """Format the extra fields of a rejection."""
     if message.type is not MessageType.APPEND_REPLY:
         return ""
     hint = say_place(message.hint_term, message.hint_index)
@@ -119,18 +119,18 @@ def say_refusal(message: Message) -> str:
 
 
 def say_place_of(message: Message) -> str:
-    """Return the place that a message names."""
+    """Format the log position in a message."""
     return say_place(message.log_term, message.log_index)
 
 
 def say_append(message: Message) -> str:
-    """Return where entries go, and which."""
+    """Format an append's position and entries."""
     entries = say_entries(message.entries)
     return f"prev={say_place_of(message)} [{entries}] commit={message.commit}"
 
 
 def say_chunk(message: Message) -> str:
-    """Return of which snapshot a piece is, and which piece."""
+    """Format a chunk's snapshot and its position in that snapshot."""
     assert message.chunk
     chunk, meta = message.chunk, message.chunk.meta
     end = chunk.offset + len(chunk.data)
@@ -139,7 +139,7 @@ def say_chunk(message: Message) -> str:
 
 
 def say_vote(message: Message) -> str:
-    """Return how good a candidate's log is, and what else it says of itself."""
+    """Format a candidate's last log position and its other vote fields."""
     learns = f" learns-from={message.hint_index}" * (message.hint_index > 0)
     learns += f" at={message.hint_term}" * (message.hint_term > 0)
     unheard = " unheard" * message.reject
@@ -147,7 +147,7 @@ def say_vote(message: Message) -> str:
 
 
 def say_promise(message: Message) -> str:
-    """Return what a voter has accepted that the candidate lacks."""
+    """Format the entries that a voter has accepted and the candidate lacks."""
     if not message.hint_index:
         return "yes"
     end = f"yes, mine ends at {say_place(message.hint_term, message.hint_index)}"
@@ -180,7 +180,7 @@ SAY: dict[MessageType, Callable[[Message], str]] = {
 
 
 def parse_message(words: Sequence[str]) -> Message:
-    """Return the message that `2->1 Append term=3 prev=2/5 entries=3/6:x commit=4` says."""
+    """Parse a message such as `2->1 Append term=3 prev=2/5 entries=3/6:x commit=4`."""
     link, name, *rest = words
     frm, to = map(int, link.split("->"))
     fields = dict(word.split("=") for word in rest if "=" in word)
@@ -211,7 +211,7 @@ def parse_message(words: Sequence[str]) -> Message:
 
 
 def whole_snapshot(meta: SnapMeta) -> SnapChunk:
-    """Return a snapshot in one piece, of a machine that somebody else filled."""
+    """Return a single-chunk snapshot of another member's state machine."""
     data = f"the state at {say_place(meta.term, meta.index)}".encode()
     crc = crc32c(data)
     return SnapChunk(meta, 0, len(data), data, crc, crc)
@@ -221,13 +221,13 @@ def whole_snapshot(meta: SnapMeta) -> SnapChunk:
 
 
 def say_status(status: Status) -> str:
-    """Return what a member is, as seen from outside."""
+    """Format a member's externally visible status."""
     leader = f" of={status.leader}" if status.leader not in (0, status.id) else ""
     return f"{status.id} {status.role.value} term={status.term}{leader} commit={status.commit}"
 
 
 def say_peer(number: int, peer: PeerStatus) -> str:
-    """Return what a leader knows of one member."""
+    """Format a leader's replication progress for one member."""
     parts = [f"{number} {peer.state.value} match={peer.match} next={peer.next}"]
     parts += [f"inflight={peer.inflight}"] if peer.inflight else []
     parts += ["" if peer.recent_active else "silent"]

@@ -1,1 +1,1 @@
-"""The registry: what is written through the API, what a file changes, the same everywhere."""
+"""Tests of the registry: API writes, config file changes and deterministic replication."""

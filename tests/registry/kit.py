@@ -1,4 +1,4 @@
-"""Short words for commands, and what holds after every one of them."""
+"""Shorthand for registry commands, and the invariants checked after each command."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def with_backends(*addresses: str) -> Registry:
 
 
 def run(registry: Registry, *commands: Command) -> tuple[Registry, Reply]:
-    """Apply all; return the last reply. Whatever happens is checked to be consistent."""
+    """Apply the commands, checking invariants after each; return the last reply."""
     replies = []
     for command in commands:
         before, (registry, reply) = registry, apply(registry, command)
@@ -70,7 +70,7 @@ def run(registry: Registry, *commands: Command) -> tuple[Registry, Reply]:
 
 
 def done(registry: Registry, *commands: Command) -> Registry:
-    """Apply all, none of which may be refused."""
+    """Apply the commands and assert that none is refused."""
     for command in commands:
         registry, reply = run(registry, command)
         assert reply.outcome is not Outcome.REFUSED, reply.refusal
@@ -78,7 +78,7 @@ def done(registry: Registry, *commands: Command) -> Registry:
 
 
 def intents_due(registry: Registry, wall: float) -> tuple[Intent, ...]:
-    """Return what a leader would end that did not see it being said."""
+    """Return the expired overrides as seen by a leader that did not observe them being set."""
     return IntentClock().due(intents(registry), 0.0, wall)
 
 
@@ -90,7 +90,7 @@ def refused(registry: Registry, command: Command) -> Code:
 
 
 def check(before: Registry, after: Registry, reply: Reply) -> None:
-    """Whatever the command: what holds of every step."""
+    """Assert the invariants that hold after every command."""
     assert reply.revision == after.revision or reply.repeated
     raised = after.revision - before.revision
     assert raised in (0, 1) or raised >= LEAP  # See `renumbering`.
@@ -112,7 +112,7 @@ def app(registry: Registry) -> UpstreamEntry:
 
 
 def refused_quickly(registry: Registry, command: Command) -> Code:
-    """As `refused`, without writing ten thousand backends down."""
+    """Like `refused`, but without serializing a large registry."""
     after, reply = apply(registry, command)
     assert after is registry
     assert reply.refusal

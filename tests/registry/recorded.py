@@ -1,7 +1,8 @@
-"""What the registry's values look like on disks and between members, for `recorded.json`.
+"""
+Records the registry's disk and wire formats in `recorded.json`.
 
-`make promises` adds what is new. What changed it leaves as it was, so that `test_recorded` goes on
-to fail: until the first release, remove the file first if that was meant.
+`make promises` adds new entries but leaves changed ones, so `test_recorded` keeps failing. Until
+the first release, delete the file first if the change is intended.
 """
 
 from __future__ import annotations
@@ -64,8 +65,9 @@ def kinds() -> dict[str, type]:
     return dict(sorted(found.items()))
 
 
-def sample(hint: Any, name: str, default: Any = MISSING) -> Any:  # noqa: PLR0911  # One a type.
-    """Return a value of a type that is not the default, made of what is at hand."""
+# One return per type.
+def sample(hint: Any, name: str, default: Any = MISSING) -> Any:  # noqa: PLR0911
+    """Return a sample value of a type that differs from the default."""
     origin, inside = get_origin(hint), get_args(hint)
     if NoneType in inside:
         return sample(inside[0], name)
@@ -87,7 +89,7 @@ def sample(hint: Any, name: str, default: Any = MISSING) -> Any:  # noqa: PLR091
 
 
 def largest(kind: type) -> Any:
-    """Return a value all of whose fields are said, and differ from their defaults."""
+    """Return a value with every field set to a non-default value."""
     hints = get_type_hints(kind, include_extras=True)
     return kind(
         **{each.name: sample(hints[each.name], each.name, each.default) for each in fields(kind)}
@@ -108,7 +110,7 @@ def defaults(kind: type) -> dict[str, Any]:
 
 
 def course(commands: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Apply commands, and name the state after each."""
+    """Apply commands and yield a record of the state after each."""
     registry = Registry("0" * 32)
     for plain in commands:
         registry, reply = apply(registry, command_from_plain(plain), term=1)
@@ -117,7 +119,7 @@ def course(commands: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
 
 
 def now() -> dict[str, Any]:
-    """Return all that is recorded, as it is now."""
+    """Return the current value of everything that is recorded."""
     said: dict[str, Any] = through_json(
         {
             "values": {name: to_plain(largest(kind)) for name, kind in kinds().items()},
@@ -129,7 +131,7 @@ def now() -> dict[str, Any]:
 
 
 def main() -> None:
-    """Add what is new to the file."""
+    """Add new entries to the file."""
     said, known = now(), json.loads(FILE.read_text()) if FILE.exists() else {}
     for part in ("values", "defaults"):
         for name, plain in known.get(part, {}).items():

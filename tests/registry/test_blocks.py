@@ -1,4 +1,4 @@
-"""Clients that are blocked: for a while, and by one spelling."""
+"""Blocked clients: expiry and address normalization."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def until(registry: Registry) -> dict[str, float]:
     return {client: each.until for client, each in registry.blocks.items()}
 
 
-def test_the_last_word_counts_and_what_is_over_is_forgotten() -> None:
+def test_latest_block_wins_and_expired_blocks_are_dropped() -> None:
     registry = done(Registry("g"), block("192.0.2.1", 60), block("2001:db8::/64", 600))
     assert until(registry) == {"192.0.2.1": 1060, "2001:db8::/64": 1600}
     assert registry.blocks["192.0.2.1"].changed.by == BY
@@ -46,11 +46,11 @@ def test_the_last_word_counts_and_what_is_over_is_forgotten() -> None:
         ("1" * 10_000, 60, Code.INVALID),
     ],
 )
-def test_what_is_refused(client: str, lasts: float, code: Code) -> None:
+def test_invalid_block_is_refused(client: str, lasts: float, code: Code) -> None:
     assert refused(Registry("g"), block(client, lasts)) is code
 
 
-def test_there_is_an_end_to_how_many() -> None:
+def test_number_of_blocks_is_limited() -> None:
     first = done(Registry("g"), block("10.0.0.1", 60)).blocks["10.0.0.1"]
     full = Registry("g", blocks={f"10.0.{n >> 8}.{n & 255}": first for n in range(BLOCKS_MAX)})
 

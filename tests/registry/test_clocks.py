@@ -1,4 +1,4 @@
-"""The leader's clocks beside the registry: what it proposes the end of, and when."""
+"""The leader's lease timers: which expiries it proposes, and when."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Leader:
 
 
 def test_a_new_leader_gives_every_lease_its_full_ttl_and_an_election_timeout() -> None:
-    """T65: whatever the leader before it knew of renewals."""
+    """T65: this holds regardless of the renewals that the previous leader saw."""
     leader = Leader(ONE)
 
     assert leader.due(TTL + ELECTION + GATHER - 0.01) == []
@@ -96,7 +96,7 @@ def test_registering_with_a_shorter_ttl_shortens() -> None:
     assert leader.due(1.0 + 5.0 + GATHER) == [ONE]
 
 
-def test_expiry_holds_all_that_fell_due_within_a_second() -> None:
+def test_leases_due_within_one_second_expire_in_one_batch() -> None:
     leader = Leader()
     for key, at in ((ONE, 0.0), (TWO, 0.5), (THREE, 1.0), (FOUR, 1.1)):
         leader.register(key, at)
@@ -105,7 +105,7 @@ def test_expiry_holds_all_that_fell_due_within_a_second() -> None:
     assert leader.due(1.1 + TTL + GATHER) == [FOUR]
 
 
-def test_nothing_falls_due_before_its_time_whatever_else_does() -> None:
+def test_lease_does_not_expire_early_when_another_expires() -> None:
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.register(TWO, 1.01)
@@ -113,7 +113,7 @@ def test_nothing_falls_due_before_its_time_whatever_else_does() -> None:
     assert leader.due(TTL + GATHER) == [ONE]
 
 
-def test_what_was_removed_does_not_fall_due() -> None:
+def test_removed_backend_does_not_expire() -> None:
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.follow(done(leader.registry, remove(ONE)), 1.0)
@@ -123,7 +123,7 @@ def test_what_was_removed_does_not_fall_due() -> None:
     assert not leader.renew(ONE, 2.0)
 
 
-def test_what_lost_its_lease_does_not_fall_due() -> None:
+def test_backend_whose_lease_was_cleared_does_not_expire() -> None:
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.follow(done(leader.registry, put(ONE)), 1.0)
@@ -131,12 +131,12 @@ def test_what_lost_its_lease_does_not_fall_due() -> None:
     assert leader.due(TTL + GATHER) == []
 
 
-def test_what_was_never_leased_cannot_be_renewed() -> None:
+def test_backend_without_a_lease_cannot_be_renewed() -> None:
     assert not Leader().renew(A, 1.0)
 
 
-def test_a_renewal_that_comes_while_the_end_is_proposed_is_for_the_registry_to_judge() -> None:
-    """Else it would be promised a whole TTL, and end the moment after."""
+def test_renewal_during_a_proposed_expiry_is_decided_by_the_registry() -> None:
+    """Otherwise the lease would be promised a full TTL and expire immediately afterwards."""
     leader = Leader()
     leader.register(ONE, 0.0)
     [end] = leader.clocks.ends(leader.registry, TTL + GATHER, "a", 0.0)
@@ -149,7 +149,7 @@ def test_a_renewal_that_comes_while_the_end_is_proposed_is_for_the_registry_to_j
     assert leader.renew(ONE, TTL + GATHER + 0.3)
 
 
-def test_what_was_proposed_and_came_to_nothing_is_proposed_again() -> None:
+def test_lost_expiry_proposal_is_retried() -> None:
     leader = Leader()
     leader.register(ONE, 0.0)
     first = TTL + GATHER
@@ -173,7 +173,7 @@ def test_a_suspect_is_proposed_again_and_expires_when_the_share_has_fallen() -> 
 
 
 def live(leader: Leader, seconds: float, *renewing: str) -> float | None:
-    """Renew some thrice a TTL; return when nobody else is there any more, None if never."""
+    """Renew some leases three times per TTL; return when the others are gone, or None if never."""
     for second in range(1, int(seconds)):
         now = float(second)
         for key in renewing if second % (TTL / 3) == 0 else ():
@@ -185,7 +185,7 @@ def live(leader: Leader, seconds: float, *renewing: str) -> float | None:
     return None
 
 
-def test_who_stays_silent_while_others_are_renewed_ends_one_after_the_other() -> None:
+def test_silent_backends_expire_one_by_one_while_others_renew() -> None:
     leader = Leader()
     for key in (ONE, TWO, THREE, FOUR):
         leader.register(key, 0.0)
@@ -196,7 +196,7 @@ def test_who_stays_silent_while_others_are_renewed_ends_one_after_the_other() ->
     assert gone_after > clocks_module.WITNESS_TTLS * TTL
 
 
-def test_where_all_are_silent_all_stay() -> None:
+def test_no_backend_expires_if_all_stop_renewing() -> None:
     leader = Leader()
     for key in (ONE, TWO, THREE, FOUR):
         leader.register(key, 0.0)
@@ -205,8 +205,8 @@ def test_where_all_are_silent_all_stay() -> None:
     assert len(app(leader.registry).backends) == 5
 
 
-def test_a_long_lease_is_no_witness_because_it_has_not_fallen_due() -> None:
-    """All of them fall silent at once: that some are due later says nothing."""
+def test_long_lease_that_is_not_yet_due_does_not_count_as_renewed() -> None:
+    """All backends stop renewing together, so a later deadline is no evidence of health."""
     leader = Leader()
     leader.register(ONE, 0.0, ttl=5.0)
     leader.register(TWO, 0.0, ttl=5.0)
@@ -222,7 +222,7 @@ def test_a_long_lease_is_no_witness_because_it_has_not_fallen_due() -> None:
     assert len(app(leader.registry).backends) == 5
 
 
-def test_one_that_registers_again_and_again_is_a_witness_too() -> None:
+def test_repeated_registration_counts_as_renewal() -> None:
     leader = Leader()
     for key in (ONE, TWO, THREE):
         leader.register(key, 0.0)
@@ -246,8 +246,8 @@ def test_a_new_leader_does_not_renew_a_suspect_by_itself() -> None:
     assert not leader.renew(ONE, 501.0)
 
 
-def test_after_a_stall_all_have_their_whole_time_but_for_what_may_be_over() -> None:
-    """Hazard 28: while the leader was stalled, nobody could renew."""
+def test_stall_restarts_all_leases_except_those_proposed_for_expiry() -> None:
+    """Hazard 28: no backend could renew while the leader was stalled."""
     leader = Leader()
     leader.register(ONE, 0.0)
     leader.register(TWO, 5.0)
@@ -260,7 +260,7 @@ def test_after_a_stall_all_have_their_whole_time_but_for_what_may_be_over() -> N
     assert TWO in leader.due(19.0 + TTL + GATHER)
 
 
-def test_who_leads_no_more_proposes_nothing() -> None:
+def test_former_leader_proposes_nothing() -> None:
     leader = Leader(ONE)
 
     leader.clocks.watch(0, leader.registry, 0.5, 0.0)
@@ -270,7 +270,7 @@ def test_who_leads_no_more_proposes_nothing() -> None:
     assert not leader.renew(ONE, 1.0)
 
 
-def test_an_upstream_comes_whole_and_the_rest_in_the_next_command(
+def test_expiry_batch_does_not_split_an_upstream(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(clocks_module, "DUE_MAX", 1)
@@ -284,7 +284,7 @@ def test_an_upstream_comes_whole_and_the_rest_in_the_next_command(
     assert leader.due(TTL + GATHER) == [B]
 
 
-def test_leases_that_are_gone_are_forgotten_long_before_they_would_fall_due() -> None:
+def test_timers_of_removed_leases_are_dropped_early() -> None:
     leader = Leader()
     for number in range(20):
         key = f"10.1.0.{number}:80"

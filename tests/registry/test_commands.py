@@ -1,4 +1,4 @@
-"""Form, bounds and sameness: what holds of every command, whatever it asks."""
+"""Validation, limits and determinism of all registry commands."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ from registry.kit import (
     with_backends,
 )
 
-# --- Form and bounds --------------------------------------------------------------------------
+# --- Validation and limits --------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     "address",
     ["127.0.0.1:80", "[::1]:8080", "app.internal:1", "a_b.c-d:65535", "unix:/run/a b.sock"],
 )
-def test_addresses(address: str) -> None:
+def test_valid_addresses_are_accepted(address: str) -> None:
     registry = done(with_backends(A), put(address))
 
     assert app(registry).backends[address].address == address
@@ -65,11 +65,11 @@ def test_addresses(address: str) -> None:
         "x" * 400 + ":80", "\ud800:80", "unix:/\udcff", "a:+80", "a:8_0", "a:٨٠", "é:80",
     ],
 )  # fmt: skip
-def test_what_is_no_address(address: str) -> None:
+def test_invalid_address_is_refused(address: str) -> None:
     assert refused(with_backends(A), put("x", Fields(address=address))) is Code.INVALID
 
 
-def test_services_are_addresses_too() -> None:
+def test_service_names_are_accepted_as_addresses() -> None:
     service, new = "srv://_http._tcp.app.example", Registry("0" * 32)
 
     registry = done(new, first_file(A, service), put(service, Fields(weight=3)))
@@ -114,11 +114,11 @@ def test_services_are_addresses_too() -> None:
         SyncFile(said=(Said(A), Said(B, name="x"), Said(C, name="x")), **BASE),
     ],
 )
-def test_what_makes_no_sense_is_refused(command: Command) -> None:
+def test_invalid_command_is_refused(command: Command) -> None:
     assert refused(with_backends(A), command) is Code.INVALID
 
 
-def test_everything_is_bounded() -> None:
+def test_size_limits_are_enforced() -> None:
     registry = with_backends(*(f"h{n}:80" for n in range(BACKENDS_MAX)))
     assert refused_quickly(registry, put("one-more:80")) is Code.TOO_MANY
     one_more = first_file(*(f"h{n}:80" for n in range(BACKENDS_MAX + 1)))
@@ -136,10 +136,10 @@ def test_everything_is_bounded() -> None:
     assert refused(registry, patch(A, Fields(labels={"more": ""}))) is Code.TOO_MANY
 
 
-# --- The same everywhere ----------------------------------------------------------------------
+# --- Determinism ------------------------------------------------------------------------------
 
 
-def test_the_state_hash_sees_everything() -> None:
+def test_state_hash_differs_for_different_states() -> None:
     registry = done(with_backends(A, B), patch(A, Fields(weight=2), idempotency_key="k1"))
     others = [
         replace(registry, id="1" * 32),

@@ -1,4 +1,8 @@
-"""What a changed file still changes: late, old, repeated, crashed and brand-new instances."""
+"""
+How config file changes apply on late, outdated, crashed and new instances.
+
+The "view" is the backend list last applied from a config file.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ NEW = Registry("0" * 32)
 
 
 def says(text: str) -> tuple[Said, ...]:
-    """`a=1 b=3+` is what a file says: a with weight 1, b a backup with weight 3."""
+    """Parse a backend list: `a=1 b=3+` is a with weight 1 and backup b with weight 3."""
     said = []
     for word in text.split():
         name, _, weight = word.partition("=")
@@ -51,7 +55,7 @@ def says(text: str) -> tuple[Said, ...]:
 
 
 def file(before: str | None, now: str | None, **more: Any) -> ApplyFile:
-    """A file that changed; `before` is None on an instance without memory."""
+    """Build a file change; `before` is None if the instance has no record of its previous file."""
     return ApplyFile(
         remembered=None if before is None else says(before),
         said=None if now is None else says(now),
@@ -60,12 +64,12 @@ def file(before: str | None, now: str | None, **more: Any) -> ApplyFile:
 
 
 def holds(registry: Registry) -> str:
-    """The upstream's backends as `says` writes them."""
+    """Return the upstream's backends in the notation of `says`."""
     return written(app(registry).backends)
 
 
 def view(registry: Registry) -> str:
-    """The file's view as `says` writes it."""
+    """Return the last-applied backend list in the notation of `says`."""
     kept = app(registry).view
     return "nothing" if kept is None else written(kept.said)
 
@@ -98,7 +102,7 @@ def test_a_new_upstream_may_start_empty() -> None:
     assert (holds(registry), view(registry)) == ("", "")
 
 
-def test_no_backends_key_says_nothing() -> None:
+def test_file_without_a_backends_key_leaves_backends_unchanged() -> None:
     registry, reply = run(NEW, file(None, None))
     assert (reply.outcome, view(registry)) == (Outcome.CREATED, "nothing")
 
@@ -117,7 +121,7 @@ def test_an_empty_list_removes_and_no_list_does_not() -> None:
     assert holds(done(registry, file("a b", "", force=True))) == ""
 
 
-def test_the_first_file_to_speak_is_taken_whole_beside_the_api() -> None:
+def test_first_backend_list_is_merged_with_api_backends() -> None:
     registry = done(NEW, file(None, None), put("x", Fields(address=C)))
 
     registry = done(registry, file(None, "a b"))
@@ -125,13 +129,13 @@ def test_the_first_file_to_speak_is_taken_whole_beside_the_api() -> None:
     assert holds(registry) == "a=1 b=1 x=1"
 
 
-def test_an_upstream_that_was_removed_is_new_again_whatever_is_remembered() -> None:
+def test_removed_upstream_is_recreated_despite_saved_state() -> None:
     registry = done(NEW, file("a=1 b=2", "a=1 b=2"))
 
     assert holds(registry) == view(registry) == "a=1 b=2"
 
 
-# --- A change acts once -----------------------------------------------------------------------
+# --- A change applies once --------------------------------------------------------------------
 
 
 def test_a_change_is_applied_and_the_view_moves() -> None:
@@ -144,7 +148,7 @@ def test_a_change_is_applied_and_the_view_moves() -> None:
         BackendChange("a", "changed", ("weight",)),
         BackendChange("d", "added"),
     )
-    assert registry.revision == 2  # All that one file changes is one command.
+    assert registry.revision == 2  # All changes from one file form one command.
     assert holds(registry) == view(registry) == "a=5 c=1 d=1"
 
 
@@ -157,7 +161,7 @@ def test_the_order_in_the_file_is_no_change() -> None:
     assert reply.outcome is Outcome.UNCHANGED
 
 
-def test_a_change_acts_once_however_many_instances_carry_it() -> None:
+def test_change_applies_once_when_several_instances_report_it() -> None:
     registry = done(NEW, file(None, "a b"), file("a b", "a=5 b c"))
     registry = done(registry, patch("a", Fields(weight=9)), remove("c"))
 
@@ -167,8 +171,8 @@ def test_a_change_acts_once_however_many_instances_carry_it() -> None:
     assert (reply.outcome, reply.stale) == (Outcome.UNCHANGED, ())
 
 
-def test_a_crash_between_commit_and_memory_is_harmless() -> None:
-    """The same is proposed again, and found to be done."""
+def test_crash_between_commit_and_saving_state_is_harmless() -> None:
+    """The change is proposed again and recognized as already applied."""
     change = file("a b", "a=5")
     registry = done(NEW, file(None, "a b"), change, patch("a", Fields(state=State.ACTIVE)))
 
@@ -178,7 +182,7 @@ def test_a_crash_between_commit_and_memory_is_harmless() -> None:
 
 
 def test_a_late_file_undoes_nothing() -> None:
-    """The others are two edits ahead; this instance reads the first of them now."""
+    """The other instances are two edits ahead when this one reads the first edit."""
     registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b c"))
 
     after, reply = run(registry, file("a b", "a=2 b"))
@@ -189,7 +193,7 @@ def test_a_late_file_undoes_nothing() -> None:
 
 
 def test_an_old_file_undoes_nothing() -> None:
-    """An instance comes back with an old disk: file and memory are of long ago."""
+    """An instance restarts from an old disk, with an outdated file and saved state."""
     registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b"))
 
     for old in (file("a b", "a b"), file("a=7", "a b")):
@@ -197,8 +201,10 @@ def test_an_old_file_undoes_nothing() -> None:
         assert (after, reply.stale) == (registry, ())
 
 
-def test_an_old_file_with_a_newer_memory_undoes_nothing_and_is_reported() -> None:
-    """It may be a backup come back, or a change that all others skipped: a person must look."""
+def test_old_file_with_newer_saved_state_is_skipped_and_reported() -> None:
+    """
+    This may be a restored backup or a change that all others skipped, so it needs an operator.
+    """
     registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a=3 b"))
 
     after, reply = run(registry, file("a=2 b", "a b"))
@@ -210,7 +216,7 @@ def test_going_back_to_an_old_list_is_a_change_like_any_other() -> None:
     registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a=2 b", "a b"))
 
     assert holds(registry) == view(registry) == "a=1 b=1"
-    registry = done(registry, file("a=2 b", "a b"))  # The second instance carries it too.
+    registry = done(registry, file("a=2 b", "a b"))  # The second instance reports the same change.
     assert holds(registry) == view(registry) == "a=1 b=1"
 
 
@@ -227,11 +233,11 @@ def test_the_last_hundred_views_are_known(age: int) -> None:
     assert after == registry
 
 
-# --- Behind: backend by backend ---------------------------------------------------------------
+# --- Lagging instances ------------------------------------------------------------------------
 
 
-def test_an_instance_that_was_behind_is_judged_backend_by_backend() -> None:
-    """The view has moved in a and b; this file changes b, c, d, and what the view has of e."""
+def test_lagging_instance_is_merged_backend_by_backend() -> None:
+    """The view has changed in a and b; this file changes b, c and d, and matches the view in e."""
     registry = done(NEW, file(None, "a b c d e"), file("a b c d e", "a=2 b=2 c d e=5"))
 
     registry, reply = run(registry, file("a b c d e", "a b=3 c=3 e=5 f"))
@@ -245,7 +251,7 @@ def test_an_instance_that_was_behind_is_judged_backend_by_backend() -> None:
     assert holds(registry) == view(registry) == "a=2 b=2 c=3 e=5 f=1"
 
 
-def test_a_stale_removal_and_a_stale_addition() -> None:
+def test_stale_removal_and_stale_addition_are_skipped() -> None:
     registry = done(NEW, file(None, "a b"), file("a b", "a b=2 c=2"))
 
     after, reply = run(registry, file("a b", "a c"))
@@ -254,7 +260,7 @@ def test_a_stale_removal_and_a_stale_addition() -> None:
     assert (after, reply.outcome) == (registry, Outcome.UNCHANGED)
 
 
-def test_a_view_that_moved_bit_by_bit_is_a_past_view_as_well() -> None:
+def test_incrementally_built_view_counts_as_a_past_view() -> None:
     registry = done(NEW, file(None, "a b"), file("a b", "a=2 b"), file("a b", "a b=2"))
     assert view(registry) == "a=2 b=2"
 
@@ -263,8 +269,8 @@ def test_a_view_that_moved_bit_by_bit_is_a_past_view_as_well() -> None:
     assert after is registry
 
 
-def test_what_came_in_by_a_merge_goes_again_though_the_newest_view_is_an_old_one() -> None:
-    """One instance skipped the second file; another brings it late, and then the third."""
+def test_merged_backend_is_removed_when_an_earlier_list_returns() -> None:
+    """One instance skipped the second file; another applies it late, and then the third."""
     registry = done(NEW, file(None, "a"), file("a", "a b"))
 
     registry = done(registry, file("a", "a c"))
@@ -274,8 +280,8 @@ def test_what_came_in_by_a_merge_goes_again_though_the_newest_view_is_an_old_one
     assert holds(registry) == view(registry) == "a=1 b=1"
 
 
-def test_a_merge_is_taken_back_however_many_old_lists_come_between() -> None:
-    """Two lists late: c came in by a merge, and the last of the lists is without it."""
+def test_merge_is_undone_after_several_outdated_lists() -> None:
+    """Two lists arrive late: a merge added c, and the last list omits it."""
     registry = done(NEW, file(None, "a x"), file("a x", "a=2 c x"), file("a=2 c x", "x"))
 
     for before, now in (("a x", "a c x"), ("a c x", "a=2 c x"), ("a=2 c x", "x")):
@@ -296,7 +302,7 @@ def test_the_file_never_writes_state() -> None:
     assert (backend.weight, backend.state, backend.source) == (5, State.DRAINING, Source.FILE)
 
 
-def test_the_file_removes_only_what_is_still_its_own() -> None:
+def test_file_removes_only_backends_that_it_still_owns() -> None:
     registry = done(NEW, file(None, "a b c"), put("a", Fields(weight=2)))
     registry = done(registry, patch("b", Fields(weight=2)))
 
@@ -307,7 +313,7 @@ def test_the_file_removes_only_what_is_still_its_own() -> None:
     assert view(registry) == "c=1"
 
 
-def test_a_view_that_moves_alone_takes_no_revision() -> None:
+def test_changing_only_the_view_creates_no_revision() -> None:
     registry = done(NEW, file(None, "a b"), put("a"))
 
     after, reply = run(registry, file("a b", "b"))
@@ -328,8 +334,8 @@ def test_what_was_set_through_the_api_survives_an_edit_of_something_else() -> No
     assert holds(registry) == f"{A}=1 a=9+ c=4"
 
 
-def test_the_file_may_name_what_the_api_put() -> None:
-    """The newest write says the weight; the source was set at creation, and stays."""
+def test_file_may_list_a_backend_created_through_the_api() -> None:
+    """The latest write sets the weight; the source is fixed at creation."""
     registry = done(NEW, file(None, "a"), put("b", Fields(address="b:80", weight=7)))
 
     registry = done(registry, file("a", "a b=3"))
@@ -340,7 +346,7 @@ def test_the_file_may_name_what_the_api_put() -> None:
     assert holds(registry) == "a=1 b=3"
 
 
-def test_an_edited_backend_that_the_api_removed_is_there_again() -> None:
+def test_editing_a_backend_removed_through_the_api_recreates_it() -> None:
     registry = done(NEW, file(None, "a b"), remove("b"))
     assert holds(done(registry, file("a b", "a=2 b"))) == "a=2"
 
@@ -350,7 +356,7 @@ def test_an_edited_backend_that_the_api_removed_is_there_again() -> None:
     assert app(registry).backends["b"].source is Source.FILE
 
 
-def test_a_new_address_under_the_same_name() -> None:
+def test_file_can_change_the_address_of_a_named_backend() -> None:
     registry = done(NEW, file(None, "a b"))
     moved = (Said("c:80", "a"), *says("b"))
 
@@ -359,16 +365,16 @@ def test_a_new_address_under_the_same_name() -> None:
     assert reply.changes == (BackendChange("a", "changed", ("address",)),)
 
 
-# --- Too few left -----------------------------------------------------------------------------
+# --- Minimum of active backends ---------------------------------------------------------------
 
 
-def test_a_file_is_judged_at_its_end_and_refused_whole() -> None:
+def test_file_is_validated_on_its_result_and_refused_atomically() -> None:
     registry = done(NEW, file(None, "a b"), patch("a", Fields(state=State.DRAINING)))
 
     assert refused(registry, file("a b", "a=7 c=0")) is Code.WOULD_EMPTY
     assert view(registry) == "a=1 b=1"
     assert holds(done(registry, file("a b", "a=7 c=0", force=True))) == "a=7 c=0"
-    done(registry, file("a b", "c"))  # On the way nobody is active; at the end c is.
+    done(registry, file("a b", "c"))  # No backend is active midway, but c is at the end.
 
 
 def test_a_refused_file_can_be_proposed_again() -> None:
@@ -388,11 +394,11 @@ def test_a_file_keeps_active_min() -> None:
     done(registry, file("a b c d", "a b", active_min=0.5))
 
 
-# --- Without memory ---------------------------------------------------------------------------
+# --- Instances without saved state ------------------------------------------------------------
 
 
 @pytest.mark.parametrize("version", [0, 2, 3])
-def test_a_new_box_changes_nothing_and_is_told_the_differences(version: int) -> None:
+def test_new_instance_changes_nothing_and_reports_differences(version: int) -> None:
     registry = done(NEW, file(None, "a b c", version=3))
 
     after, reply = run(registry, file(None, "a=2 b d", version=version))
@@ -401,7 +407,7 @@ def test_a_new_box_changes_nothing_and_is_told_the_differences(version: int) -> 
     assert (reply.outcome, reply.differs) == (Outcome.UNCHANGED, ("c", "a", "d"))
 
 
-def test_a_new_box_with_the_same_file_has_nothing_to_be_told() -> None:
+def test_new_instance_with_the_same_file_reports_no_differences() -> None:
     registry = done(NEW, file(None, "a b"))
 
     after, reply = run(registry, file(None, "b a"))
@@ -409,7 +415,7 @@ def test_a_new_box_with_the_same_file_has_nothing_to_be_told() -> None:
     assert (after, reply.differs) == (registry, ())
 
 
-def test_a_new_box_with_a_higher_version_takes_the_view_as_remembered() -> None:
+def test_new_instance_with_a_higher_version_is_diffed_against_the_view() -> None:
     registry = done(NEW, file(None, "a b", version=3), patch("b", Fields(weight=9)), put(A))
 
     registry, reply = run(registry, file(None, "a=2 b c", version=4))
@@ -421,7 +427,7 @@ def test_a_new_box_with_a_higher_version_takes_the_view_as_remembered() -> None:
     assert after is registry
 
 
-def test_a_version_never_goes_back() -> None:
+def test_file_version_never_decreases() -> None:
     registry = done(NEW, file(None, "a", version=5), file("a", "a=2", version=2))
 
     after, reply = run(registry, file(None, "a=3", version=5))
@@ -432,7 +438,7 @@ def test_a_version_never_goes_back() -> None:
 # --- lb config sync ---------------------------------------------------------------------------
 
 
-def test_sync_makes_the_view_what_this_file_says() -> None:
+def test_sync_sets_the_view_to_the_given_file() -> None:
     registry = done(NEW, file(None, "a b", version=3), patch("b", Fields(weight=9)), put(A))
 
     registry, reply = run(registry, SyncFile(said=says("a=2 b c"), **BASE))
@@ -442,19 +448,19 @@ def test_sync_makes_the_view_what_this_file_says() -> None:
     assert [change.key for change in reply.changes] == ["a", "c"]
 
 
-def test_sync_minds_who_would_be_left() -> None:
+def test_sync_refuses_to_empty_an_upstream() -> None:
     registry = done(NEW, file(None, "a b"))
 
     assert refused(registry, SyncFile(said=(), **BASE)) is Code.WOULD_EMPTY
 
 
-def test_sync_of_an_upstream_that_is_not_known_makes_it_known() -> None:
+def test_sync_creates_an_unknown_upstream() -> None:
     registry = done(NEW, SyncFile(said=says("a"), **BASE))
 
     assert holds(registry) == "a=1"
 
 
-def test_after_a_sync_the_others_files_are_old() -> None:
+def test_files_of_other_instances_are_outdated_after_a_sync() -> None:
     registry = done(NEW, file(None, "a b"), SyncFile(said=says("a=2 b"), **BASE))
 
     after, reply = run(registry, file("a=3 b", "a b"))
@@ -467,11 +473,11 @@ def test_after_a_sync_the_others_files_are_old() -> None:
 
 @dataclass
 class Instance:
-    """Reads one file after the other; a crash after the commit makes it propose the same again."""
+    """Reads files in order; after a crash that follows the commit, it repeats the proposal."""
 
     memory: str
     read: int = 0
-    told: bool = False  # That something of its file was skipped.
+    told: bool = False  # Whether it was warned that part of its file was skipped.
 
     def reload(self, registry: Registry, files: list[str], upto: int, crash: bool) -> Registry:
         change = file(self.memory, files[upto], force=True)
@@ -493,14 +499,14 @@ FILES = st.lists(
 
 @settings(max_examples=200)
 @given(FILES, st.lists(st.tuples(st.integers(0, 2), st.integers(1, 2), st.booleans()), max_size=12))
-def test_a_fleet_comes_to_what_the_newest_file_says(
+def test_fleet_converges_on_the_newest_file(
     files: list[str], steps: list[tuple[int, int, bool]]
 ) -> None:
     """
-    Three instances read a row of files in order, each at its own pace, and may skip some.
+    Three instances read a series of files in order, each at its own pace, and may skip some.
 
-    Once all have read the last, the view says just that, and the registry has it beside what
-    the API put: or else somebody was told that something was skipped.
+    At the end the registry holds the last file's backends plus those added through the API, unless
+    an instance was warned about a skipped change.
     """
     fleet = [Instance(files[0]) for _ in range(3)]
     registry = done(NEW, file(None, files[0]), put("api", Fields(address=C)))

@@ -1,4 +1,4 @@
-"""What is said of a backend for a while: it ends by itself, and leads back to what was."""
+"""Temporary backend overrides (intents), which expire and restore the previous values."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from registry.kit import (
 
 DRAINING = Fields(state=State.DRAINING)
 DISABLED = Fields(state=State.DISABLED)
-AT = 1_000.5  # When the kit's commands are proposed.
+AT = 1_000.5  # The time at which the kit's commands are proposed.
 
 
 def over(registry: Registry, now: float) -> Registry:
-    """Do what a leader does at that time."""
+    """Expire the overrides that a leader would expire at `now`."""
     return done(registry, EndIntents(by=put(A).by, at=now, due=intents_due(registry, now)))
 
 
@@ -39,7 +39,7 @@ def of(registry: Registry, key: str = A) -> BackendEntry:
     return app(registry).backends[key]
 
 
-def test_a_drain_for_a_while_ends_by_itself() -> None:
+def test_temporary_drain_expires() -> None:
     registry = done(with_backends(A, B), patch(A, DRAINING, lasts=60.0))
     assert of(registry).state is State.DRAINING
     assert of(registry).until == AT + 60
@@ -52,7 +52,7 @@ def test_a_drain_for_a_while_ends_by_itself() -> None:
 
 
 class Watched:
-    """A registry, and a member that sees what is said of it."""
+    """A registry and a member that observes its overrides."""
 
     def __init__(self) -> None:
         self.registry = with_backends(A, B)
@@ -68,7 +68,7 @@ class Watched:
 
 
 @pytest.mark.parametrize("apart", [3_600.0, 0.0, -3_600.0])
-def test_a_while_is_as_long_whatever_the_clock_of_who_was_asked(apart: float) -> None:
+def test_override_duration_is_independent_of_the_proposers_clock(apart: float) -> None:
     watched = Watched()
     watched.say(patch(A, DRAINING, lasts=10.0, at=AT + 5 + apart), now=5.0)
 
@@ -77,7 +77,7 @@ def test_a_while_is_as_long_whatever_the_clock_of_who_was_asked(apart: float) ->
 
 
 @pytest.mark.parametrize("apart", [7_200.0, -7_200.0])
-def test_a_weight_by_a_wrong_clock_cuts_no_drain_short(apart: float) -> None:
+def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: float) -> None:
     watched = Watched()
     watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
     watched.say(patch(A, Fields(weight=5), lasts=60.0, at=AT + 9 + apart), now=9.0)
@@ -86,7 +86,7 @@ def test_a_weight_by_a_wrong_clock_cuts_no_drain_short(apart: float) -> None:
     assert watched.due(3_600.0)
 
 
-def test_a_drain_said_anew_may_be_shorter() -> None:
+def test_repeated_drain_may_shorten_the_duration() -> None:
     watched = Watched()
     watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
     watched.say(patch(A, DRAINING, lasts=60.0, at=AT + 9), now=9.0)
@@ -94,7 +94,7 @@ def test_a_drain_said_anew_may_be_shorter() -> None:
     assert watched.due(69.0)
 
 
-def test_one_while_after_another_leads_back_to_what_was_before_both() -> None:
+def test_stacked_overrides_restore_the_original_values() -> None:
     registry = done(
         with_backends(A, B),
         patch(A, DRAINING, lasts=60.0),
@@ -118,7 +118,7 @@ def test_a_drain_is_not_cut_short_by_another_weight() -> None:
     assert (after.state, after.weight) == (State.ACTIVE, 1)
 
 
-def test_one_command_ends_only_so_many() -> None:
+def test_overrides_expired_per_command_are_limited() -> None:
     keys = [f"h{n}:80" for n in range(DUE_MAX + 1)]
     start = with_backends(A, *keys)
     drained = {
@@ -141,7 +141,9 @@ def test_one_command_ends_only_so_many() -> None:
         (put(A, DISABLED), State.DISABLED, 1),
     ],
 )
-def test_what_is_said_for_good_meanwhile_stays(meanwhile: Any, state: State, weight: int) -> None:
+def test_permanent_change_survives_expiry_of_an_override(
+    meanwhile: Any, state: State, weight: int
+) -> None:
     begun = patch(A, Fields(state=State.DRAINING, weight=3), lasts=60.0)
     registry = done(with_backends(A, B), begun, meanwhile)
 
@@ -150,7 +152,7 @@ def test_what_is_said_for_good_meanwhile_stays(meanwhile: Any, state: State, wei
     assert (after.state, after.weight, after.until) == (state, weight, None)
 
 
-def test_a_file_that_changes_the_weight_meanwhile_has_it_its_way() -> None:
+def test_weight_changed_by_a_file_survives_expiry_of_an_override() -> None:
     said = of(with_backends(A, B))
     registry = done(with_backends(A, B), patch(A, Fields(weight=3), lasts=60.0))
     view = app(registry).view
@@ -168,7 +170,7 @@ def _file(before: Any, after: Any) -> dict[str, Any]:
     return {"upstream": "app", "by": plain.by, "at": AT, "remembered": before, "said": after}
 
 
-def test_nobody_is_left_without_backends_by_a_clock() -> None:
+def test_override_expiry_never_leaves_an_upstream_without_backends() -> None:
     registry = done(
         with_backends(A, B),
         patch(A, DRAINING),
@@ -191,5 +193,5 @@ def test_nobody_is_left_without_backends_by_a_clock() -> None:
         (Fields(ttl=15.0), 60.0),
     ],
 )
-def test_what_cannot_be_said_for_a_while(fields: Fields, lasts: float) -> None:
+def test_invalid_temporary_override_is_refused(fields: Fields, lasts: float) -> None:
     assert refused(with_backends(A, B), patch(A, fields, lasts=lasts)) is Code.INVALID

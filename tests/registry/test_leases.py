@@ -1,7 +1,7 @@
-"""Leases, by the sentences of the contract: what a `ttl` does, and the guard of its end.
+"""
+Backend leases: the effect of `ttl`, and the guard against mass expiry.
 
-All is judged by `apply` alone, by the times in the commands. What the leader's clock proposes
-is in `test_lease_clock`.
+These tests use only `apply` and the times in commands. `test_clocks` covers the leader's timers.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def with_leased(count: int, *others: str, ttl: float = TTL) -> Registry:
 
 
 def expire(registry: Registry, *due: str, after: float = 0.0, **more: Any) -> ExpireLeases:
-    """Of `app`, with the leases as they are now; `after` seconds from `START`."""
+    """Build an expiry of the current leases in `app`, `after` seconds from `START`."""
     leases = tuple(("app", key, app(registry).backends[key].lease) for key in due)
     plain: dict[str, Any] = {"term": 0, "due": leases, "at": START + after}
     return ExpireLeases(**plain | more)
@@ -77,7 +77,7 @@ def lease_of(registry: Registry, key: str) -> int:
     return app(registry).backends[key].lease
 
 
-# --- Having one -------------------------------------------------------------------------------
+# --- Granting ---------------------------------------------------------------------------------
 
 
 def test_put_with_ttl_grants_a_lease() -> None:
@@ -89,7 +89,7 @@ def test_put_with_ttl_grants_a_lease() -> None:
     assert app(registry).backends[A].ttl is None
 
 
-def test_a_put_on_what_exists_keeps_state_so_registering_again_never_undoes_a_drain() -> None:
+def test_registering_again_does_not_undo_a_drain() -> None:
     registry = done(with_leased(1, A), patch(keys(1)[0], Fields(state=State.DRAINING)))
 
     registry, reply = run(registry, put(keys(1)[0], Fields(ttl=TTL)))
@@ -98,7 +98,7 @@ def test_a_put_on_what_exists_keeps_state_so_registering_again_never_undoes_a_dr
     assert app(registry).backends[keys(1)[0]].state is State.DRAINING
 
 
-def test_a_put_on_what_exists_changes_state_if_it_is_named() -> None:
+def test_put_on_an_existing_backend_changes_state_if_specified() -> None:
     registry = done(with_leased(1, A), patch(keys(1)[0], Fields(state=State.DRAINING)))
 
     registry = done(registry, put(keys(1)[0], Fields(ttl=TTL, state=State.ACTIVE)))
@@ -106,7 +106,7 @@ def test_a_put_on_what_exists_changes_state_if_it_is_named() -> None:
     assert app(registry).backends[keys(1)[0]].state is State.ACTIVE
 
 
-def test_registering_again_takes_no_revision_but_begins_the_lease_anew() -> None:
+def test_registering_again_restarts_the_lease_without_a_revision() -> None:
     before = with_leased(1, A)
 
     after, reply = run(before, put(keys(1)[0], Fields(ttl=TTL)))
@@ -127,7 +127,7 @@ def test_a_put_without_ttl_and_a_patch_to_zero_end_the_lease_and_keep_the_backen
         assert reply.changes == (BackendChange(keys(1)[0], "changed", ("ttl",)),)
 
 
-def test_a_patch_that_says_nothing_of_ttl_leaves_the_lease_alone() -> None:
+def test_patch_without_ttl_leaves_the_lease_unchanged() -> None:
     before = with_leased(1, A)
 
     after = done(before, patch(keys(1)[0], Fields(weight=7)))
@@ -143,7 +143,7 @@ def test_a_patch_with_ttl_grants_a_lease() -> None:
     assert reply.changes == (BackendChange(A, "changed", ("ttl",)),)
 
 
-def test_a_lease_is_never_numbered_twice() -> None:
+def test_lease_numbers_are_never_reused() -> None:
     registry = with_leased(2, A)
     first = lease_of(registry, keys(2)[1])
 
@@ -175,7 +175,7 @@ def test_renewing_takes_no_revision() -> None:
     assert reply.backend.lease > lease_of(before, keys(1)[0])
 
 
-def test_renewing_what_is_gone_or_never_was_leased_says_register_again() -> None:
+def test_renewing_a_missing_lease_returns_not_found() -> None:
     registry = with_leased(1, A)
 
     assert refused(registry, renew(B)) is Code.NOT_FOUND
@@ -202,7 +202,7 @@ def test_expiry_is_one_command_and_one_revision_over_all_upstreams() -> None:
     assert app(after).revision == after.upstreams["web"].revision == after.revision
 
 
-def test_a_lease_that_was_begun_anew_does_not_expire() -> None:
+def test_restarted_lease_does_not_expire() -> None:
     before = with_leased(4, A)
     after = done(before, renew(keys(4)[0]))
 
@@ -212,7 +212,7 @@ def test_a_lease_that_was_begun_anew_does_not_expire() -> None:
     assert registry is after
 
 
-def test_what_is_not_there_does_not_expire() -> None:
+def test_expiry_ignores_unknown_backends_and_leases() -> None:
     before = with_leased(4, A)
     after = done(before, remove(keys(4)[0]))
 
@@ -221,7 +221,7 @@ def test_what_is_not_there_does_not_expire() -> None:
     assert run(after, ExpireLeases(term=0, at=START, due=(("app", A, 0),)))[0] is after
 
 
-def test_what_a_leader_of_another_term_proposed_does_nothing() -> None:
+def test_expiry_proposed_in_another_term_is_ignored() -> None:
     """Hazard 27: an old leader's command must not act under a new one."""
     registry = with_leased(4, A)
 
@@ -230,7 +230,7 @@ def test_what_a_leader_of_another_term_proposed_does_nothing() -> None:
     assert apply(registry, stale, 3)[0].revision == registry.revision + 1
 
 
-def test_it_shows_that_a_lease_made_the_change() -> None:
+def test_expiry_is_attributed_to_the_lease() -> None:
     registry = with_leased(2, A)
 
     registry = done(registry, expire(registry, *keys(2)))
@@ -239,7 +239,7 @@ def test_it_shows_that_a_lease_made_the_change() -> None:
 
 
 def test_one_may_always_expire() -> None:
-    """Though it is more than 30 % of the leased backends: one of one, of two, of three."""
+    """A single lease may expire even if it is more than 30% of the leased backends."""
     for count in (1, 2, 3):
         registry = with_leased(count, A)
 
@@ -248,7 +248,7 @@ def test_one_may_always_expire() -> None:
         assert keys(count)[0] not in app(registry).backends
 
 
-def test_one_may_always_expire_once_a_ttl() -> None:
+def test_single_expiry_exemption_applies_once_per_ttl() -> None:
     registry = with_leased(3, A)
     first, second, _ = keys(3)
 
@@ -267,7 +267,7 @@ def test_the_last_active_one_never_expires() -> None:
     assert (reply.outcome, suspects(registry)) == (Outcome.UNCHANGED, keys(1))
 
 
-def test_the_last_active_one_expires_when_another_has_come() -> None:
+def test_last_active_backend_expires_once_another_is_added() -> None:
     registry = done(with_leased(1, A), patch(A, Fields(state=State.DRAINING)))
     registry = done(registry, expire(registry, keys(1)[0]))
 
@@ -276,7 +276,7 @@ def test_the_last_active_one_expires_when_another_has_come() -> None:
     assert keys(1)[0] not in app(registry).backends
 
 
-def test_one_that_takes_no_traffic_expires_though_none_is_active() -> None:
+def test_inactive_backend_expires_even_if_none_is_active() -> None:
     registry = done(with_leased(1, A), patch(keys(1)[0], Fields(state=State.DRAINING)))
     registry = done(registry, remove(A, force=True))
 
@@ -285,7 +285,7 @@ def test_one_that_takes_no_traffic_expires_though_none_is_active() -> None:
     assert app(registry).backends == {}
 
 
-def test_of_those_due_the_last_active_stays_and_the_drained_one_goes() -> None:
+def test_expiry_keeps_the_last_active_backend_and_removes_a_drained_one() -> None:
     registry = done(with_leased(10), patch(keys(10)[0], Fields(state=State.DRAINING)))
     registry = done(registry, *(patch(k, Fields(weight=0), force=True) for k in keys(10)[2:]))
 
@@ -321,7 +321,7 @@ def test_only_leased_backends_count_for_the_share() -> None:
     assert suspects(done(registry, expire(registry, *keys(2)))) == keys(2)
 
 
-def test_what_expired_within_the_last_ttl_counts_for_the_share() -> None:
+def test_expiries_within_the_last_ttl_count_toward_the_threshold() -> None:
     registry = with_leased(10, A)
     registry = done(registry, expire(registry, *keys(10)[:2]))
     registry = done(registry, expire(registry, keys(10)[2], after=TTL / 2))
@@ -331,7 +331,7 @@ def test_what_expired_within_the_last_ttl_counts_for_the_share() -> None:
     assert suspects(registry) == [keys(10)[3]]
 
 
-def test_what_expired_before_the_last_ttl_does_not_count() -> None:
+def test_expiries_before_the_last_ttl_do_not_count() -> None:
     registry = with_leased(10, A)
     registry = done(registry, expire(registry, *keys(10)[:3]))
 
@@ -340,7 +340,7 @@ def test_what_expired_before_the_last_ttl_does_not_count() -> None:
     assert list(app(registry).backends) == [A, *keys(10)[5:]]
 
 
-def test_what_is_suspect_counts_for_the_share() -> None:
+def test_suspects_count_toward_the_threshold() -> None:
     registry = with_leased(10, A)
     registry = done(registry, expire(registry, *keys(10)[:4]))
 
@@ -398,7 +398,7 @@ def test_a_suspect_expires_when_the_share_has_fallen() -> None:
     assert list(app(registry).backends) == [A, keys(10)[0], *keys(10)[4:]]
 
 
-def test_a_clock_that_was_set_forgets_and_does_not_freeze_the_guard() -> None:
+def test_clock_jump_does_not_freeze_the_expiry_guard() -> None:
     registry = with_leased(10, A)
     registry = done(registry, expire(registry, *keys(10)[:3]))
 
@@ -407,7 +407,7 @@ def test_a_clock_that_was_set_forgets_and_does_not_freeze_the_guard() -> None:
         assert suspects(after) == []
 
 
-def test_what_the_guard_remembers_is_bounded_and_part_of_the_plain_form() -> None:
+def test_expiry_history_is_limited_and_serialized() -> None:
     count = PAST_EXPIRIES_MAX + 10
     registry = with_leased(4 * count, A, ttl=3_600.0)
     for number, key in enumerate(keys(count)):

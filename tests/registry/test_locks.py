@@ -1,4 +1,4 @@
-"""Locks as the registry decides them: one holder, the next in line, tokens that only grow."""
+"""Registry locks: a single holder, a FIFO queue and increasing fencing tokens."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def owner(registry: Registry) -> str:
     return lock.holder.owner if lock else ""
 
 
-def test_one_has_it_and_the_other_is_told_who() -> None:
+def test_second_request_is_refused_and_names_the_holder() -> None:
     registry, reply = run(EMPTY, take("a"))
     assert (reply.outcome, reply.revision) == (Outcome.CREATED, 8)
     assert registry.locks["nightly"].token == 8
@@ -63,7 +63,7 @@ def test_one_has_it_and_the_other_is_told_who() -> None:
     assert after.locks == registry.locks
 
 
-def test_those_who_wait_are_served_in_order_with_growing_tokens() -> None:
+def test_waiters_are_served_in_order_with_increasing_tokens() -> None:
     registry = done(EMPTY, take("a"), take("b", wait=30.0), take("c", wait=30.0))
     assert registry.revision == 8, "to wait takes no revision"
 
@@ -87,14 +87,14 @@ def test_an_old_token_releases_nothing() -> None:
     assert refused(done(registry, release(9)), release(9)) is Code.LOCK_LOST
 
 
-def test_an_operator_breaks_a_lock_whosever_it_is() -> None:
+def test_operator_can_force_release_of_any_lock() -> None:
     registry = done(EMPTY, take("a"), take("b", wait=30.0), release(0, force=True))
 
     assert owner(registry) == "host-b"
     assert refused(EMPTY, release(0, force=True)) is Code.NOT_FOUND
 
 
-def test_whoever_is_gone_has_neither_lock_nor_place() -> None:
+def test_expired_client_loses_its_lock_and_queue_position() -> None:
     registry = done(EMPTY, take("a"), *(take(key, wait=30.0) for key in "bcd"))
 
     registry = done(registry, end("c"))
@@ -105,14 +105,14 @@ def test_whoever_is_gone_has_neither_lock_nor_place() -> None:
     assert registry.locks["nightly"].waiting == ()
 
 
-def test_a_former_leaders_clock_ends_nothing() -> None:
+def test_expiry_from_a_former_leader_is_ignored() -> None:
     registry = done(EMPTY, take("a"))
 
     assert apply(registry, end("a", term=3), term=4)[0] is registry
     assert apply(registry, end("a", term=4), term=4)[0].locks == {}
 
 
-def test_a_request_that_is_repeated_is_told_what_it_has_now() -> None:
+def test_repeated_request_returns_the_current_lock_status() -> None:
     registry = done(EMPTY, take("a"), take("b", wait=30.0))
     again = run(registry, take("a", at=2_000.0))[1]
     waits = run(registry, take("b", wait=30.0))[1]
@@ -128,9 +128,10 @@ def test_a_request_that_is_repeated_is_told_what_it_has_now() -> None:
     assert late is registry, "a late copy takes nothing"
 
 
-def test_a_request_whose_answer_was_forgotten_is_told_what_it_has() -> None:
+def test_repeated_request_returns_lock_status_after_key_eviction() -> None:
     registry = done(EMPTY, take("a"), take("b", wait=30.0))
-    registry = replace(registry, answers=Answers())  # As after ten thousand other writes.
+    # Simulate eviction by ten thousand other writes.
+    registry = replace(registry, answers=Answers())
 
     after, holds = run(registry, take("a"))
     _, waits = run(registry, take("b", wait=30.0))
@@ -158,7 +159,7 @@ def test_a_request_whose_answer_was_forgotten_is_told_what_it_has() -> None:
         ({"idempotency_key": None}, "idempotency key"),
     ],
 )
-def test_what_makes_no_sense_is_refused(more: Mapping[str, Any], says: str) -> None:
+def test_invalid_lock_request_is_refused(more: Mapping[str, Any], says: str) -> None:
     registry, reply = run(EMPTY, take("a", **more))
 
     assert reply.refusal is not None
@@ -168,7 +169,7 @@ def test_what_makes_no_sense_is_refused(more: Mapping[str, Any], says: str) -> N
     assert registry is EMPTY
 
 
-def test_there_is_an_end_to_locks_and_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_locks_and_waiters_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks_module, "LOCKS_MAX", 1)
     monkeypatch.setattr(locks_module, "WAITING_MAX", 1)
     registry = done(EMPTY, take("a"), take("b", wait=1.0))
@@ -190,7 +191,7 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=30))
-def test_tokens_only_grow_and_nobody_waits_for_what_is_free(steps: list[Any]) -> None:
+def test_tokens_increase_and_free_locks_have_no_waiters(steps: list[Any]) -> None:
     registry, newest = EMPTY, {"x": 0, "y": 0}
     for step in steps:
         registry, _ = run(registry, step)
@@ -203,7 +204,7 @@ def test_tokens_only_grow_and_nobody_waits_for_what_is_free(steps: list[Any]) ->
 
 
 class Leader:
-    """A registry of locks, and the clocks of whoever leads."""
+    """A registry of locks and the leader's timers."""
 
     def __init__(self, *commands: Any) -> None:
         self.registry = done(EMPTY, *commands)
@@ -250,14 +251,14 @@ def test_a_lock_that_was_waited_for_must_be_claimed() -> None:
     assert claimed.due(12.0 + TTL - 0.1) == []
 
 
-def test_who_waits_too_long_has_no_place_any_more() -> None:
+def test_waiter_is_dropped_after_its_timeout() -> None:
     leader = Leader(take("a", ttl=3_000.0), take("b", wait=60.0))
 
     assert leader.due(60.0 + WAIT_SLACK + ELECTION - 0.1) == []
     assert leader.due(60.0 + WAIT_SLACK + ELECTION + LOOK_SECONDS) == ["ops/b"]
 
 
-def test_after_a_pause_everybody_may_renew_first() -> None:
+def test_holders_get_a_full_ttl_after_a_leader_pause() -> None:
     leader = Leader(take("a"))
 
     leader.clocks.extend(500.0)
@@ -266,7 +267,7 @@ def test_after_a_pause_everybody_may_renew_first() -> None:
     assert leader.renew(8, 501.0)
 
 
-def test_who_leads_no_more_ends_nothing_and_renews_nothing() -> None:
+def test_former_leader_neither_expires_nor_renews_locks() -> None:
     leader = Leader(take("a"))
     leader.clocks.watch(0, leader.registry, 1.0, 0.0)
 
@@ -274,7 +275,7 @@ def test_who_leads_no_more_ends_nothing_and_renews_nothing() -> None:
     assert not leader.renew(8, 1.0)
 
 
-def test_a_lock_of_its_name_that_was_taken_anew_has_time_of_its_own() -> None:
+def test_reacquired_lock_gets_a_fresh_ttl() -> None:
     leader = Leader(take("a"))
     leader.registry = done(leader.registry, release(8), replace(take("c"), ttl=10.0))
 

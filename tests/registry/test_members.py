@@ -1,4 +1,4 @@
-"""What changes of members do to the registry, and old forms that know nothing of members."""
+"""Membership changes in the registry, and compatibility of its serialized form."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_member_is_added_promoted_and_removed() -> None:
     assert (registry.members, registry.removed, registry.revision) == ({}, (7,), 4)
 
 
-def test_of_two_of_one_name_the_newer_one_is_meant() -> None:
+def test_duplicate_name_resolves_to_the_newer_member() -> None:
     registry = change_member(Registry("0" * 32), "add", 7, context("a", ADDRESS))
     registry = change_member(registry, "add", 3, context("a", "10.0.0.2:9901"))
 
@@ -52,7 +52,7 @@ def test_of_two_of_one_name_the_newer_one_is_meant() -> None:
     assert member_named(registry, "b") is None
 
 
-def test_ids_of_those_who_left_are_bounded() -> None:
+def test_list_of_removed_member_ids_is_limited() -> None:
     registry = Registry("0" * 32)
     for number in range(1, REMOVED_MAX + 3):
         registry = change_member(registry, "remove", number, context())
@@ -64,12 +64,12 @@ def test_ids_of_those_who_left_are_bounded() -> None:
     ("what", "data"),
     [("rename", context()), ("add", b""), ("add", b"[]"), ("add", b"{}"), ("add", b"\xff")],
 )
-def test_a_change_that_cannot_be_read_stops(what: str, data: bytes) -> None:
+def test_unreadable_membership_change_raises(what: str, data: bytes) -> None:
     with pytest.raises(UnknownCommandError):
         change_member(Registry("0" * 32), what, 1, data)
 
 
-def test_a_long_note_does_not_outgrow_its_entry() -> None:
+def test_member_entry_with_a_long_note_stays_within_its_size_limit() -> None:
     by = By(token="t" * 63, member="m" * 63, note="\U0001f980" * 1_000)
 
     assert len(encode_member("n" * 63, "a" * 300, by, 1e10 / 3)) < 4_096
@@ -103,7 +103,7 @@ def test_a_member_that_moved_is_found_at_its_new_address() -> None:
     assert unchanged.outcome is Outcome.UNCHANGED
 
 
-def test_nobody_moves_who_is_no_member() -> None:
+def test_address_change_of_an_unknown_member_is_refused() -> None:
     registry = Registry(id="g")
 
     after, reply = apply(registry, MoveMember(member=7, address="h:2", by=By(), at=2.0))
@@ -113,8 +113,8 @@ def test_nobody_moves_who_is_no_member() -> None:
     assert reply.refusal.code is Code.NOT_FOUND
 
 
-def test_the_hash_of_pieces_is_that_of_the_whole() -> None:
-    """Members of other versions take it as one."""
+def test_incremental_hash_equals_the_hash_of_the_whole_state() -> None:
+    """Members running other versions hash the state in one piece."""
     member = encode_member("ä", "h:1", By(), 1.0)
     for registry in (Registry(id="g"), change_member(with_backends(A), "add", 7, member)):
         assert state_hash(registry) == digest(to_plain(registry))

@@ -1,4 +1,4 @@
-"""A registry that has moved: nothing is written to it any more, and nothing is remembered."""
+"""A migrated registry refuses writes and does not record their idempotency keys."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def upstream(name: str) -> ApplyFile:
     )
 
 
-def test_after_it_has_moved_nothing_is_written_until_it_is_back() -> None:
+def test_migrated_registry_refuses_writes_until_moved_back() -> None:
     registry, _ = apply(Registry(id="g"), upstream("one"))
     moved, reply = apply(registry, MoveRegistry(by=BY, at=1.0, to=PLACE))
     assert (reply.outcome, moved.revision) == (Outcome.CHANGED, registry.revision + 1)
@@ -36,12 +36,13 @@ def test_after_it_has_moved_nothing_is_written_until_it_is_back() -> None:
     assert PLACE in reply.refusal.detail
 
     back, _ = apply(moved, MoveRegistry(by=BY, at=1.0))
-    after, reply = apply(back, upstream("two"))  # The same key: its refusal was not remembered.
+    # The key can be reused because its refusal was not recorded.
+    after, reply = apply(back, upstream("two"))
     assert reply.refusal is None
     assert set(after.upstreams) == {"one", "two"}
 
 
-def test_what_is_no_place_is_refused() -> None:
+def test_invalid_migration_target_is_refused() -> None:
     registry = Registry(id="g")
     for place in ("x" * 1_001, "\ud800"):
         same, reply = apply(registry, MoveRegistry(by=BY, at=1.0, to=place))

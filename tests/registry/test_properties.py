@@ -1,4 +1,4 @@
-"""What holds of any commands in any order: found by trying many."""
+"""Property tests over arbitrary sequences of registry commands."""
 
 from __future__ import annotations
 
@@ -193,10 +193,10 @@ CHANGES_OF_MEMBERS = st.tuples(
 
 
 @given(st.lists(st.tuples(COMMANDS, st.integers(1, 2)), max_size=14), st.integers(0, 13))
-def test_any_commands_give_the_same_on_every_member(
+def test_commands_give_the_same_result_on_every_member(
     commands: list[tuple[Command, int]], saved_at: int
 ) -> None:
-    """Applied as they are, and as they come out of a log on a member restored from a snapshot."""
+    """Compare direct application with log replay on a member restored from a snapshot."""
     here = there = Registry("0" * 32)
     saved: dict[str, Any] = {}
     for number, (drawn, term) in enumerate(commands):
@@ -219,7 +219,7 @@ def test_any_commands_give_the_same_on_every_member(
 
 
 def nobody_is_left_without(before: Registry, after: Registry) -> None:
-    """Whatever was not forced: an upstream that had an active backend has one, or is gone."""
+    """Assert that, without force, a surviving upstream keeps an active backend if it had one."""
     for name, entry in before.upstreams.items():
         if actives(entry) and name in after.upstreams:
             assert actives(after.upstreams[name])
@@ -230,13 +230,13 @@ def actives(entry: UpstreamEntry) -> int:
 
 
 @given(st.lists(st.one_of(COMMANDS, CHANGES_OF_MEMBERS), max_size=14))
-def test_members_and_contents_do_not_touch_each_other(steps: list[Any]) -> None:
+def test_membership_and_contents_are_independent(steps: list[Any]) -> None:
     both = contents = members = Registry("0" * 32)
     for step in steps:
         if isinstance(step, tuple):
             both, members = change_member(both, *step), change_member(members, *step)
         elif not isinstance(step.if_match, tuple) and not isinstance(step, BY_REVISION):
-            # Revisions differ, and nothing else.
+            # Only the revisions differ.
             both, _ = apply(both, step, 1)
             contents, _ = apply(contents, step, 1)
 
@@ -248,10 +248,10 @@ def test_members_and_contents_do_not_touch_each_other(steps: list[Any]) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("rxpu"), st.integers(0, 5), st.integers(0, 40))))
-def test_a_lease_lasts_its_ttl_after_whatever_was_answered_last(
+def test_lease_lasts_its_ttl_after_the_last_acknowledgement(
     steps: list[tuple[str, int, int]],
 ) -> None:
-    """Registered, renewed, expired and taken over by other leaders, in any order and pace."""
+    """Registrations, renewals, expiries and leader changes occur in any order and at any pace."""
     registry = with_backends(A)
     clocks, now, promised = LeaderClocks(), 0.0, dict[str, float]()
     clocks.watch(1, registry, now, 2.0)

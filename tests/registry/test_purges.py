@@ -1,4 +1,4 @@
-"""Purges: what may be named, of each scope the last, and an end to how many are remembered."""
+"""Cache purges in the registry: validation, deduplication by scope and history limits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def remembered(registry: Registry) -> list[tuple[int, str]]:
     return [(each.revision, each.tag or each.path or each.route) for each in registry.purges]
 
 
-def test_of_each_scope_the_last_is_remembered() -> None:
+def test_latest_purge_of_each_scope_is_retained() -> None:
     registry = done(Registry("g"), purge("a", "b", "a"), purge(path="/x"), purge("b"))
 
     assert remembered(registry) == [(1, "a"), (2, "/x"), (3, "b")]
@@ -34,7 +34,7 @@ def test_of_each_scope_the_last_is_remembered() -> None:
     ], "less than all of a is no reason to forget all of a"
 
 
-def test_the_oldest_are_forgotten() -> None:
+def test_oldest_purges_are_evicted() -> None:
     registry = Registry("g")
     for start in range(0, PURGES_MAX + TAGS_MAX, TAGS_MAX):
         registry = done(registry, purge(*map(str, range(start, start + TAGS_MAX))))
@@ -59,16 +59,16 @@ def test_the_oldest_are_forgotten() -> None:
     ],
     ids=repr,
 )
-def test_what_is_refused(said: PurgeCache) -> None:
+def test_invalid_purge_is_refused(said: PurgeCache) -> None:
     assert refused(Registry("g"), said) is Code.INVALID
 
 
-def test_one_write_has_a_bound() -> None:
+def test_tags_per_purge_are_limited() -> None:
     assert refused(Registry("g"), purge(*map(str, range(TAGS_MAX + 1)))) is Code.TOO_MANY
 
 
-def test_a_restored_backup_brings_no_purges_and_takes_none_away() -> None:
-    """They are about answers that instances hold now."""
+def test_restore_neither_adds_nor_removes_purges() -> None:
+    """Purges concern the responses that instances currently cache."""
     then = done(Registry("g", level=2), purge("a"))
     now = done(then, purge("b"))
     content = needed_of(to_plain(then))
@@ -78,5 +78,5 @@ def test_a_restored_backup_brings_no_purges_and_takes_none_away() -> None:
     assert after.purges == now.purges
 
 
-def test_members_must_know_of_them() -> None:
+def test_purges_require_feature_level_2() -> None:
     assert level_of(purge("a")) == 2

@@ -1,4 +1,4 @@
-"""What is on disks and between members stays what it was: see `recorded`."""
+"""The disk and wire formats stay stable; see `recorded`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HINT = "a member of another version would read or hash it otherwise; see tests/r
 
 
 @pytest.mark.parametrize("name", kinds())
-def test_a_value_is_written_and_read_as_ever(name: str) -> None:
+def test_value_serialization_matches_the_recording(name: str) -> None:
     kind = kinds()[name]
     was, by_default = RECORDED["values"].get(name, {}), RECORDED["defaults"].get(name, {})
 
@@ -25,11 +25,11 @@ def test_a_value_is_written_and_read_as_ever(name: str) -> None:
     assert set(was) == set(to_plain(largest(kind))), "`make promises` records what is new"
 
 
-def test_no_kind_of_value_is_gone() -> None:
+def test_no_recorded_value_type_is_removed() -> None:
     assert set(RECORDED["values"]) <= set(kinds()), HINT
 
 
-def test_the_same_commands_make_the_same_state_as_ever() -> None:
+def test_recorded_commands_produce_the_recorded_state() -> None:
     was = RECORDED["course"]
 
     assert list(course([each["command"] for each in was])) == was, HINT

@@ -1,4 +1,4 @@
-"""A backup put back, the feature level, and what is remembered under idempotency keys."""
+"""Restoring backups, feature levels, and responses stored under idempotency keys."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def restore(content: Any, **more: Any) -> Restore:
 
 
 def contents(registry: Registry) -> Any:
-    """All that a restore brings back, without who changed it when."""
+    """Return the data that a restore covers, without change metadata."""
     plain = backup(registry)["upstreams"]
     for upstream in plain.values():
         for each in (*upstream["backends"], upstream["view"], upstream):
@@ -128,7 +128,7 @@ def test_restore_keeps_id_members_level_and_answers() -> None:
     assert run(restored, put(B, idempotency_key="k"))[1].repeated
 
 
-def test_what_is_as_the_backup_has_it_keeps_its_revision() -> None:
+def test_backend_that_matches_the_backup_keeps_its_revision() -> None:
     saved = with_backends(A, B)
     later = done(saved, patch(B, Fields(weight=7)))
 
@@ -139,7 +139,7 @@ def test_what_is_as_the_backup_has_it_keeps_its_revision() -> None:
     assert run(restored, restore(backup(saved)))[1].outcome is Outcome.UNCHANGED
 
 
-def test_a_restored_lease_begins_anew_and_is_not_suspect() -> None:
+def test_restored_lease_restarts_and_is_not_suspect() -> None:
     saved = done(with_backends(A), put(B, Fields(ttl=15.0)))
     plain = backup(saved)
     plain["upstreams"]["app"]["backends"][1]["suspect"] = True
@@ -168,7 +168,7 @@ def test_restore_must_not_empty_an_upstream_without_force() -> None:
     assert not app(done(later, restore(backup(saved), force=True))).backends[A].takes_traffic
 
 
-STAY = {  # What a restore leaves alone, and why.
+STAY = {  # Fields that a restore leaves unchanged, with reasons.
     "id": "it is another group's, or this one's already",
     "members": "they are who is there now",
     "removed": "ids of members belong to their group",
@@ -182,7 +182,7 @@ STAY = {  # What a restore leaves alone, and why.
 
 
 def full() -> Registry:
-    """A registry that has something of each kind; a kind that is added needs some here."""
+    """Return a registry with data of every kind. Extend it when a kind is added."""
     rolled_out = Rollout(2, Changed(BY, 2, 2_000.0), Stage.IN_FORCE, "new", "config", {"a": Vote()})
     member = encode_member("a", "10.0.0.1:9901", BY, 1.0)
     before = replace(with_backends(A), rollouts=(rolled_out,), removed=(9,))
@@ -210,7 +210,7 @@ def test_a_restore_brings_back_every_kind_of_data_that_a_backup_has() -> None:
         if kind in STAY:
             assert plain(restored, kind) == plain(empty, kind), kind
         elif kind == "granted":
-            assert restored.granted > saved.granted  # Leases begin anew.
+            assert restored.granted > saved.granted  # Leases restart.
         elif kind == "revision":
             assert restored.revision > saved.revision + LEAP
         elif kind == "upstreams":
@@ -225,7 +225,7 @@ def without_stamps(plain: Any) -> Any:
     return plain
 
 
-def test_only_a_split_or_only_a_newer_revision_is_restored_too() -> None:
+def test_restore_applies_if_only_a_split_or_the_revision_differs() -> None:
     saved = done(
         with_backends(A),
         SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
@@ -243,7 +243,7 @@ def test_only_a_split_or_only_a_newer_revision_is_restored_too() -> None:
     assert same.revision > saved.revision + LEAP
 
 
-def test_who_was_blocked_since_the_backup_stays_blocked() -> None:
+def test_client_blocked_after_the_backup_stays_blocked() -> None:
     def block(client: str, at: float) -> BlockClient:
         return BlockClient(client=client, lasts=600.0, by=BY, at=at)
 
@@ -265,7 +265,7 @@ def test_two_restores_of_one_backup_never_give_the_same_revision() -> None:
     assert second.revision > first.revision
 
 
-def test_renumbering_voids_every_revision_of_before() -> None:
+def test_renumbering_invalidates_all_earlier_revisions() -> None:
     before = done(
         with_backends(A, B),
         SetSplit(route="r", shares=(("app", 1.0),), by=BY, at=2_000.0),
@@ -279,7 +279,7 @@ def test_renumbering_voids_every_revision_of_before() -> None:
     assert {each.revision for each in known} == {after.revision}
 
 
-def test_members_settle_by_which_rule_they_elect() -> None:
+def test_election_algorithm_is_stored_in_the_registry() -> None:
     registry = done(with_backends(A), SetElection(rule="paxos", by=BY, at=1.0))
     assert registry.election == "paxos"
     assert run(registry, SetElection(rule="paxos", by=BY, at=1.0))[1].outcome is Outcome.UNCHANGED
@@ -289,7 +289,7 @@ CHANGED = to_plain(Changed(BY, 1, 1.0))
 
 
 def spoilt(path: str, value: Any) -> Any:
-    """A backup with something else at a place in it."""
+    """Return a backup with the value at `path` replaced."""
     plain: Any = backup(done(with_backends(A), put(B, Fields(ttl=15.0, labels={"x": "y"}))))
     inner = plain
     *way, last = path.replace("backend", "upstreams/app/backends/1").split("/")
@@ -336,11 +336,11 @@ def spoilt(path: str, value: Any) -> Any:
         spoilt("blocks", {"all": {"until": 9.0, "changed": CHANGED}}),
     ],
 )
-def test_what_is_no_backup_is_refused(content: Any) -> None:
+def test_invalid_backup_is_refused(content: Any) -> None:
     assert refused(with_backends(A), restore(content)) is Code.INVALID
 
 
-def test_what_was_said_for_a_while_is_restored_and_ends() -> None:
+def test_temporary_override_is_restored_and_expires() -> None:
     saved = done(with_backends(A, B), patch(A, Fields(state=State.DRAINING), lasts=60.0))
 
     registry = done(with_backends(A, B), restore(backup(saved)))
@@ -372,13 +372,13 @@ def test_a_raised_level_takes_no_revision() -> None:
 
 
 @pytest.mark.parametrize("kind", [RaiseLevel, Restore])
-def test_what_is_about_the_whole_registry_names_no_upstream(kind: Any) -> None:
+def test_registry_wide_command_must_not_name_an_upstream(kind: Any) -> None:
     more: dict[str, Any] = {"level": 1} if kind is RaiseLevel else {"content": {}}
 
     assert refused(with_backends(A), kind(upstream="app", by=BY, at=1.0, **more)) is Code.INVALID
 
 
-# --- Answers ----------------------------------------------------------------------------------
+# --- Stored responses -------------------------------------------------------------------------
 
 
 def answer(number: int) -> RecordedAnswer:
@@ -392,8 +392,8 @@ def answered(numbers: Iterable[int], answers: Answers | None = None) -> Answers:
     return answers
 
 
-def test_answers_are_kept_in_order_and_the_oldest_forgotten() -> None:
-    gone = UNUSED_MAX + 3  # By then all that is kept was copied once.
+def test_stored_responses_are_ordered_and_the_oldest_are_evicted() -> None:
+    gone = UNUSED_MAX + 3  # By then every retained entry has been copied once.
     answers = answered(range(ANSWERS_MAX + gone))
 
     assert len(answers) == ANSWERS_MAX
@@ -402,7 +402,7 @@ def test_answers_are_kept_in_order_and_the_oldest_forgotten() -> None:
     assert f"k{gone - 1}" not in answers
 
 
-def test_what_is_answered_later_changes_no_earlier_registry() -> None:
+def test_storing_a_response_does_not_change_earlier_registries() -> None:
     before = answered(range(ANSWERS_MAX))
     after = before.with_answer("new", answer(-1)).with_answer("k0", answer(-2))
     other = before.with_answer("new", answer(-3))
@@ -415,8 +415,8 @@ def test_what_is_answered_later_changes_no_earlier_registry() -> None:
     assert list(before) == [f"k{number}" for number in range(ANSWERS_MAX)]
 
 
-def test_answers_go_on_alike_after_they_were_written_down() -> None:
-    """What was forgotten is not written down, and must not matter."""
+def test_stored_responses_behave_the_same_after_serialization() -> None:
+    """Evicted entries are not serialized and must not affect behavior."""
     one = answered(range(ANSWERS_MAX + 77))
     other = Answers.from_plain(through_json(one.to_plain()))
 
@@ -428,8 +428,8 @@ def test_answers_go_on_alike_after_they_were_written_down() -> None:
     assert list(one.items()) == list(other.items())
 
 
-def test_answers_are_written_out_by_a_thread_while_others_come() -> None:
-    """Wherever garbage is looked for, another thread may go on."""
+def test_responses_can_be_serialized_while_others_are_added() -> None:
+    """A thread switch can occur at any garbage collection."""
     answers = Answers()
     for number in range(2 * UNUSED_MAX):
         answers = answers.with_answer(str(number), RecordedAnswer("", "", number))
@@ -447,14 +447,14 @@ def test_answers_are_written_out_by_a_thread_while_others_come() -> None:
     try:
         other = answers.with_answer(
             "b", RecordedAnswer("", "", 0)
-        )  # Another row, made from that one.
+        )  # A second sequence derived from that one.
     finally:
         gc.set_threshold(*usual)
         gc.callbacks.remove(go_on)
     assert [*branch][:-1] == [*other][:-1]
 
 
-def test_a_write_with_a_key_is_remembered_beside_the_others() -> None:
+def test_each_idempotency_key_is_stored() -> None:
     registry = with_backends(A)
     for number in range(3):
         command: PutBackend = put(B, Fields(weight=number), idempotency_key=f"k{number}")
@@ -464,10 +464,10 @@ def test_a_write_with_a_key_is_remembered_beside_the_others() -> None:
 
 
 @pytest.mark.parametrize("labels", [{}, {"long": "x" * 250}])
-def test_a_repeated_write_gets_its_own_answer_again_whatever_came_since(
+def test_repeated_write_returns_its_original_response(
     labels: dict[str, str | None],
 ) -> None:
-    """Its ETag above all: with another's, the next If-Match would overwrite that unseen."""
+    """With a later write's ETag, the next If-Match would silently overwrite that write."""
     first_put = put(B, Fields(weight=2, labels=labels), idempotency_key="first")
     registry, first = run(with_backends(A), first_put)
     for later in (patch(B, Fields(weight=7)), remove(B)):
@@ -479,7 +479,7 @@ def test_a_repeated_write_gets_its_own_answer_again_whatever_came_since(
     assert first.etag == first.backend.revision == 2 if first.backend else False
 
 
-def test_the_answer_of_a_large_backend_has_its_own_etag_at_least() -> None:
+def test_stored_response_for_a_large_backend_keeps_its_etag() -> None:
     labels: dict[str, str | None] = {f"{number}": "x" * 250 for number in range(20)}
     first_put = put(B, Fields(labels=labels), idempotency_key="first")
     registry, first = run(with_backends(A), first_put)

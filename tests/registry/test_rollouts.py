@@ -1,4 +1,4 @@
-"""Rollouts, by their votes alone: tables of who said what, and what holds of any order."""
+"""The rollout state machine: vote sequences, and invariants for any order of commands."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def expire(registry: Registry, stage: Stage, term: int = TERM) -> ExpireRollout:
 
 
 def play(registry: Registry, script: str, what: Membership | None = None) -> Registry:
-    """Apply a script, a word a command; what must be refused has a `!` behind it."""
+    """Apply a script of one word per command; a trailing `!` marks an expected refusal."""
     for word in script.split():
         bare = word.rstrip("!")
         command: Command
@@ -113,20 +113,20 @@ def play(registry: Registry, script: str, what: Membership | None = None) -> Reg
     [
         ("offer a b", Stage.VOTING, ""),
         ("offer a b c", Stage.IN_FORCE, ""),
-        ("offer c b a", Stage.IN_FORCE, ""),  # Whoever offers may be the last to vote.
+        ("offer c b a", Stage.IN_FORCE, ""),  # The proposer may vote last.
         ("offer a -b", Stage.ABORTED, "b: no certificate"),
-        ("offer a -b c", Stage.ABORTED, "b: no certificate"),  # One no is enough, at once.
-        ("offer a a a", Stage.VOTING, ""),  # Told again, it is still one vote.
-        ("offer a -a b c", Stage.IN_FORCE, ""),  # What is decided on is the first word.
-        ("offer d! a b c", Stage.IN_FORCE, ""),  # Nobody asked them.
+        ("offer a -b c", Stage.ABORTED, "b: no certificate"),  # One rejection aborts immediately.
+        ("offer a a a", Stage.VOTING, ""),  # A repeated vote counts once.
+        ("offer a -a b c", Stage.IN_FORCE, ""),  # A member's first vote counts.
+        ("offer d! a b c", Stage.IN_FORCE, ""),  # d is not a participant.
         ("offer a b late-vote", Stage.ABORTED, "c did not validate the config within 20 s"),
         ("offer a b late-vote c", Stage.ABORTED, "c did not validate the config within 20 s"),
-        ("offer a b c late-vote", Stage.IN_FORCE, ""),  # The last vote was in time after all.
+        ("offer a b c late-vote", Stage.IN_FORCE, ""),  # The last vote arrived in time.
         ("offer offer! a b c", Stage.IN_FORCE, ""),
         ("offer rollback a b c", Stage.ABORTED, "cancelled by an operator"),
         ("offer confirm!", Stage.VOTING, ""),
         ("trial a b c", Stage.UNCONFIRMED, ""),
-        ("trial a b c late-vote", Stage.UNCONFIRMED, ""),  # That was about another time.
+        ("trial a b c late-vote", Stage.UNCONFIRMED, ""),  # The timeout was for an earlier stage.
         ("trial a b c offer!", Stage.UNCONFIRMED, ""),
         ("trial a b c release!", Stage.UNCONFIRMED, ""),
         ("trial a b c confirm confirm unconfirmed", Stage.IN_FORCE, ""),
@@ -142,7 +142,7 @@ def play(registry: Registry, script: str, what: Membership | None = None) -> Reg
         ("offer a b c release rollback!", Stage.RELEASED, ""),
     ],
 )
-def test_what_becomes_of_a_rollout(script: str, stage: Stage, why: str) -> None:
+def test_vote_sequence_leads_to_the_expected_stage(script: str, stage: Stage, why: str) -> None:
     registry = play(with_backends(A), script)
     rollout = registry.rollouts[-1]
     assert (rollout.stage, rollout.why) == (stage, why)
@@ -151,7 +151,7 @@ def test_what_becomes_of_a_rollout(script: str, stage: Stage, why: str) -> None:
     assert bool(rollout.config) == kept, "a text that nobody goes by is not kept"
 
 
-def test_one_revision_brings_it_in_force_and_moves_the_view() -> None:
+def test_rollout_activates_and_updates_the_view_in_one_revision() -> None:
     before = play(with_backends(A, C), "offer a b")
     after = play(before, "c")
     assert after.revision == before.revision + 1
@@ -165,7 +165,7 @@ def test_one_revision_brings_it_in_force_and_moves_the_view() -> None:
     assert after.in_force.since.revision == after.revision == app(after).revision
 
 
-def test_what_would_empty_an_upstream_aborts_all_of_it() -> None:
+def test_rollout_that_would_empty_an_upstream_is_aborted() -> None:
     start = done(with_backends(A, B), patch(A, Fields(state=State.DISABLED)))
     registry = play(start, "offer a b c", says(A))
     assert registry.rollouts[-1].stage is Stage.ABORTED
@@ -175,18 +175,18 @@ def test_what_would_empty_an_upstream_aborts_all_of_it() -> None:
     assert play(forced, "a b c", says(A)).in_force is not None
 
 
-def test_a_share_that_must_stay_active_is_the_new_configs() -> None:
+def test_active_min_is_taken_from_the_new_config() -> None:
     registry = play(with_backends(A, B, C), "offer a b c", says(A, active_min={"app": 0.9}))
     assert "below active_min = 0.9" in registry.rollouts[-1].why
 
 
-def test_an_instance_that_reads_other_backends_is_named() -> None:
+def test_abort_reason_names_the_instance_with_different_backends() -> None:
     registry = play(with_backends(A), "offer a b")
     registry, _ = apply(registry, vote(registry, "c", digest=says(C).digest()))
     assert registry.rollouts[-1].why == "the config produces different backends on c than on a"
 
 
-def test_whoever_offers_says_what_is_in_it() -> None:
+def test_proposer_must_supply_the_backend_lists() -> None:
     registry = play(with_backends(A), "offer")
     assert refused(registry, vote(registry, "a", digest=says(A).digest())) is Code.INVALID
 
@@ -208,7 +208,7 @@ def test_whoever_offers_says_what_is_in_it() -> None:
     ],
     ids=str,
 )
-def test_an_offer_that_makes_no_sense(wrong: dict[str, Any]) -> None:
+def test_invalid_offer_is_refused(wrong: dict[str, Any]) -> None:
     assert refused(with_backends(A), offer(**wrong)) is Code.INVALID
 
 
@@ -228,21 +228,21 @@ def test_backends_are_as_they_were_after_a_revert() -> None:
     assert back.in_force is None
 
 
-def test_an_upstream_of_which_no_file_had_spoken_is_gone_back_to_as_well() -> None:
-    """Else what was taken back would go on serving, and the next file be taken for an old one."""
+def test_revert_restores_an_upstream_that_had_no_file_backends() -> None:
+    """Otherwise reverted backends would keep serving and the next file would look outdated."""
     back = play(Registry("0" * 32), "offer a b c rollback", says(C))
     assert (app(back).backends, app(back).view) == ({}, None)
     assert set(app(done(back, first_file(A))).backends) == {A}
 
 
-def test_a_revert_asks_nobody_and_leaves_alone_what_the_api_wrote() -> None:
+def test_revert_needs_no_votes_and_keeps_api_changes() -> None:
     there = play(with_backends(A, B), "offer a b c", says(B))
     there = done(there, remove(B, force=True), put(C))
     back = play(there, "rollback")
     assert set(app(back).backends) == {A, C}
 
 
-def test_going_back_to_the_rollout_before_and_no_further_than_is_kept() -> None:
+def test_revert_is_limited_to_retained_rollouts() -> None:
     registry = play(with_backends(A), "offer a b c offer a b c offer a b c")
     first, second, third = registry.rollouts
     assert (first.config, second.config, third.config) == ("", CONFIG, CONFIG)
@@ -254,7 +254,7 @@ def test_going_back_to_the_rollout_before_and_no_further_than_is_kept() -> None:
     assert refused(registry, gone) is Code.ROLLOUT_OVER
 
 
-def test_what_is_gone_back_to_is_what_was_in_force_at_the_commit() -> None:
+def test_revert_targets_the_rollout_active_at_commit_time() -> None:
     registry = play(with_backends(A), "offer a b c trial")
     first, second = registry.rollouts
     release = EndRollout(rollout=first.id, how="release", by=By("ops", "a"), at=1.0)
@@ -264,20 +264,20 @@ def test_what_is_gone_back_to_is_what_was_in_force_at_the_commit() -> None:
     assert registry.in_force is None
 
 
-def test_only_the_newest_are_remembered_and_what_is_in_force() -> None:
+def test_history_keeps_the_newest_rollouts_and_the_active_one() -> None:
     registry = play(with_backends(A), "offer a b c " + "offer -a " * (ROLLOUTS_MAX + 5))
     assert len(registry.rollouts) == ROLLOUTS_MAX
     assert registry.in_force is registry.rollouts[0]
 
 
-def test_a_late_word_of_a_former_leader_ends_nothing() -> None:
+def test_timeout_from_a_former_leader_is_ignored() -> None:
     registry = play(with_backends(A), "trial a b c")
     after, reply = apply(registry, expire(registry, Stage.UNCONFIRMED, term=TERM - 1), TERM)
     assert reply.outcome is Outcome.UNCHANGED
     assert after is registry
 
 
-def test_time_is_up_by_the_leaders_own_clock() -> None:
+def test_timeouts_use_the_leaders_clock() -> None:
     clocks = LeaderClocks()
 
     def due(registry: Registry, now: float) -> list[Stage]:
@@ -302,8 +302,8 @@ WORDS = st.sampled_from(["offer", "trial", *VOTES, *TIMES, "confirm", "rollback"
 
 
 @given(st.lists(WORDS, max_size=25))
-def test_in_any_order(words: list[str]) -> None:
-    """Never two in force, never two voted on; in force is only what all have agreed to."""
+def test_rollout_invariants_hold_in_any_order(words: list[str]) -> None:
+    """At most one rollout is active and one is in voting; activation needs every vote."""
     registry = play(with_backends(A), "offer")
     for word in words:
         try:

@@ -1,4 +1,4 @@
-"""Commands as bytes: what goes into the log comes out of it, and what is unknown stops."""
+"""Command encoding for the log: round trips, and errors on unknown commands."""
 
 from __future__ import annotations
 
@@ -58,19 +58,19 @@ COMMANDS: list[Command] = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.kind)
-def test_a_command_comes_back_from_the_log(command: Command) -> None:
+def test_command_survives_an_encoding_round_trip(command: Command) -> None:
     assert decode_command(encode_command(command)) == command
 
 
 @pytest.mark.parametrize("weight", [2**63 - 1, 2**64, -(2**70), math.inf, -math.inf, "\ud800"])
-def test_what_is_to_be_refused_comes_back_as_it_was(weight: Any) -> None:
-    """Of another kind, or another size, it would be refused otherwise by another version."""
+def test_invalid_value_survives_a_round_trip_unchanged(weight: Any) -> None:
+    """If the type or size changed, another version could refuse the command differently."""
     read: Any = decode_command(encode_command(put(A, Fields(weight=weight))))
 
     assert (type(read.fields.weight), read.fields.weight) == (type(weight), weight)
 
 
-def test_a_write_has_one_name_whoever_is_asked_and_when() -> None:
+def test_command_digest_ignores_the_member_and_time() -> None:
     first = put(A, Fields(weight=3), idempotency_key="k")
     again = replace(first, at=7.0, by=replace(BY, member="b"), active_min=0.5)
     assert digest_of_command(again) == digest_of_command(first)
@@ -78,7 +78,7 @@ def test_a_write_has_one_name_whoever_is_asked_and_when() -> None:
         assert digest_of_command(other) != digest_of_command(first)
 
 
-def test_a_field_that_came_later_asks_for_its_level_only_where_it_is_said() -> None:
+def test_newer_field_requires_its_level_only_when_set() -> None:
     @dataclass(frozen=True, slots=True, kw_only=True)
     class Paint(Command):
         kind: ClassVar[str] = "paint"
@@ -94,7 +94,7 @@ def test_a_field_that_came_later_asks_for_its_level_only_where_it_is_said() -> N
         del COMMANDS_KNOWN["paint"]
 
 
-def test_a_long_command_is_packed() -> None:
+def test_long_command_is_compressed() -> None:
     command = first_file(*(f"10.0.{n >> 8}.{n & 255}:80" for n in range(5_000)))
 
     data = encode_command(command)
@@ -128,12 +128,12 @@ def as_json(**fields: object) -> bytes:
         as_json(kind="put-backend", fields={"state": "resting"}),
     ],
 )
-def test_what_cannot_be_read_stops_and_is_never_skipped(data: bytes) -> None:
+def test_unreadable_command_raises_and_is_never_skipped(data: bytes) -> None:
     with pytest.raises(UnknownCommandError):
         decode_command(data)
 
 
-def test_unpacking_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decompressed_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "COMMAND_BYTES_MAX", 1_000)
 
     with pytest.raises(UnknownCommandError, match="longer than 1000 bytes"):

@@ -1,4 +1,4 @@
-"""What a write through the API does, sentence by sentence of its rules."""
+"""The rules for registry writes made through the API."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from registry.kit import (
 # --- Revisions --------------------------------------------------------------------------------
 
 
-def test_each_command_that_changes_something_adds_one() -> None:
+def test_each_change_increments_the_revision() -> None:
     registry = with_backends(A, B)
     assert registry.revision == 1
 
@@ -52,7 +52,7 @@ def test_each_command_that_changes_something_adds_one() -> None:
     assert {key: each.revision for key, each in app(registry).backends.items()} == {A: 3, C: 2}
 
 
-def test_a_write_that_changes_nothing_answers_with_the_present_revision() -> None:
+def test_no_op_write_returns_the_current_revision() -> None:
     registry = done(with_backends(A, B), put(C), put(C, upstream="app"))
     assert registry.revision == 2
 
@@ -122,14 +122,14 @@ def test_a_new_address_under_the_same_name_is_a_change() -> None:
     assert reply.changes == (BackendChange("blue", "changed", ("address",)),)
 
 
-def test_an_address_cannot_stand_for_another() -> None:
+def test_backend_keyed_by_address_cannot_have_another_address() -> None:
     registry = with_backends(A)
 
     assert refused(registry, put(A, Fields(address=B))) is Code.INVALID
     assert refused(registry, patch(A, Fields(address=B))) is Code.INVALID
 
 
-def test_put_replaces_what_is_unsaid_by_its_default() -> None:
+def test_put_resets_omitted_fields_to_defaults() -> None:
     said = Fields(weight=5, backup=True, labels={"rack": "7"})
     registry = done(with_backends(A), put(B, said))
 
@@ -140,7 +140,7 @@ def test_put_replaces_what_is_unsaid_by_its_default() -> None:
 
 
 def test_put_keeps_state_unless_named() -> None:
-    """So registering again never undoes a drain."""
+    """This ensures that registering again never undoes a drain."""
     registry = done(with_backends(A, B), patch(B, Fields(state=State.DRAINING)))
 
     registry = done(registry, put(B, Fields(weight=2)))
@@ -150,7 +150,7 @@ def test_put_keeps_state_unless_named() -> None:
     assert app(registry).backends[B].state is State.ACTIVE
 
 
-def test_put_on_a_file_backend_makes_it_the_apis() -> None:
+def test_put_on_a_file_backend_transfers_it_to_the_api() -> None:
     registry, reply = run(with_backends(A), put(A))
 
     assert app(registry).backends[A].source is Source.API
@@ -167,7 +167,7 @@ def test_patch_leaves_the_source() -> None:
 # --- PATCH, DELETE ----------------------------------------------------------------------------
 
 
-def test_patch_changes_what_is_said_and_nothing_else() -> None:
+def test_patch_changes_only_the_given_fields() -> None:
     said = Fields(weight=5, backup=True, labels={"rack": "7", "zone": "x"}, state=State.DRAINING)
     registry = done(with_backends(A), put("blue", replace(said, address=B)))
 
@@ -180,7 +180,7 @@ def test_patch_changes_what_is_said_and_nothing_else() -> None:
     assert reply.changes == (BackendChange("blue", "changed", ("weight", "labels")),)
 
 
-def test_removal_is_at_once() -> None:
+def test_removal_is_immediate() -> None:
     registry, reply = run(with_backends(A, B), remove(A))
 
     assert list(app(registry).backends) == [B]
@@ -201,7 +201,7 @@ def test_removal_is_at_once() -> None:
         RemoveUpstream(**{**BASE, "upstream": "ap"}),
     ],
 )
-def test_what_is_not_there_is_not_found(command: Command) -> None:
+def test_missing_target_returns_not_found(command: Command) -> None:
     assert refused(with_backends(A, B), command) is Code.NOT_FOUND
 
 
@@ -222,14 +222,14 @@ def test_several_backends_change_in_one_revision() -> None:
     assert {each.revision for each in app(after).backends.values()} == {2}
 
 
-def test_several_backends_change_or_none() -> None:
+def test_multi_backend_edit_is_atomic() -> None:
     edits = {A: Fields(weight=9), B: Fields(address=C)}
 
     assert refused(with_backends(A, B), edit(edits)) is Code.INVALID
 
 
 def test_blue_becomes_green_in_one_revision() -> None:
-    """Judged at the end: on the way nobody is active."""
+    """Only the result is validated; no backend is active midway."""
     registry = done(
         with_backends("10.0.0.1:80"), put("green", Fields(address=B, state=State.DISABLED))
     )
@@ -263,18 +263,18 @@ def test_if_match_of_several_backends_is_the_upstreams_revision() -> None:
     assert refused(registry, edit(edits, if_match=(2,))) is Code.PRECONDITION_FAILED
 
 
-def test_if_match_on_what_is_not_there() -> None:
+def test_if_match_on_a_missing_backend() -> None:
     registry = with_backends(A)
 
     done(registry, put(B, if_match=(1,)))  # Nothing in the upstream has changed.
     assert refused(registry, put(B, if_match="*")) is Code.PRECONDITION_FAILED
     assert refused(registry, put(B, if_match=(7,))) is Code.PRECONDITION_FAILED
-    # A condition on what would be answered 404 anyway is not looked at (RFC 9110, 13.2.1).
+    # A precondition is ignored if the response would be 404 anyway (RFC 9110, 13.2.1).
     assert refused(registry, patch(B, Fields(), if_match=(7,))) is Code.NOT_FOUND
     assert refused(registry, remove(B, if_match=(7,))) is Code.NOT_FOUND
 
 
-def test_of_two_who_read_the_same_only_one_writes() -> None:
+def test_only_one_of_two_writes_with_the_same_if_match_succeeds() -> None:
     registry = with_backends(A, B)
     first, second = (patch(A, Fields(weight=weight), if_match=(1,)) for weight in (2, 3))
 
@@ -297,7 +297,7 @@ def test_a_retried_write_applies_once() -> None:
     registry, first = run(with_backends(A), command)
     registry = done(registry, patch(A, Fields(weight=9)))
 
-    # Asked of another member, later: still the same write.
+    # A later retry through another member is still the same write.
     elsewhere = replace(command, by=replace(BY, member="b"), at=9_999.0, active_min=0.5)
     after, again = run(registry, elsewhere)
 
@@ -320,7 +320,7 @@ def test_the_same_key_with_another_body_is_refused() -> None:
 
 
 def test_a_refusal_is_remembered_too() -> None:
-    """Or a late duplicate could act after its sender has been told no."""
+    """Otherwise a late duplicate could apply after its sender was refused."""
     command = remove(A, idempotency_key="k1")
     registry, first = run(with_backends(A), command)
     assert first.refusal
@@ -341,7 +341,7 @@ def test_each_token_has_its_own_keys() -> None:
     assert app(done(registry, other)).backends == {}
 
 
-def test_remembering_an_answer_takes_no_revision() -> None:
+def test_storing_a_response_creates_no_revision() -> None:
     registry = with_backends(A)
 
     after, reply = run(registry, patch(A, Fields(), idempotency_key="k1"))
@@ -371,7 +371,7 @@ def registry_with_answer(registry: Registry) -> RecordedAnswer:
     return after.answers["ops/x"]
 
 
-# --- Too few left -----------------------------------------------------------------------------
+# --- Minimum of active backends ---------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -380,7 +380,7 @@ def registry_with_answer(registry: Registry) -> RecordedAnswer:
         remove(A),
         patch(A, Fields(state=State.DRAINING)),
         patch(A, Fields(state=State.DISABLED)),
-        patch(A, Fields(weight=0)),  # Only sticky traffic: nobody new is served.
+        patch(A, Fields(weight=0)),  # Weight 0 serves only sticky traffic, and no new clients.
         put(A, Fields(state=State.DRAINING)),
         edit({A: None}),
         edit({A: Fields(state=State.DRAINING)}),
@@ -393,8 +393,8 @@ def test_no_write_leaves_an_upstream_without_an_active_backend(command: Command)
     done(registry, replace(command, force=True))
 
 
-def test_what_is_empty_already_may_be_written_to() -> None:
-    """An upstream may start empty, and be filled with what is not active yet."""
+def test_empty_upstream_accepts_writes() -> None:
+    """An upstream may start empty and be filled with inactive backends."""
     registry = done(Registry("0" * 32), first_file())
 
     registry = done(registry, put(A, Fields(state=State.DRAINING)), put(B, Fields(weight=0)))
@@ -413,13 +413,16 @@ def test_a_backup_counts_as_active() -> None:
     ("share", "of", "may_drain"),
     [(0.0, 4, 3), (0.2, 5, 4), (0.21, 5, 3), (0.5, 4, 2), (0.75, 4, 1), (0.07, 100, 93), (1, 3, 0)],
 )
-def test_active_min_is_a_share_that_stays(share: float, of: int, may_drain: int) -> None:
+def test_active_min_sets_the_fraction_that_must_stay_active(
+    share: float, of: int, may_drain: int
+) -> None:
     addresses = [f"10.0.0.{n}:80" for n in range(of)]
     registry = with_backends(*addresses)
     drain, more = Fields(state=State.DRAINING), {"active_min": share}
 
     done(registry, edit(dict.fromkeys(addresses[:may_drain], drain), **more))
-    done(registry, edit(dict.fromkeys(addresses[:may_drain]), **more))  # Or removed.
+    # The same applies to removal.
+    done(registry, edit(dict.fromkeys(addresses[:may_drain]), **more))
     too_many = edit(dict.fromkeys(addresses[: may_drain + 1], drain), **more)
     assert refused(registry, too_many) is Code.WOULD_EMPTY
     too_many = edit(dict.fromkeys(addresses[: may_drain + 1]), **more)
@@ -427,7 +430,7 @@ def test_active_min_is_a_share_that_stays(share: float, of: int, may_drain: int)
     done(registry, replace(too_many, force=True))
 
 
-def test_what_takes_none_out_passes_below_active_min() -> None:
+def test_write_that_deactivates_nothing_is_allowed_below_active_min() -> None:
     drain = Fields(state=State.DRAINING)
     registry = done(with_backends(A, B, C), edit({A: drain, B: drain}))
 

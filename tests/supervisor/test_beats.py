@@ -1,4 +1,4 @@
-"""Who is silent is ended, whatever the instance does meanwhile."""
+"""A child that stops sending heartbeats is killed in any phase of the instance."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lb.supervisor.instance import Phase
     ("phase", "ended"),
     [(Phase.SERVING, True), (Phase.GRACE, True), (Phase.DRAINING, True), (Phase.TAKING, False)],
 )
-def test_a_worker_that_hangs_holds_up_no_stop(phase: Phase, ended: bool) -> None:
+def test_hung_worker_does_not_delay_a_stop(phase: Phase, ended: bool) -> None:
     killed = list[str]()
 
     def child(name: str, beat_at: float) -> Any:

@@ -1,4 +1,4 @@
-"""What a first start would compile on one core is compiled ahead on another, and not run."""
+"""At first start, bytecode is precompiled on another core without running the modules."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def bytecode_of(path: Path) -> Path:
     return Path(cache_from_source(str(path)))
 
 
-def test_it_is_written_and_nothing_runs(package: Path) -> None:
+def test_bytecode_is_written_without_importing(package: Path) -> None:
     write_missing([("nobody_has_this", "*.py"), ("fresh", "*.py")])
 
     assert list((package / "__pycache__").iterdir()) == [bytecode_of(package / "__init__.py")]
     assert "fresh" not in sys.modules
 
 
-def test_who_wants_none_gets_none(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_bytecode_is_written_if_disabled(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
     write_missing([("fresh", "*.py")])
@@ -42,14 +42,14 @@ def test_who_wants_none_gets_none(package: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize(("name", "pattern"), IMPORTED_LAST)
-def test_all_that_is_named_is_there(name: str, pattern: str) -> None:
+def test_all_listed_modules_exist(name: str, pattern: str) -> None:
     spec = find_spec(name)
 
     assert spec is not None
     assert any(Path(str(spec.origin)).parent.glob(pattern))
 
 
-def test_a_start_writes_it(tmp_path: Path) -> None:
+def test_startup_writes_bytecode(tmp_path: Path) -> None:
     unused = copy_of_package(tmp_path) / "lb/control/stores/zookeeper.py"
     bytecode_of(unused).unlink(missing_ok=True)
     config = '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { status = 204 }\n'

@@ -1,4 +1,4 @@
-"""A child that ends is started again: at once, unless it keeps ending."""
+"""A child that exits is restarted immediately, with backoff if it keeps exiting."""
 
 from __future__ import annotations
 
@@ -35,41 +35,42 @@ def kid(beat_at: float, *, welcomed: bool = True) -> Child:
 @pytest.mark.parametrize(
     ("lives", "waits"),
     [
-        ([60.0], [0.0]),  # The first restart is at once,
-        ([0.1], [0.0]),  # however short it lived;
-        ([0.1, 0.1, 0.1, 0.1], [0.0, 0.1, 0.2, 0.4]),  # a crash loop waits ever longer,
-        ([0.1, 0.1, STEADY, 0.1], [0.0, 0.1, 0.0, 0.1]),  # until one was steady.
+        ([60.0], [0.0]),  # The first restart is immediate.
+        ([0.1], [0.0]),  # This holds even after a short run.
+        ([0.1, 0.1, 0.1, 0.1], [0.0, 0.1, 0.2, 0.4]),  # A crash loop backs off.
+        ([0.1, 0.1, STEADY, 0.1], [0.0, 0.1, 0.0, 0.1]),  # A stable run resets the backoff.
     ],
 )
-def test_waits(lives: list[float], waits: list[float]) -> None:
+def test_restart_backoff(lives: list[float], waits: list[float]) -> None:
     backoff = Backoff()
     assert [backoff.wait_after(lived) for lived in lives] == pytest.approx(waits)
 
 
-def test_the_wait_has_a_bound() -> None:
+def test_backoff_is_capped() -> None:
     backoff = Backoff()
     assert max(backoff.wait_after(0.0) for _ in range(1000)) == LONGEST_WAIT
 
 
-def test_who_has_not_beaten_for_long_is_silent() -> None:
+def test_child_without_recent_heartbeats_is_unresponsive() -> None:
     speaker, hanging, well = kid(99.0), kid(100.0 - SILENT_AFTER - 0.1), kid(98.0)
     starting = kid(0.0, welcomed=False)
 
     assert silent_after_beat([speaker, hanging, well, starting], speaker, 100.0) == [hanging]
 
 
-def test_nobody_is_silent_where_the_machine_stood_still() -> None:
+def test_machine_stall_marks_no_child_unresponsive() -> None:
     speaker, other = kid(50.0), kid(50.0)
 
     assert silent_after_beat([speaker, other], speaker, 100.0) == []
-    assert silent_after_beat([speaker, other], speaker, 100.1) == []  # It is the quicker one.
+    # The speaker merely resumed first.
+    assert silent_after_beat([speaker, other], speaker, 100.1) == []
     assert silent_after_beat([speaker, other], speaker, 102.0) == []
     assert silent_after_beat([speaker, other], other, 102.1) == []
 
 
-def test_silence_counts_from_the_first_word() -> None:
-    """On a starved machine a start takes longer than a child may be silent."""
-    child = Child.__new__(Child)  # Without its process.
+def test_heartbeat_timeout_starts_at_the_first_message() -> None:
+    """On an overloaded machine, startup can take longer than the heartbeat timeout."""
+    child = Child.__new__(Child)  # No process is started.
     child.loop = cast(asyncio.AbstractEventLoop, SimpleNamespace(time=lambda: 100.0))
     child.standing, child.beat_at = ChildStage.STARTED, 0.0
 
@@ -86,8 +87,10 @@ def test_silence_counts_from_the_first_word() -> None:
     assert silent_after_beat([child], speaker, 111.0) == [child]
 
 
-async def test_what_cannot_be_watched_does_not_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beside the one in its place; and nobody would take its end, nor that of others."""
+async def test_child_that_cannot_be_monitored_is_not_left_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It would run alongside its replacement, and neither it nor other children would be reaped."""
     started = list[subprocess.Popen[bytes]]()
 
     def start(_: list[str], fd: int) -> subprocess.Popen[bytes]:
@@ -106,7 +109,7 @@ async def test_what_cannot_be_watched_does_not_run(monkeypatch: pytest.MonkeyPat
         assert process.wait(20) == -signal.SIGKILL
 
 
-def test_who_may_not_run_us_is_told_where_we_lie() -> None:
+def test_permission_error_names_the_executable() -> None:
     refused = no_first_process(PermissionError(errno.EACCES, "Permission denied"))
     full = no_first_process(BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable"))
 
@@ -115,8 +118,8 @@ def test_who_may_not_run_us_is_told_where_we_lie() -> None:
     assert "TasksMax" in full.hint
 
 
-def test_no_child_looks_for_what_would_watch_pydantic() -> None:
-    """It would read the metadata of all that is installed, at each start."""
+def test_children_skip_pydantic_plugin_discovery() -> None:
+    """Plugin discovery would read the metadata of every installed package at each start."""
     text = """
 from importlib import metadata
 metadata.distributions = lambda: print("looks") or ()

@@ -1,4 +1,4 @@
-"""What becomes of a reload whose controller ends."""
+"""What happens to a reload when its controller exits."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from lb.supervisor.instance import Phase
     ("phase", "said"),
     [(Phase.SERVING, ["the controller exited with status 1"]), (Phase.GRACE, [])],
 )
-async def test_a_reload_is_over_when_its_controller_is(phase: Phase, said: list[str]) -> None:
-    """Else systemd would wait for its end, and begin no other."""
+async def test_reload_ends_when_its_controller_exits(phase: Phase, said: list[str]) -> None:
+    """Otherwise systemd would wait for the reload forever and start no other."""
     told = list[str]()
     supervisor = SimpleNamespace(reloading=lambda: None, reloaded=told.append)
     loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
@@ -38,8 +38,8 @@ async def test_a_reload_is_over_when_its_controller_is(phase: Phase, said: list[
     assert told[len(said) :] == ([""] if phase is Phase.SERVING else []), "who stops is not ready"
 
 
-async def test_a_disk_that_failed_is_forgotten_with_the_log_that_was_on_it() -> None:
-    """Else the log that was begun after it would be given up, weeks later, at any new start."""
+async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
+    """Otherwise the replacement log would be abandoned at some later restart."""
     supervisor = SimpleNamespace(controller_up=lambda: None)
     loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
     instance = SimpleNamespace(

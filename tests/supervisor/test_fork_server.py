@@ -1,4 +1,4 @@
-"""The first children are forks, and behave as programs do."""
+"""The first children are forked, and behave like separately executed processes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def started(fork_server: ForkServer, theirs: socket.socket) -> Process:
 
 
 def works_and_ends(fork_server: ForkServer) -> bool:
-    """Start a worker that is to end at once, and say whether it was one."""
+    """Start a worker that exits immediately; return whether it was forked."""
     ours, theirs = link.make_channel()
     with ours:
         ours.settimeout(60.0)
@@ -43,15 +43,15 @@ def works_and_ends(fork_server: ForkServer) -> bool:
         hello = json.loads(ours.recv(65_536))
         line = Path(f"/proc/{child.pid}/cmdline").read_bytes().replace(b"\0", b" ")
     assert hello["kind"] == "hello"
-    assert child.wait() == 0  # Its channel has ended.
+    assert child.wait() == 0  # It exits because its channel closed.
     return b" -m lb.proxy.worker --slot 0" in line
 
 
-def test_a_child_is_a_fork_that_looks_like_a_program(fork_server: ForkServer) -> None:
+def test_forked_child_looks_like_an_executed_process(fork_server: ForkServer) -> None:
     assert works_and_ends(fork_server)
 
 
-def test_how_a_child_was_killed_is_known(fork_server: ForkServer) -> None:
+def test_signal_that_killed_a_child_is_reported(fork_server: ForkServer) -> None:
     ours, theirs = link.make_channel()
     with ours:
         child = started(fork_server, theirs)
@@ -59,13 +59,13 @@ def test_how_a_child_was_killed_is_known(fork_server: ForkServer) -> None:
         assert child.wait() == -signal.SIGKILL
 
 
-def test_without_the_fork_server_a_child_is_a_program(fork_server: ForkServer) -> None:
+def test_child_is_executed_if_the_fork_server_is_gone(fork_server: ForkServer) -> None:
     os.kill(fork_server._pid, signal.SIGKILL)
 
     assert works_and_ends(fork_server)
 
 
-def test_where_no_fork_is_to_be_had_children_are_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_child_is_executed_if_forking_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def refused() -> int:
         raise BlockingIOError(errno.EAGAIN, "no more processes")
 
@@ -77,7 +77,7 @@ def test_where_no_fork_is_to_be_had_children_are_programs(monkeypatch: pytest.Mo
         fork_server.close()
 
 
-def test_a_fork_s_last_words_are_heard() -> None:
+def test_forked_child_flushes_output_and_runs_exit_handlers() -> None:
     text = """
 import atexit
 from lb.supervisor.fork_server import _run_and_end

@@ -1,4 +1,4 @@
-"""Whom others have left to us: as process 1 of a container, say."""
+"""Reaping orphaned processes, for example as PID 1 in a container."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def is_zombie(pid: int) -> bool:
         return False
 
 
-def test_ends_are_taken_but_not_from_who_waits_for_them() -> None:
+def test_orphans_are_reaped_but_own_children_are_not() -> None:
     ours = subprocess.Popen([sys.executable, "-c", "raise SystemExit(7)"])
     until(lambda: is_zombie(ours.pid), "its end")
     loop = asyncio.new_event_loop()

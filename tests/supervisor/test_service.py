@@ -1,4 +1,4 @@
-"""Who is watched by a manager that can be told of no other process."""
+"""Detecting a service manager that cannot follow a change of the main process."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from lb.supervisor.service import is_watched
         ({"SUPERVISOR_ENABLED": "1"}, True),
         ({"SYSTEMD_EXEC_PID": str(os.getpid())}, True),
         ({"SYSTEMD_EXEC_PID": str(os.getpid()), "NOTIFY_SOCKET": "/run/notify"}, False),
-        ({"SYSTEMD_EXEC_PID": "1"}, False),  # That of a shell, say, which has started us.
+        ({"SYSTEMD_EXEC_PID": "1"}, False),  # Inherited, for example from a parent shell.
     ],
 )
-def test_by_what_it_says(
+def test_manager_is_detected_from_the_environment(
     environ: dict[str, str], watched: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(os, "getppid", os.getpid)  # Whoever has started the tests.
+    monkeypatch.setattr(os, "getppid", os.getpid)  # Replace the test runner's real parent.
     assert is_watched(environ) == watched
 
 
@@ -34,11 +34,14 @@ def test_by_what_it_says(
     [
         ("runsv", True),
         ("docker-init", True),
-        ("балансировщик", False),  # The kernel has seven letters and a half of it.
+        ("балансировщик", False),  # The kernel truncates the name in the middle of a character.
     ],
 )
-def test_by_its_name(tmp_path: Path, name: str, watched: bool) -> None:
-    said_by_podman = '{"NOTIFY_SOCKET": "/run/notify/notify.sock"}'  # Of who is not our parent.
+def test_manager_is_detected_from_the_parent_process_name(
+    tmp_path: Path, name: str, watched: bool
+) -> None:
+    # This is set by a process other than the parent.
+    said_by_podman = '{"NOTIFY_SOCKET": "/run/notify/notify.sock"}'
     ask = f"from lb.supervisor.service import is_watched; print(is_watched({said_by_podman}))"
     parent = tmp_path / name
     parent.write_text(f"#!/bin/sh\n'{sys.executable}' -c '{ask}'\nexit\n")

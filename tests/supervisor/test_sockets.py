@@ -1,4 +1,4 @@
-"""Addresses are bound once, shared with nobody by accident, and given back whole."""
+"""Listen addresses are bound once, never shared by accident, and released completely."""
 
 import asyncio
 import os
@@ -31,12 +31,12 @@ def bound(sockets: Sockets, *addresses: str, **how: Any) -> list[str]:
         ("unix:/run/app.sock", SocketAddress(socket.AF_UNIX, "/run/app.sock")),
     ],
 )
-def test_parse(address: str, place: SocketAddress) -> None:
+def test_listen_address_is_parsed(address: str, place: SocketAddress) -> None:
     assert parse(address) == place
 
 
 @pytest.mark.parametrize("address", ["80", "a:b", "localhost:80", "127.0.0.1:", "x:", ":²"])
-def test_parse_refuses(address: str) -> None:
+def test_invalid_listen_address_is_refused(address: str) -> None:
     with pytest.raises(StartError, match="not a valid listen address"):
         parse(address)
 
@@ -46,12 +46,13 @@ def test_each_slot_has_a_queue_of_its_own() -> None:
     sockets = Sockets(slots=3)
     assert bound(sockets, address) == [address]
     assert len({sockets.held[address].of(slot).fileno() for slot in range(3)}) == 3
-    assert bound(sockets, address) == []  # Held already: neither probed nor bound again.
+    # The address is already held, so it is not probed or bound again.
+    assert bound(sockets, address) == []
     sockets.close()
 
 
-def test_more_queues_than_the_program_before_had_take_nobody_before_a_worker_does() -> None:
-    """Its workers may never come: then who stood there would be refused."""
+def test_extra_queues_get_no_connections_before_their_workers_start() -> None:
+    """The new workers may never start, and connections queued for them would be refused."""
     port = free_port()
     address = f"127.0.0.1:{port}"
     first, second = Sockets(), Sockets(slots=8)
@@ -64,7 +65,7 @@ def test_more_queues_than_the_program_before_had_take_nobody_before_a_worker_doe
     second.close()
 
 
-def test_all_addresses_take_both_families() -> None:
+def test_wildcard_address_accepts_ipv4_and_ipv6() -> None:
     port = free_port()
     sockets = Sockets()
     bound(sockets, f":{port}")
@@ -76,7 +77,7 @@ def test_all_addresses_take_both_families() -> None:
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="IPv6 is off here")
-def test_an_ipv6_address() -> None:
+def test_ipv6_address_is_bound() -> None:
     port = free_port()
     sockets = Sockets(slots=2)
     bound(sockets, f"[::1]:{port}")
@@ -99,7 +100,7 @@ def test_a_port_that_another_daemon_would_share_is_refused() -> None:
 
 
 @pytest.mark.parametrize("order", [("127.0.0.1:{}", ":{}"), ("0.0.0.0:{}", "127.0.0.1:{}")])
-def test_a_listener_is_opened_to_all_or_closed_to_them_in_place(order: tuple[str, str]) -> None:
+def test_listener_switches_to_and_from_a_wildcard_address_in_place(order: tuple[str, str]) -> None:
     port = free_port()
     before, after = (address.format(port) for address in order)
     sockets = Sockets(slots=2)
@@ -114,8 +115,8 @@ def test_a_listener_is_opened_to_all_or_closed_to_them_in_place(order: tuple[str
     sockets.close()
 
 
-def test_a_port_that_a_connection_has_is_looked_for_among_connections() -> None:
-    """The kernel gives them high ports, and nobody listens there."""
+def test_port_conflict_hint_includes_established_connections() -> None:
+    """The kernel assigns high ports to outgoing connections, which have no listener."""
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as client,
@@ -135,14 +136,14 @@ async def test_a_predecessor_that_is_just_ending_is_waited_for() -> None:
     second.close()
 
 
-def test_connections_in_time_wait_are_in_nobodys_way() -> None:
+def test_time_wait_connections_do_not_prevent_binding() -> None:
     port = free_port()
     address = f"127.0.0.1:{port}"
     first = Sockets()
     bound(first, address)
     with socket.create_connection(("127.0.0.1", port), PATIENCE) as client:
         server, _ = first.held[address].of(0).accept()
-        server.close()  # Who closes first keeps TIME_WAIT: our side.
+        server.close()  # The side that closes first, here the server, enters TIME_WAIT.
         assert client.recv(1) == b""
     first.close()
     second = Sockets()
@@ -150,7 +151,7 @@ def test_connections_in_time_wait_are_in_nobodys_way() -> None:
     second.close()
 
 
-def test_a_unix_socket_is_one_queue_and_its_file_goes_with_it(tmp_path: Path) -> None:
+def test_unix_socket_has_one_queue_and_its_file_is_removed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "app.sock"
     sockets = Sockets(slots=2)
     bound(sockets, f"unix:{path}")
@@ -160,7 +161,7 @@ def test_a_unix_socket_is_one_queue_and_its_file_goes_with_it(tmp_path: Path) ->
     assert not path.exists()
 
 
-def test_our_own_unix_socket_is_for_owner_and_group(tmp_path: Path) -> None:
+def test_admin_socket_is_restricted_to_owner_and_group(tmp_path: Path) -> None:
     sockets = Sockets()
     bound(sockets, f"unix:{tmp_path}/admin.sock", own=True)
     assert os.stat(tmp_path / "admin.sock").st_mode & 0o777 == OWN_MODE
@@ -202,7 +203,7 @@ def no_folder(path: Path) -> Callable[[], None]:
         (no_folder, "the socket's directory does not exist"),
     ],
 )
-def test_what_is_in_the_way_of_a_unix_socket_is_said(
+def test_unix_socket_bind_error_names_the_cause(
     obstacle: Callable[[Path], Callable[[], None]], told: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "run" / "app.sock"
@@ -213,7 +214,7 @@ def test_what_is_in_the_way_of_a_unix_socket_is_said(
     undo()
 
 
-def test_an_address_that_is_not_ours_is_said() -> None:
+def test_non_local_address_is_reported() -> None:
     for address, version in (("192.0.2.1:8080", 4), ("[2001:db8::1]:8080", 6)):
         with pytest.raises(StartError, match="does not have that address") as told:
             bound(Sockets(), address, patience=0)

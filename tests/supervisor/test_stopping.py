@@ -1,4 +1,4 @@
-"""A stop waits for what its end would cut."""
+"""A stop waits for connections that exiting would abort."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lb.supervisor.stopping import DRAIN_MARGIN, LOOK_AGAIN, Stopping
 
 
 class Loop:
-    """Time that goes on when it is told to."""
+    """A fake loop whose clock the test advances."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -36,7 +36,7 @@ class Loop:
 
 
 def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Stopping]:
-    """Return an instance soon after an upgrade, and what stops it."""
+    """Return an instance shortly after an upgrade, and the object that stops it."""
     instance: Any = SimpleNamespace(
         loop=loop,
         phase=Phase.SERVING,
@@ -57,8 +57,8 @@ def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Stopping]
 
 
 @pytest.mark.parametrize("who", ["managed", "stays", ""])
-def test_it_waits_for_the_clients_of_the_program_before_where_that_ends_with_us(who: str) -> None:
-    """As systemd ends all with the main process. New clients are served meanwhile."""
+def test_stop_waits_for_a_predecessor_that_would_be_killed_with_it(who: str) -> None:
+    """systemd kills all processes when the main one exits. New clients are served meanwhile."""
     loop, told = Loop(), list[float]()
     instance, stopping = stopping_of(loop, told, who)
     stopping.stop(None)
@@ -66,12 +66,12 @@ def test_it_waits_for_the_clients_of_the_program_before_where_that_ends_with_us(
     assert instance.phase is (Phase.GRACE if who else Phase.DRAINING)
     assert told[0] > (50.0 if who else 30.0), "systemd is told for how long"
 
-    instance.predecessor_until = None  # They have left.
+    instance.predecessor_until = None  # The predecessor's clients have left.
     loop.go_on(1.0)
     assert instance.phase is Phase.DRAINING
 
 
-def test_who_says_how_long_it_may_take_says_so_of_the_program_before_as_well() -> None:
+def test_explicit_stop_timeout_also_applies_to_the_predecessor() -> None:
     loop, told = Loop(), list[float]()
     instance, stopping = stopping_of(loop, told, "managed")
     stopping.stop(1.0)

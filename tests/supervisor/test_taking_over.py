@@ -1,4 +1,4 @@
-"""A new program hears of stops twice, and leaves nobody behind when it does not take over."""
+"""During an upgrade, the new process deduplicates stop signals and cleans up if it aborts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lb.supervisor.taking_over import SAME_SIGNAL, TakingOver
 
 
 class Loop:
-    """As much of one as a channel wants, and a time that a test sets."""
+    """A minimal event loop for a channel, with a clock that the test sets."""
 
     now = 100.0
     readable: Callable[[], None]
@@ -35,7 +35,7 @@ class Loop:
 @pytest.mark.parametrize(
     ("after", "done"), [(SAME_SIGNAL / 2, []), (SAME_SIGNAL * 2, ["stop now"])]
 )
-def test_a_signal_that_is_passed_on_late_is_no_second_one(after: float, done: list[str]) -> None:
+def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str]) -> None:
     loop, said = Loop(), list[str]()
     instance = SimpleNamespace(loop=loop, phase=Phase.TAKING, sockets=SimpleNamespace())
     instance.predecessor_until = None
@@ -46,15 +46,15 @@ def test_a_signal_that_is_passed_on_late_is_no_second_one(after: float, done: li
         parts = (instance, None, None, stopping, upgrading)
         taking = TakingOver(new.detach(), *cast(Any, parts))
         assert not taking.is_same_stop(passed_on=False)
-        instance.phase = Phase.DRAINING  # What runs is being finished.
+        instance.phase = Phase.DRAINING  # In-flight requests are finishing.
         loop.now += after
         old.send(b'{"kind":"stop"}')
         loop.readable()
-    loop.readable()  # It sees that the other end is closed, and closes its own.
+    loop.readable()  # The channel sees that its peer closed, and closes too.
     assert said == done
 
 
-def test_who_does_not_take_over_closes_queues_that_the_old_program_has_not() -> None:
+def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
     left = list[int]()
     instance = SimpleNamespace(loop=Loop(), phase=Phase.TAKING, sockets=SimpleNamespace(slots=4))
     instance.slots, instance.predecessor_until = [None] * 4, None
@@ -70,5 +70,5 @@ def test_who_does_not_take_over_closes_queues_that_the_old_program_has_not() -> 
         instance.loop.readable()
         instance.phase = Phase.DRAINING
         close_all(taking._current)
-    instance.loop.readable()  # It sees that the other end is closed, and closes its own.
+    instance.loop.readable()  # The channel sees that its peer closed, and closes too.
     assert left == [2]

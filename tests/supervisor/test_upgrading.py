@@ -1,4 +1,4 @@
-"""Who stands for the instance while others follow one another: its end says how the last ended."""
+"""Across upgrades, the original process exits with the status of the newest successor."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lb.ipc.link import Message
 from lb.supervisor.children import Child, Process
 from lb.supervisor.upgrading import Step, Upgrading
 
-# One that has drained gives away who follows it, which has ended; and ends once that was seen.
+# A drained process that hands over its already exited successor, and exits once that is seen.
 BETWEEN = """\
 import json, os, socket, sys
 first = socket.socket(fileno=int(sys.argv[1]))
@@ -34,7 +34,7 @@ if "reaped" in sys.argv:
     sys.exit(7)
 """
 
-# One that is killed as soon as it has given away who follows it, which ends when it is told to.
+# A process that is killed right after handing over its successor, which exits on request.
 KILLED = """\
 import json, os, signal, socket, sys
 first = socket.socket(fileno=int(sys.argv[1]))
@@ -50,7 +50,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_how_the_newest_ended_is_known_where_the_one_before_it_was_killed() -> None:
+def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
     def start(_: list[str], fd: int) -> Process:
         return subprocess.Popen([sys.executable, "-c", KILLED, str(fd)], pass_fds=[fd])
 
@@ -64,7 +64,8 @@ def test_how_the_newest_ended_is_known_where_the_one_before_it_was_killed() -> N
             upgrading._on_message(child, message, fds)
             if message["kind"] == "leaving":
                 child.channel.send("go on")
-                os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # We were not quick.
+                # Simulate noticing the exit late.
+                os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
 
         between = Child("the new supervisor", [], hear, upgrading._ended, start)
         upgrading._successor = between
@@ -79,8 +80,8 @@ def test_how_the_newest_ended_is_known_where_the_one_before_it_was_killed() -> N
 
 
 @pytest.mark.parametrize(("step", "drains"), [(Step.STARTING, True), (Step.WAITING, False)])
-def test_a_new_program_that_hangs_is_no_end_of_upgrades(step: Step, drains: bool) -> None:
-    """Until it has ended no other is tried. What its workers serve has its time first."""
+def test_hung_new_process_does_not_block_later_upgrades(step: Step, drains: bool) -> None:
+    """No other upgrade starts until it exits. Its workers get time to drain first."""
     later, killed = list[Any](), list[str]()
     loop = SimpleNamespace(call_later=lambda *words: later.append(words))
     channel = SimpleNamespace(send=lambda _: None)
@@ -97,10 +98,10 @@ def test_a_new_program_that_hangs_is_no_end_of_upgrades(step: Step, drains: bool
     assert killed == ["it"]
 
 
-async def test_what_says_nothing_when_it_is_tried_cannot_be_started(
+async def test_trial_run_without_output_fails_the_upgrade(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its status may be lost, and is taken for a good one then."""
+    """Its exit status may be lost, and would then be read as success."""
     done = subprocess.CompletedProcess([], 0, stdout="", stderr="ImportError: no\n")
     monkeypatch.setattr("lb.supervisor.upgrading._run", lambda _: done)
     said = list[str]()
@@ -115,7 +116,7 @@ async def test_what_says_nothing_when_it_is_tried_cannot_be_started(
 
 
 @pytest.mark.parametrize("words", [[], ["reaped"]])
-def test_how_the_newest_ended_is_known_where_the_one_before_it_has_not_ended_yet(
+def test_newest_exit_status_is_known_before_its_predecessor_exits(
     words: list[str],
 ) -> None:
     def start(_: list[str], fd: int) -> Process:

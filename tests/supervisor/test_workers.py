@@ -1,4 +1,4 @@
-"""Whoever waits in a worker's queue is served, whichever workers there are."""
+"""Connections in a worker's accept queue are served even if the set of workers changes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, cast
 from lb.supervisor.workers import Workers
 
 
-def test_a_queue_that_nobody_takes_over_is_emptied_though_its_worker_is_gone() -> None:
+def test_orphaned_queue_is_drained_after_its_worker_exits() -> None:
     told = list[str]()
     channel = SimpleNamespace(send=lambda kind, *_, **__: told.append(kind))
     worker = SimpleNamespace(channel=channel, welcomed=True, serving=True)
@@ -23,4 +23,4 @@ def test_a_queue_that_nobody_takes_over_is_emptied_though_its_worker_is_gone() -
 
     Workers(cast(Any, instance), cast(Any, supervisor)).close_queues(range(1, 2))
 
-    assert told == ["sockets", "forget"]  # It opens the queue, and then takes it to its end.
+    assert told == ["sockets", "forget"]  # It opens the queue and then drains it.

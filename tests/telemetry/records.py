@@ -1,4 +1,4 @@
-"""What an access log is told of one request."""
+"""Sample access log records."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HEAD = (
 
 
 def record(**changes: Any) -> Record:
-    """Return a record that differs from an ordinary one by these."""
+    """Return a typical record with the given changes."""
     made = Record()
     fields: dict[str, Any] = {
         "ended": 1764000000.1239,

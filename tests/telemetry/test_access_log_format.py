@@ -1,4 +1,4 @@
-"""What the lines of the access log look like, and that no client can forge one."""
+"""Access log formats, and protection against forged lines."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ def line_of(format_: str = "json", redact: tuple[str, ...] = (), **changes: Any)
     return line[:-1].decode("ascii")
 
 
-# What a line says.
+# Line contents.
 
 
-def test_lnav_is_told_of_every_field() -> None:
+def test_lnav_format_lists_every_field() -> None:
     file = Path(__file__).parents[2] / "conf" / "lnav" / "accord.json"
     said = json.loads(file.read_text())["accord_log"]
     assert {said["timestamp-field"], *said["value"]} == set(JSON_FIELDS)
 
 
-def test_who_answered_is_named_only_where_a_plugin_did() -> None:
+def test_plugin_field_appears_only_if_a_plugin_responded() -> None:
     assert "plugin" not in json.loads(line_of())
     assert json.loads(line_of(plugin="ip_filter"))["plugin"] == "ip_filter"
     assert line_of("{status} {plugin}", plugin="jwt") == "200 jwt"
     assert line_of("{status} {plugin}") == "200 -"
 
 
-def test_a_cache_is_spoken_of_only_where_there_is_one() -> None:
+def test_cache_field_appears_only_if_a_cache_is_used() -> None:
     assert "cache" not in json.loads(line_of())
     assert json.loads(line_of(cache="hit", tries=[]))["cache"] == "hit"
     assert line_of("{status} {cache}", cache="miss") == "200 miss"
@@ -103,11 +103,11 @@ def test_json_has_every_field_in_order() -> None:
         {"ended": 1763999999.9999999},
     ],
 )
-def test_quick_and_careful_lines_agree(changes: dict[str, Any]) -> None:
+def test_fast_and_slow_paths_agree(changes: dict[str, Any]) -> None:
     quick = make_format(Settings(), "a", 1)
     careful = make_format(Settings(), "a", 1)
     plain = record(**changes)
-    odd = record(target=b'/"')  # One odd record, and the whole batch is done with care.
+    odd = record(target=b'/"')  # One unusual record moves the whole batch to the slow path.
 
     assert json.loads(quick.lines([plain])[0]) == json.loads(careful.lines([plain, odd])[0])
 
@@ -128,7 +128,7 @@ def test_quick_and_careful_lines_agree(changes: dict[str, Any]) -> None:
         {"client_address": "192.0.2.8"},
     ],
 )
-def test_a_line_says_nothing_of_the_one_before(change: dict[str, Any]) -> None:
+def test_line_is_independent_of_the_previous_record(change: dict[str, Any]) -> None:
     together = make_format(Settings(), "a", 1).lines([record(), record(**change), record()])
     alone = [
         make_format(Settings(), "a", 1).lines([each])[0] for each in (record(), record(**change))
@@ -149,12 +149,12 @@ def test_a_batch_over_several_seconds_has_the_time_of_each_record() -> None:
     ]
 
 
-def test_combined() -> None:
+def test_combined_format() -> None:
     assert line_of("combined") == (
         '192.0.2.7 - - [24/Nov/2025:16:00:00 +0000] "GET /a?b=c HTTP/1.1" 200 900 '
         '"http://x/y?token=1" "curl/8"'
     )
-    # Some readers of logs (lars) pass over "HTTP/2", which neither nginx nor Apache writes.
+    # Some log parsers (lars) skip "HTTP/2", which neither nginx nor Apache writes.
     assert '"GET /a?b=c HTTP/2.0" 200' in line_of("combined", minor=2)
     assert line_of("combined", octets=b"", target=b"", method=b"").endswith(
         '"- - HTTP/1.1" 200 900 "-" "-"'
@@ -173,7 +173,7 @@ def test_combined() -> None:
         ("é {status}", "é 200"),
     ],
 )
-def test_templates(template: str, line: str) -> None:
+def test_template_formats(template: str, line: str) -> None:
     made = make_format(Settings(format=template), "a", 1)
     assert made.lines([record()])[0].decode() == line + "\n"
 
@@ -192,7 +192,7 @@ def test_templates(template: str, line: str) -> None:
         ("{client.__class__}", "is not a field"),
     ],
 )
-def test_a_bad_template_is_refused_with_a_cure(template: str, words: str) -> None:
+def test_invalid_template_is_refused_with_a_hint(template: str, words: str) -> None:
     with pytest.raises(OperatorError, match=re.escape(words)) as caught:
         check_format(template)
     assert caught.value.hint
@@ -203,7 +203,7 @@ def test_good_formats_pass() -> None:
         check_format(good)
 
 
-def test_only_formats_that_show_headers_want_the_head() -> None:
+def test_only_formats_that_log_headers_need_the_headers() -> None:
     wants = {
         text: make_format(Settings(format=text), "a", 1).wants_head
         for text in ("json", "combined", "{client}", "{user_agent}", "{header:x}")
@@ -232,7 +232,7 @@ def test_redaction_hides_headers_by_name() -> None:
     assert line_of("{header:x-note} {header:x-none}", ("X-Note",)) == "*** -"
 
 
-# What a client sends.
+# Client-controlled input.
 
 EVIL = b'"\\\r\n\x00\x1b[2J\x7f\x85\xc2\x9b\xe2\x80\xae\xff{"a":1},%s%b {status}'
 
@@ -268,7 +268,7 @@ def test_headers_are_found_with_and_without_a_request_line() -> None:
     assert line_of("{referer}", octets=b"X-Referer: x\r\nA: \r\nReferer:\r\n") == "-"
 
 
-def test_evil_headers_in_a_template() -> None:
+def test_hostile_headers_are_escaped_in_a_template() -> None:
     head = b"GET / HTTP/1.1\r\nX-A: " + EVIL.replace(b"\r\n", b"") + b"\r\n\r\n"
     line = line_of('"{header:x-a}" {status}', octets=head)
     assert line.count('"') == 2
@@ -276,10 +276,10 @@ def test_evil_headers_in_a_template() -> None:
     assert line.isprintable()
 
 
-# What is kept.
+# Caches.
 
 
-def test_remembered_pieces_are_bounded() -> None:
+def test_fragment_caches_are_bounded() -> None:
     made = QuickLines("a", 1, hides_query=False)
     batch = 1024
     for start in range(0, FRAGMENTS_MAX + 2 * batch, batch):

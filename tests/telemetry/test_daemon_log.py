@@ -1,4 +1,4 @@
-"""The daemon's own log: its lines, and that nothing from outside can forge or block one."""
+"""The daemon log: its formats, and protection against forged lines and blocking."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = logging.getLogger("lb.test")
 
 @pytest.fixture
 def started(tmp_path: Path) -> Iterator[Path]:
-    """Start the log of a process, into a file; root logger as before afterwards."""
+    """Log to a file, and restore the root logger afterwards."""
     root = logging.getLogger()
     level = root.level
     handler = daemon_log.start("worker 1")
@@ -43,7 +43,7 @@ def as_json(path: Path) -> None:
     daemon_log.adopt({"level": "info", "output": str(path), "format": "json"})
 
 
-def test_a_line_of_text(started: Path) -> None:
+def test_text_format(started: Path) -> None:
     log.warning("listener %s is gone", "web")
     log.debug("not shown")
     pattern = (
@@ -52,7 +52,7 @@ def test_a_line_of_text(started: Path) -> None:
     assert re.fullmatch(pattern % os.getpid(), started.read_text())
 
 
-def test_a_line_of_json(started: Path) -> None:
+def test_json_format(started: Path) -> None:
     as_json(started)
     log.error("no %s", "disk", extra={"upstream": "app", "backend": "", "revision": 7})
     line = json.loads(started.read_text())
@@ -63,7 +63,7 @@ def test_a_line_of_json(started: Path) -> None:
     assert line["message"] == "no disk"
 
 
-def test_several_lines_of_one_record_stand_each_by_itself(started: Path) -> None:
+def test_multi_line_record_is_logged_as_separate_lines(started: Path) -> None:
     lines = Lines([("first", {"revision": 7}), ("second\nforged", {"revision": 8})])
     log.info(lines)
     words = [line.partition(": ")[2] for line in started.read_text().splitlines()]
@@ -95,7 +95,7 @@ def fail() -> None:
         log.exception("it failed")
 
 
-def test_a_traceback_in_text_stands_behind_a_bar(started: Path) -> None:
+def test_text_traceback_lines_are_prefixed_with_a_bar(started: Path) -> None:
     fail()
     _, second, *trace = started.read_text().splitlines()
     assert second.endswith(f"error worker 1[{os.getpid()}]: it failed")
@@ -122,15 +122,16 @@ def test_a_traceback_in_json_is_a_field(started: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("style", ["text", "json"])
-def test_nobody_forges_a_line(started: Path, text: str, shown: str, style: str) -> None:
+def test_message_cannot_forge_a_line(started: Path, text: str, shown: str, style: str) -> None:
     daemon_log.adopt({"level": "info", "output": str(started), "format": style})
     (handler,) = (each for each in logging.getLogger().handlers if isinstance(each, DaemonLog))
-    handler.handle(record("%s", text))  # pytest-xdist cannot pass on what no UTF-8 can hold.
+    # pytest-xdist cannot transfer text that is invalid in UTF-8.
+    handler.handle(record("%s", text))
     (line,) = started.read_text().splitlines()
     assert (json.loads(line)["message"] if style == "json" else line.partition("]: ")[2]) == shown
 
 
-def test_words_and_values_that_do_not_fit_are_logged_all_the_same(tmp_path: Path) -> None:
+def test_mismatched_format_arguments_are_still_logged(tmp_path: Path) -> None:
     handler = DaemonLog("worker 1", str(tmp_path / "log"))
     handler.handle(record("%d backends", "three"))
     handler.close()
@@ -146,7 +147,7 @@ def test_reopen_after_a_rotation(started: Path) -> None:
     assert "two" in started.read_text()
 
 
-def test_an_output_that_cannot_be_opened_is_said_where_the_log_went_before(started: Path) -> None:
+def test_open_failure_is_logged_to_the_previous_output(started: Path) -> None:
     nowhere = str(started.parent / "no" / "such.log")
     daemon_log.adopt({"level": "info", "output": nowhere, "format": "text"})
     log.info("still here")
@@ -155,7 +156,7 @@ def test_an_output_that_cannot_be_opened_is_said_where_the_log_went_before(start
     assert second.endswith("still here")
 
 
-def test_settings_that_make_no_sense_are_refused(started: Path) -> None:
+def test_invalid_settings_are_refused(started: Path) -> None:
     with pytest.raises(OperatorError, match=r'log\.level: "loud"'):
         daemon_log.adopt({"level": "loud", "output": "stderr", "format": "text"})
     with pytest.raises(OperatorError, match=r'log\.format: "xml"'):
@@ -171,7 +172,7 @@ def test_starting_twice_leaves_one_handler(started: Path) -> None:
     handler.close()
 
 
-def test_a_stopped_reader_costs_lines_no_time_and_is_told_later(
+def test_stalled_reader_drops_lines_without_blocking_and_gets_a_notice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(line_writer, "QUEUE_PIECES_MAX", 4)
@@ -194,7 +195,7 @@ def test_a_stopped_reader_costs_lines_no_time_and_is_told_later(
         assert number < 1_000
     handler.close()
     os.close(reader)
-    # One notice or more, for the reader may have been given a little room in between.
+    # There may be several notices, because the pipe may have had some room in between.
     told = sum(map(int, re.findall(rb"(\d+) log lines were dropped", received)))
     assert 0 < told <= number
     for line in received[: received.rindex(b"\n")].splitlines():
@@ -218,10 +219,10 @@ def test_lines_to_a_pipe_are_short(tmp_path: Path, style: str) -> None:
 
 
 @pytest.mark.parametrize("style", ["text", "json"])
-def test_the_journal_is_told_how_bad_a_line_is(
+def test_journal_lines_have_a_priority_prefix(
     tmp_path: Path, style: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else `journalctl -p warning` has nothing of ours; whoever else reads gets plain lines."""
+    """`journalctl -p warning` needs the priority prefix; other readers get plain lines."""
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)

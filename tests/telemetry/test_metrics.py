@@ -1,4 +1,4 @@
-"""Counting in shared memory: what one process writes another adds up, whatever happens."""
+"""Shared-memory metrics: one process writes, another aggregates, even after crashes."""
 
 from __future__ import annotations
 
@@ -65,15 +65,17 @@ def backend_slot(meters: Meters, backend: str, code: str = "2xx", upstream: str 
         lambda reading: reading.within("lb_backend_requests_total", "backend", upstream="app"),
     ],
 )
-def test_threads_that_ask_one_reading_get_whole_answers(
+def test_concurrent_readers_get_complete_results(
     memory: int, ask: Callable[[Reading], dict[Any, float]]
 ) -> None:
-    """What was left out of one showed as a flood of requests: as if there had been none before."""
+    """
+    A series missing from one reading looked like a counter reset, and so like a traffic spike.
+    """
 
     class Slow(dict[Any, Any]):
         def items(self) -> Any:
             for number, each in enumerate(list(super().items())):
-                if number == 1 and not meanwhile:  # Another thread's turn.
+                if number == 1 and not meanwhile:  # Switch to another thread.
                     meanwhile.append({})
                     meanwhile[0] = dict(ask(reading))
                 yield each
@@ -88,13 +90,13 @@ def test_threads_that_ask_one_reading_get_whole_answers(
     assert len(meanwhile[0]) == 2
 
 
-def test_what_workers_count_is_added_up(memory: int) -> None:
+def test_worker_counts_are_summed(memory: int) -> None:
     other = create_memory()
     for block, count in ((memory, 3), (other, 4)):
         meters = Meters(block)
         meters.view[meters.counter("lb_requests_total", **REQUESTS)] += count
         meters.view[meters.gauge("lb_connections", listener="web")] = 10
-    os.close(other)  # The mapping needs it no more.
+    os.close(other)  # The mapping no longer needs the descriptor.
 
     reading = Reading([memory])
     assert reading.total("lb_requests_total") == 3
@@ -123,7 +125,7 @@ def test_a_gauge_and_a_counter_of_one_name_are_both_shown(memory: int, accept: s
     assert types == ["gauge", "counter" if accept == "" else "unknown"]
 
 
-def test_a_slot_is_given_out_once_and_again_to_who_asks_the_same(memory: int) -> None:
+def test_same_labels_get_the_same_slot(memory: int) -> None:
     meters = Meters(memory)
     first = backend_slot(meters, "a")
     assert backend_slot(meters, "a") == first
@@ -155,7 +157,7 @@ def test_refresh_sees_new_counts_and_new_series(memory: int) -> None:
 def test_histogram_and_its_quantiles(memory: int) -> None:
     meters = Meters(memory)
     base = meters.histogram("lb_request_duration_seconds", route="r", upstream="u")
-    for seconds in (0.0005, 0.001, 0.0015, 0.3, 60.0):  # A bound belongs to its bucket.
+    for seconds in (0.0005, 0.001, 0.0015, 0.3, 60.0):  # A bucket includes its upper bound.
         meters.view[base + bisect_left(BOUNDS, seconds)] += 1
         meters.view[base + SUM] += int(seconds * 1e6)
     reading = Reading([memory])
@@ -166,7 +168,7 @@ def test_histogram_and_its_quantiles(memory: int) -> None:
     assert histogram.observations == 5
     assert histogram.quantile(0.2) == pytest.approx(0.0005)
     assert histogram.quantile(0.6) == pytest.approx(0.0025)
-    assert histogram.quantile(0.99) == 10.0  # Over the last bound: more is not known.
+    assert histogram.quantile(0.99) == 10.0  # Values above the last bound report that bound.
     assert reading.histogram("lb_request_duration_seconds", upstream="none").quantile(0.5) is None
     meters.observe(base, 0.02)
     since = reading.refresh().histogram("lb_request_duration_seconds").minus(histogram)
@@ -210,12 +212,12 @@ def test_a_successor_keeps_counts_and_zeroes_gauges(memory: int) -> None:
     assert fresh > max(slot, histogram)
 
 
-def test_a_successor_of_one_that_died_in_the_middle_of_a_change(memory: int) -> None:
+def test_successor_recovers_from_a_partial_write(memory: int) -> None:
     before = Meters(memory)
     before.view[backend_slot(before, "a")] += 5
     torn = backend_slot(before, "b")
     before.view[torn] += 5
-    before.view[torn - 1] ^= 0xFF  # Its checksum: the text was never written whole.
+    before.view[torn - 1] ^= 0xFF  # Corrupt the checksum, as after a partial write.
     before.view[metrics.EDITS] += 1
 
     assert Reading([memory]).by("lb_backend_requests_total", "backend") == {("a",): 5}
@@ -252,7 +254,7 @@ def test_ten_thousand_backends_come_and_go(memory: int) -> None:
     assert meters.view[metrics.END] <= high_water * 1.2
     assert reading.total("lb_metrics_dropped_total") == 0
     kept = reading.by("lb_backend_requests_total", "backend")
-    assert len(kept) == 200  # Those that are here, and those that left within the 10 minutes.
+    assert len(kept) == 200  # Current backends plus those removed in the last 10 minutes.
     assert set(kept.values()) == {1}, "a slot starts at zero for its next owner"
     assert reading.histogram("lb_backend_first_byte_seconds").observations == 200
 
@@ -271,7 +273,7 @@ def test_a_backend_that_returns_within_ten_minutes_keeps_its_counts(memory: int)
     assert Reading([memory]).total("lb_backend_requests_total") == 0
 
 
-def test_a_successor_gives_up_what_its_predecessor_left(memory: int) -> None:
+def test_successor_expires_series_of_its_predecessor(memory: int) -> None:
     backend_slot(Meters(memory), "gone")
     after = Meters(memory)
     after.keep(set(), 100.0)
@@ -282,7 +284,7 @@ def test_a_successor_gives_up_what_its_predecessor_left(memory: int) -> None:
 
 
 def count_route(meters: Meters, name: str) -> set[metrics.Name]:
-    """Count a request of a route and an upstream of that name; return what they are known by."""
+    """Count a request for a route and upstream of that name; return their series names."""
     labels = {"listener": "web", "route": name, "upstream": name}
     meters.view[meters.counter("lb_requests_total", **labels, method="GET", code="200")] += 1
     meters.observe(meters.histogram("lb_request_duration_seconds", route=name, upstream=name), 0.1)
@@ -290,8 +292,8 @@ def count_route(meters: Meters, name: str) -> set[metrics.Name]:
     return {("listener", "web"), ("route", name), ("upstream", name), ("backend", name, "a")}
 
 
-def test_what_left_is_never_more_than_what_there_is(memory: int) -> None:
-    """Previews of 100 branches came and went within minutes: all of them were to be looked at."""
+def test_retired_series_are_limited_by_the_number_of_live_ones(memory: int) -> None:
+    """Previews for 100 branches came and went within minutes, and all their series were scanned."""
     meters = Meters(memory)
     for build in range(20):
         names = set[metrics.Name]().union(*(count_route(meters, f"{build}-{i}") for i in range(30)))
@@ -303,7 +305,7 @@ def test_what_left_is_never_more_than_what_there_is(memory: int) -> None:
     assert len(routes) <= 62
 
 
-def test_new_ones_are_counted_where_the_table_is_full_of_old_ones(
+def test_retired_series_are_evicted_when_the_table_is_full(
     memory: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metrics, "SLOTS_MAX", 400)
@@ -316,14 +318,12 @@ def test_new_ones_are_counted_where_the_table_is_full_of_old_ones(
     assert {reading.total("lb_requests_total", route=f"49-{i}") for i in range(8)} == {1}
 
 
-def test_who_is_back_keeps_its_place_where_others_want_one(
-    memory: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_returning_series_is_not_evicted(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics, "SLOTS_MAX", 120)
     meters = Meters(memory)
     count_route(meters, "a")
     meters.keep(set(), 0.0)
-    count_route(meters, "a")  # In the tick before `keep` is told.
+    count_route(meters, "a")  # This happens in the tick before `keep` is called.
     for i in range(20):
         count_route(meters, f"new-{i}")
     assert Reading([memory]).total("lb_requests_total", route="a") == 2
@@ -346,7 +346,7 @@ def test_failures_without_a_backend_stay_as_long_as_their_upstream(memory: int) 
         assert Reading([memory]).total("lb_failures_total", upstream="app") == count
 
 
-def test_a_former_program_s_counts_are_shown_as_long_as_there_is_what_they_are_of(
+def test_counts_from_before_an_upgrade_last_while_their_route_exists(
     memory: int,
 ) -> None:
     former = metrics.create_memory()
@@ -366,7 +366,9 @@ def test_a_former_program_s_counts_are_shown_as_long_as_there_is_what_they_are_o
         os.close(former)
 
 
-def test_past_the_bound_counts_go_to_dropped(memory: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counts_over_the_limit_are_recorded_as_dropped(
+    memory: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(metrics, "SLOTS_MAX", 40)
     meters = Meters(memory)
     slots = [backend_slot(meters, str(i)) for i in range(100)]
@@ -386,7 +388,7 @@ def test_past_the_bound_counts_go_to_dropped(memory: int, monkeypatch: pytest.Mo
     assert reading.histogram("lb_request_duration_seconds").observations == 0
 
 
-def test_the_true_bound_of_slots(memory: int) -> None:
+def test_table_fills_up_to_the_slot_limit(memory: int) -> None:
     meters = Meters(memory)
     count = 0
     code = 0
@@ -398,7 +400,7 @@ def test_the_true_bound_of_slots(memory: int) -> None:
     assert count > metrics.SLOTS_MAX - 100, "names of usual length reach the bound of slots"
 
 
-def test_a_name_or_label_outside_the_table_is_our_mistake(memory: int) -> None:
+def test_undeclared_metric_or_label_is_an_internal_error(memory: int) -> None:
     meters = Meters(memory)
     with pytest.raises(OurError, match="lb_nothing"):
         meters.counter("lb_nothing")
@@ -410,7 +412,7 @@ def test_a_name_or_label_outside_the_table_is_our_mistake(memory: int) -> None:
         meters.counter("lb_connections_total", colour="web")
 
 
-def test_a_label_too_long_is_dropped_and_odd_ones_are_kept(memory: int) -> None:
+def test_long_label_is_dropped_and_unusual_labels_are_kept(memory: int) -> None:
     meters = Meters(memory)
     backend_slot(meters, "x" * 5_000)
     odd = 'a"b\\c\nd\0e\u202ef\ud800'
@@ -448,7 +450,7 @@ def test_garbage_never_crashes_the_reader_nor_the_successor(seed: int) -> None:
     assert Reading([block]).total("lb_backend_requests_total", backend="new") == 1
 
 
-def test_a_block_of_nothing_or_all_ones_reads_as_empty(memory: int) -> None:
+def test_empty_or_all_ones_block_reads_as_empty(memory: int) -> None:
     assert Reading([]).total("lb_requests_total") == 0
     assert Reading([memory]).total("lb_requests_total") == 0, "nobody has attached yet"
     short = memory_file("short")
@@ -460,7 +462,7 @@ def test_a_block_of_nothing_or_all_ones_reads_as_empty(memory: int) -> None:
     assert Meters(ones).view[metrics.END] > 0
 
 
-def test_nobody_can_shorten_a_block_under_its_readers(memory: int) -> None:
+def test_block_cannot_be_truncated(memory: int) -> None:
     with pytest.raises(PermissionError):
         os.ftruncate(memory, 0)
 
@@ -481,7 +483,7 @@ def test_nobody_can_shorten_a_block_under_its_readers(memory: int) -> None:
         ("application/openmetrics-text;version=evil;q=x", "text/plain; version=0.0.4"),
     ],
 )
-def test_the_accept_header_chooses_the_text(memory: int, accept: str, content_type: str) -> None:
+def test_accept_header_selects_the_format(memory: int, accept: str, content_type: str) -> None:
     meters = Meters(memory)
     meters.view[meters.counter("lb_requests_total", **REQUESTS)] += 3
     meters.observe(meters.histogram("lb_request_duration_seconds", route="r", upstream="u"), 0.3)
@@ -519,7 +521,7 @@ def test_every_name_of_the_table_passes_both_parsers(memory: int) -> None:
         assert {re.sub("_(bucket|count|sum)$", "", name) for name in names} == FAMILIES.keys()
 
 
-def test_the_controllers_own_metrics_join_the_text(memory: int) -> None:
+def test_controller_metrics_are_included(memory: int) -> None:
     meters = Meters(memory)
     meters.view[meters.counter("lb_ejections_total", upstream="u", backend="a", reason="x")] += 1
     labels = {"upstream": "u", "backend": "b", "reason": "x"}
@@ -554,7 +556,7 @@ def test_labels_of_methods() -> None:
     assert Histogram((1,) * SUM, 0.0).minus(Histogram((2,) * SUM, 0.0)).observations == 0
 
 
-def test_methods_that_clients_make_up_take_no_room(memory: int) -> None:
+def test_unknown_methods_share_one_slot(memory: int) -> None:
     stats = RouteStats(Meters(memory), "web", None, "app")
     known = len(stats.slots)
     for number in range(1000):
@@ -600,15 +602,15 @@ def test_a_scrape_of_a_hundred_backends_is_quick(memory: int) -> None:
     assert min(took) < 0.1
 
 
-def test_what_was_read_is_nothing_to_the_garbage_collector(memory: int) -> None:
-    """Of thousands of backends there are tens of thousands of series, and each look takes long."""
+def test_read_series_are_not_tracked_by_the_garbage_collector(memory: int) -> None:
+    """Thousands of backends have tens of thousands of series, which would slow each collection."""
     meters = Meters(memory)
     for number in range(10):
         meters.counter("lb_backend_errors_total", upstream="a", backend=str(number), kind="reset")
         meters.histogram("lb_backend_first_byte_seconds", upstream="a", backend=str(number))
     reading = Reading([memory], look=False).anew()
 
-    for _ in range(3):  # One for each depth of tuples in tuples.
+    for _ in range(3):  # One collection per level of nested tuples.
         gc.collect()
 
     [block] = reading._blocks

@@ -1,4 +1,4 @@
-"""Alerts and dashboard, held against Debian's Prometheus: each alert can fire, each query reads."""
+"""Check with Debian's Prometheus that every alert can fire and every dashboard query parses."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def promtool(*words: str | Path) -> None:
 
 
 def scenario(series: str, firing: set[str]) -> dict[str, Any]:
-    """Say which alerts fire after 25 minutes of this."""
+    """Build a test case that expects `firing` after 25 minutes of these series."""
     lines = [line.rsplit(None, 1) for line in series.strip().splitlines()]
     names = "max by (alertname) (ALERTS{alertstate='firing'})"
     expected = [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in firing]
@@ -94,7 +94,7 @@ def scenario(series: str, firing: set[str]) -> dict[str, Any]:
 
 
 @needs_promtool
-def test_each_alert_fires_when_it_should_and_none_where_all_is_well(tmp_path: Path) -> None:
+def test_alerts_fire_on_failure_and_not_when_healthy(tmp_path: Path) -> None:
     names = set(re.findall(r"alert: (\w+)", ALERTS.read_text()))
     tests = {
         "rule_files": [str(ALERTS)],
@@ -102,13 +102,13 @@ def test_each_alert_fires_when_it_should_and_none_where_all_is_well(tmp_path: Pa
         "tests": [scenario(FAILING, names), scenario(WELL, set())],
     }
     path = tmp_path / "alerts_test.yml"
-    path.write_text(json.dumps(tests))  # Which is YAML, too.
+    path.write_text(json.dumps(tests))  # JSON is valid YAML.
 
     promtool("test", "rules", path)
 
 
 @needs_promtool
-def test_the_page_s_configuration_is_taken(tmp_path: Path) -> None:
+def test_documented_configuration_is_valid(tmp_path: Path) -> None:
     page = (CONF.parent / "docs/how-to/monitoring.md").read_text()
     [text] = re.findall(r"^```yaml\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     path = tmp_path / "prometheus.yml"
@@ -118,7 +118,7 @@ def test_the_page_s_configuration_is_taken(tmp_path: Path) -> None:
 
 
 @needs_promtool
-def test_every_query_of_the_dashboard_reads(tmp_path: Path) -> None:
+def test_every_dashboard_query_parses(tmp_path: Path) -> None:
     board = json.loads((CONF / "grafana/accord.json").read_text())
     queries = [each["expr"] for panel in board["panels"] for each in panel.get("targets", ())]
     path = tmp_path / "rules.yml"
@@ -132,7 +132,7 @@ def test_every_query_of_the_dashboard_reads(tmp_path: Path) -> None:
     assert len(queries) > 20
 
 
-def test_no_alert_or_panel_asks_for_what_is_not_there() -> None:
+def test_alerts_and_panels_use_only_existing_metrics() -> None:
     asked = set(NAME.findall(ALERTS.read_text() + (CONF / "grafana/accord.json").read_text()))
 
     assert {re.sub("_bucket$", "", name) for name in asked} <= FAMILIES.keys()

@@ -1,4 +1,4 @@
-"""What requests add up to between two ticks, whatever came before each of them."""
+"""Aggregating requests between two ticks, regardless of their order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ANSWER = st.tuples(st.integers(2, 4), SECONDS)
 
 
 @given(st.lists(st.lists(ANSWER, max_size=8), max_size=3))
-def test_each_answer_counts_once_by_its_kind_and_its_time(
+def test_each_response_is_counted_once_by_status_class_and_duration(
     ticks: list[list[tuple[int, float]]],
 ) -> None:
     memory = create_memory()
