@@ -569,6 +569,11 @@ class Exchange(RunningExchange):
             return
         if self.head.minor:
             self.bytes_out += self._client.send_interim(head)
+            if self._client.clogged:
+                # `pause_response` lets a cache fetch continue, but 1xx responses must not pile up.
+                self.pause_backend()
+                for stage in self.stages:
+                    stage.fetch_paused()
         if invites:
             self._body_is_due()
 

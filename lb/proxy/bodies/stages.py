@@ -72,6 +72,9 @@ class ResponseStage:
         """Handle a slow client. Return True if this stage buffers the data that keeps arriving."""
         return False
 
+    def fetch_paused(self) -> None:
+        """Handle a pause before the final response, because the client does not read 1xx ones."""
+
     def resume(self) -> bool:
         """Handle the client catching up. Return True if this stage will resume the backend."""
         return False

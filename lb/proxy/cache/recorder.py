@@ -204,9 +204,11 @@ class Recorder(ResponseStage):
         self._clogged = True
         if self._kept is not None:
             return self._may_read_ahead()
-        if self._answer is _AWAITED and self._flight is not None:
-            self._land()  # Interim responses have filled the send buffer, which pauses the fetch.
         return self._answer is _REPLACED or self._ended
+
+    def fetch_paused(self) -> None:
+        if self._flight is not None:
+            self._land()  # The waiters must not depend on a client that does not read.
 
     def resume(self) -> bool:
         self._clogged = False
