@@ -1,4 +1,4 @@
-# `make` alone says what there is. Needed: make and python3 (3.11 or newer); the rest comes by itself.
+# Run `make` to list the targets. Needs make and python3 (3.11 or newer); the rest is installed on demand.
 
 PYTHON ?= python3
 VENV := .venv
@@ -6,27 +6,27 @@ BIN := $(VENV)/bin
 TOOLS := $(VENV)/tools
 REQUIREMENTS := requirements
 APT := apt-get install -y --no-install-recommends
-# What the tests of the whole daemon, the comparison and the load run stand beside, as Debian names it.
+# Debian packages needed by the end-to-end tests, the benchmarks and the load test.
 TEST_PACKAGES := nginx-light haproxy wrk curl chromium openssl slowhttptest strace faketime tmux prometheus etcd-server redis-server zookeeperd pebble
-# Of one test of those that go on for as long as they are told.
+# Timeout per test, in seconds, for the long-running tests.
 TIMEOUT := 7200
-# Six processes, also on two cores: four left a quarter of them idle, for tests wait. Files stay whole.
+# Six processes even on two cores: tests often wait, and four left 25% idle. Each file runs in one process.
 PARALLEL := --numprocesses 6 --dist loadfile --no-loadscope-reorder
-# What failed runs once more, alone: docs/decisions/0024. No test recorded as failed is a failure as well.
+# Rerun failed tests once, serially (docs/decisions/0024). If none is recorded as failed, the run also fails.
 again = { echo "Rerunning the failed tests serially:" >&2; \
   $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
 COMPILED := out/compiled
-# Parts of what is compiled, and what goes over the wire. COMPILED_TESTS=tests/wire: all of that.
+# Tests of the compiled modules and some wire tests. Set COMPILED_TESTS=tests/wire for all wire tests.
 COMPILED_TESTS := tests/balance tests/http1 tests/http2 tests/plugins tests/proxy tests/telemetry \
   tests/raft tests/registry tests/control/peers/test_frames.py tests/ipc/test_shared_table.py \
-  tests/simulator/test_seeds.py::test_nothing_goes_wrong_and_every_fault_fires \
+  tests/simulator/test_seeds.py::test_invariants_hold_and_every_fault_is_injected \
   tests/wire/test_forward.py tests/wire/test_duties_requests.py tests/wire/test_duties_responses.py \
   tests/wire/test_retries.py tests/wire/test_plugin_hooks.py tests/wire/test_plugin_failures.py \
   tests/wire/test_tunnel.py tests/wire/test_logged.py tests/wire/test_connection_reuse.py \
   tests/wire/test_either_protocol.py tests/wire/test_stages.py tests/wire/test_files.py \
   tests/wire/test_cache.py tests/wire/test_cache_crowded.py tests/wire/test_cache_strangers.py
 PYTEST_COMPILED := PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cache_dir=$(COMPILED)/cache
-# Where `make bench` writes; a table worth keeping is bench/results/DATE.md.
+# Output of `make bench`. To keep a table, save it as bench/results/DATE.md.
 RESULT ?= out/bench.md
 BENCH_PACKAGES := nginx-light haproxy caddy wrk openssl iproute2 nghttp2-client
 
@@ -47,7 +47,7 @@ demo-cluster: $(VENV)/.installed ## Start a demo cluster of three instances
 test: $(VENV)/.installed-dev test-packages ## Run all tests
 	$(BIN)/python -m pytest $(PARALLEL) || $(call again,$(BIN)/python -m pytest)
 
-# The lent packages stand behind the wheel's own files; the safe path keeps the checkout's away.
+# The wheel's files take precedence over the borrowed packages, and the safe path excludes the checkout.
 compiled: $(VENV)/.installed-dev compiler-packages ## Build a compiled wheel, or use WHEEL=FILE, and install it into out/compiled/venv
 	rm -rf $(COMPILED)
 	$(if $(WHEEL),install -D -t $(COMPILED) $(WHEEL),ACCORD_COMPILE=1 $(BIN)/python -m hatchling build -t wheel -d $(COMPILED))
@@ -68,7 +68,7 @@ mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injecte
 
 soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
 	PYTHONPATH=tests $(BIN)/python -m soak --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
-	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # A figure, and no reason to stop here.
+	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # Informational, so a failure is ignored.
 	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long
 	PYTHONPATH=tests $(BIN)/python -m soak.group --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.drills --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
@@ -161,7 +161,7 @@ pictures: $(VENV)/.installed-dev ## Regenerate the dashboard screenshots in docs
 clean: ## Remove the virtual environment, caches and build output
 	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
-# An editable install: what is edited runs at once, and only a new pyproject.toml installs again.
+# An editable install: edits take effect immediately, and only changed dependencies cause a reinstall.
 $(VENV)/.installed: pyproject.toml $(REQUIREMENTS)/run.txt $(VENV)/pyvenv.cfg
 	@echo "Installing Accord's dependencies (only once; about 30 seconds)" >&2
 	@$(BIN)/pip install --quiet --requirement $(REQUIREMENTS)/run.txt
@@ -183,15 +183,15 @@ $(TOOLS)/.installed: $(REQUIREMENTS)/tools.txt $(VENV)/pyvenv.cfg
 $(BIN)/uv: | $(VENV)/pyvenv.cfg
 	@$(BIN)/pip install --quiet 'uv>=0.8'
 
-# One lock for every Python and processor that we run on, with the digest of each file.
+# One lock file for all supported Python versions and architectures, with the hash of each file.
 LOCK = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes \
   --no-annotate --custom-compile-command "make lock"
 
-# Once the system has another Python, an environment finds its packages no more: it is made anew.
+# After the system's Python changes, a virtual environment cannot find its packages and is recreated.
 LOST := $(shell [ ! -d $(VENV) ] || $(BIN)/python -c 'import pip' 2>/dev/null || echo lost)
 .PHONY: lost
 
-# Debian's python3 comes without ensurepip, which makes the pip of a new environment.
+# Debian's python3 lacks ensurepip, which installs pip into a new environment.
 $(VENV)/pyvenv.cfg: $(LOST)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	  || { echo "Accord needs Python 3.11 or newer. Select one with: make PYTHON=python3.11" >&2; exit 1; }
@@ -230,7 +230,7 @@ bench-packages:
 # Servers live in /usr/sbin, which is not in everyone's PATH.
 programs = (PATH="$$PATH:/usr/sbin"; for name in $(1); do command -v $$name >/dev/null || exit 1; done)
 
-# As root on Debian: install, and start none of the services that come with it. Otherwise: say the one command, and stop.
+# As root on Debian, install the packages without starting their services. Otherwise print the command and stop.
 apt = { \
   if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
     echo "Installing $(1)" >&2; \

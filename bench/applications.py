@@ -1,19 +1,20 @@
-"""Answers as applications give them, and a server that gives them: what a proxy really passes on.
+"""
+A backend that serves realistic application responses for the benchmarks.
 
-No two in a row are alike: lengths, ETags, dates and cookies differ, as they do. Django behind
-gunicorn, Rails on Puma, Express and FastAPI were recorded, with values of our own in place of
-theirs; Spring and WordPress were written after what their manuals say.
+Consecutive responses differ in length, ETag, date and cookies. The headers of Django (gunicorn),
+Rails (Puma), Express and FastAPI were recorded and their values replaced. Those of Spring and
+WordPress follow their manuals.
 
     python bench/applications.py PORT
 
-| path | what comes |
+| path | response |
 |---|---|
-| `/NAME` | about 1 KiB, with the head of one of `HEADS` |
+| `/NAME` | about 1 KiB, with the headers of one of `HEADS` |
 | `/NAME/chunks` | the same in three chunks |
-| `/mixed` | the next of them all |
-| `/1k`, `/64k` | the same head each time |
-| `/kept` | 1 KiB for everybody, for an hour |
-| `/events` | some events, with a pause after each |
+| `/mixed` | each application in rotation |
+| `/1k`, `/64k` | identical headers each time |
+| `/kept` | 1 KiB, publicly cacheable for an hour |
+| `/events` | several events, with a pause after each |
 | `/websocket` | an echo of each message |
 """
 
@@ -135,14 +136,15 @@ Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=
 """
 EVENT = b'id: 7\nevent: price\ndata: {"item": 118, "price": "24.90"}\n\n'
 EVENTS_A_REQUEST = 64
-PAUSE_S = 0.04  # between two: they are to come one by one, also through what Valgrind runs
-VARIANTS = 211  # of each; a prime, so that connections that take turns don't see theirs again soon
+PAUSE_S = 0.04  # Pause between events, long enough that they arrive separately even under Valgrind.
+# Variants per application. A prime, so that a connection does not soon see the same one again.
+VARIANTS = 211
 
 _LENGTH = re.compile(rb"\r\ncontent-length: *([0-9]+)", re.IGNORECASE)
 
 
 def variants(head: str, chunks: int = 1) -> Iterator[bytes]:
-    """Return whole answers that differ as those of an application do."""
+    """Yield complete responses that vary like those of a real application."""
     rng = random.Random(7)
     if chunks > 1:
         head = head.replace("Content-Length: {length}", "Transfer-Encoding: chunked")
@@ -162,17 +164,17 @@ def variants(head: str, chunks: int = 1) -> Iterator[bytes]:
 
 
 def whole(head: str, body: bytes, status: str = "200 OK") -> bytes:
-    """Return an answer as it goes over the wire."""
+    """Return a serialised HTTP/1.1 response."""
     return f"HTTP/1.1 {status}\n{head}\n".replace("\n", "\r\n").encode() + body
 
 
 def chunk(data: bytes) -> bytes:
-    """Return a chunk."""
+    """Encode `data` as one chunk of a chunked body."""
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
 def by_path() -> dict[bytes, Iterator[bytes]]:
-    """Return what comes next of each path, for ever."""
+    """Return an endless iterator of responses for each path."""
     answers = {name: list(variants(head)) for name, head in HEADS.items()}
     answers |= {f"{name}/chunks": list(variants(head, 3)) for name, head in HEADS.items()}
     turns = zip(*(answers[name] for name in HEADS), strict=True)
@@ -184,7 +186,7 @@ def by_path() -> dict[bytes, Iterator[bytes]]:
 
 
 class Application(asyncio.Protocol):
-    """One connection."""
+    """Serves one client connection."""
 
     answers = by_path()
 
@@ -228,12 +230,12 @@ class Application(asyncio.Protocol):
         asyncio.get_running_loop().call_later(PAUSE_S, self._tell, events - 1)
 
     def _echo(self, frame: bytes) -> None:
-        """Send a short message back; its mask is one of zeros."""
+        """Echo a short WebSocket message. Its mask must be all zeros."""
         self._transport.write(frame[:1] + bytes([frame[1] & 0x7F]) + frame[6:])
 
 
 async def serve(port: int) -> None:
-    """Serve until somebody ends this."""
+    """Serve until the process is stopped."""
     loop = asyncio.get_running_loop()
     server = await loop.create_server(Application, "127.0.0.1", port, backlog=4096)
     await server.serve_forever()

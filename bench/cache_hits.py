@@ -1,8 +1,9 @@
-"""What an answer costs that was kept: Accord beside nginx, in turns.
+"""
+Compare the CPU cost of a cache hit in Accord and nginx.
 
-Set up as `compare.py` has it, and read in the same way: CPU of all processes, a request.
+The setup and the metric are those of `compare.py`: CPU time of all processes per request.
 
-    python bench/cache_hits.py                          # 1 KiB, as a browser asks for it
+    python bench/cache_hits.py                          # 1 KiB, with browser headers
     python bench/cache_hits.py --size 1k,64k --lb out/compiled/venv/bin/lb
 """
 
@@ -42,14 +43,14 @@ KEPT_BY_ACCORD = '\n[route.all]\nupstream = "app"\ncache = true\n'
 
 
 def change(path: Path, old: str, new: str) -> None:
-    """Put something else into a config that `programs` has written."""
+    """Replace text in a config file that `programs` has written."""
     text = path.read_text()
     assert old in text, f"{old} is no part of {path}"
     path.write_text(text.replace(old, new))
 
 
 def proxies(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
-    """Start a backend whose answers may be kept, and both caches."""
+    """Start a backend with cacheable responses, and both caching proxies."""
     port = free_port()
     config = folder / "backend.conf"
     config.write_text(backend_config(folder, [port]).replace("return 200", FOR_ALL))
@@ -67,7 +68,7 @@ def proxies(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
 
 
 def main() -> int:
-    """Go round, and print what each costs."""
+    """Measure the proxies alternately and print the cost of each."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--size", type=comma_list(tuple(SIZES)), default=["1k"])
     parser.add_argument("--rounds", type=int, default=5)
@@ -88,7 +89,7 @@ def main() -> int:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="cache-hits-")))
         both = proxies(folder, options.lb, stack)
         for size in options.size:
-            for proxy in both:  # This fills them.
+            for proxy in both:  # Fill the caches.
                 load(proxy, size, options.seconds, False, folder)
             rounds = [[turn(proxy, size) for proxy in both] for _ in range(options.rounds)]
             print(f"| {size} | {beside_nginx(rounds)} |", flush=True)

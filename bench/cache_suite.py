@@ -1,11 +1,11 @@
 """
-Hold a cache to the public suite, http-tests/cache-tests, and count what it passes.
+Run the public suite http-tests/cache-tests against a cache and count the passes.
 
     python bench/cache_suite.py                 # the `lb` of this checkout
     python bench/cache_suite.py --lb lb         # an installed one
-    python bench/cache_suite.py --url http://127.0.0.1:8080 --port 8000    # any cache before 8000
+    python bench/cache_suite.py --url http://127.0.0.1:8080 --port 8000    # any cache for port 8000
 
-Needs node, npm and git. The suite is fetched, and none of its files is ours.
+Needs node, npm and git. The suite is downloaded; it is not part of this repository.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from programs import BenchError, free_port, program
 
 SUITE = "https://github.com/http-tests/cache-tests"
 COMMIT = "b55b8bda3dbb8c927c04e85bd8d496a8caa3e4ba"
-PASSED_MIN = 147  # of the required ones
+PASSED_MIN = 147  # Minimum number of required tests that must pass.
 START_S = 20
 RUN_S = 600
 
-# Says of each test what it is worth and how it ended, by the suite's own rules.
+# Reports the kind and result of each test, using the suite's own rules.
 JUDGE = """
 import { readFileSync } from 'fs'
 import tests from './tests/index.mjs'
@@ -63,7 +63,7 @@ backends = ["127.0.0.1:{backend}"]
 
 
 def fetch(folder: Path) -> Path:
-    """Get the suite, and the one package that it needs here."""
+    """Download the suite and the one npm package that it needs."""
     suite = folder / "cache-tests"
     if not suite.exists():
         subprocess.run([program("git"), "clone", "--quiet", SUITE, str(suite)], check=True)
@@ -75,7 +75,7 @@ def fetch(folder: Path) -> Path:
 
 
 def start(stack: ExitStack, command: list[str], log: Path, **environment: str) -> None:
-    """Start a program that ends with us."""
+    """Start a program that is stopped when `stack` closes."""
     with log.open("wb") as out:
         process = subprocess.Popen(command, stdout=out, stderr=out, env=os.environ | environment)
     stack.callback(process.wait, 60)
@@ -83,7 +83,7 @@ def start(stack: ExitStack, command: list[str], log: Path, **environment: str) -
 
 
 def await_port(port: int, log: Path) -> None:
-    """Wait until somebody listens."""
+    """Wait until the port accepts connections."""
     end = time.monotonic() + START_S
     while time.monotonic() < end:
         with suppress(OSError), socket.create_connection(("127.0.0.1", port), 1):
@@ -93,7 +93,7 @@ def await_port(port: int, log: Path) -> None:
 
 
 def run(suite: Path, url: str, folder: Path, only: str) -> list[tuple[str, str, str, object]]:
-    """Run it, and return each test's kind, end, name and what was said of it."""
+    """Run the suite and return the kind, result, name and message of each test."""
     node = program("node")
     environment = os.environ | {
         "npm_config_base": url,
@@ -117,7 +117,7 @@ def run(suite: Path, url: str, folder: Path, only: str) -> list[tuple[str, str, 
 
 
 def report(judged: list[tuple[str, str, str, object]]) -> bool:
-    """Print what came of it; whether it is what we promise."""
+    """Print the results and return whether they meet the target."""
     for kind, word in (
         ("required", "fail"),
         ("required", "setup_fail"),
@@ -138,7 +138,7 @@ def report(judged: list[tuple[str, str, str, object]]) -> bool:
 
 
 def main() -> int:
-    """Run it against an `lb` of our own, or against a cache that is there."""
+    """Run the suite against a new `lb` instance or an already running cache."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )

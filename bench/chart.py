@@ -1,4 +1,4 @@
-"""A comparison as bars: CPU a request, one group for each case, one bar for each proxy."""
+"""Bar chart of CPU time per request, with one group per case and one bar per proxy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ COLOURS = {
 
 
 def chart(cases: Mapping[str, Mapping[str, float]]) -> str:
-    """Return an SVG; `cases` has each proxy's microseconds, by what was asked of it."""
+    """Return an SVG. `cases` maps each case to the microseconds per request of each proxy."""
     pieces, y = [], GAP
     for title, costs in cases.items():
         pieces.append(f'<text x="0" y="{y}" font-weight="bold">{title}</text>')

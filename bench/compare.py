@@ -1,23 +1,23 @@
-"""Accord beside nginx, HAProxy and Caddy: what one request costs each of them.
+"""
+Compare the CPU cost per request of Accord, nginx, HAProxy and Caddy.
 
-Every proxy runs on core 0 with one worker (or thread); the backends (one nginx) and the client
-(wrk) share core 1. Turns are short and go round: nginx, HAProxy, Caddy, Accord, nginx, ... so
-that a busy neighbour spoils one round and not one proxy. What counts is the CPU time of all of
-a proxy's processes, from /proc, divided by the requests answered: that is steadier than requests
-a second, and it is what a machine's worth of proxy costs. README.md beside this file says how to
+Every proxy runs on core 0 with one worker or thread. The backends (one nginx) and the client (wrk)
+share core 1. The proxies are measured in short, rotating runs, so that a noisy neighbour distorts
+one round rather than one proxy. The metric is the CPU time of all of a proxy's processes divided by
+the requests served, which is more stable than requests per second. bench/README.md explains how to
 read the table.
 
     python bench/compare.py                                # everything, about six minutes
     python bench/compare.py --only nginx,accord --size 1k --rounds 3 --seconds 5
     python bench/compare.py --size half                    # latency at half load, in an open loop
-    python bench/compare.py --vary                         # no two requests alike
-    python bench/compare.py --size new,up,100m             # a connection each; uploads; a file
+    python bench/compare.py --vary                         # every request is different
+    python bench/compare.py --size new,up,100m             # new connections; uploads; a large file
     python bench/compare.py --tls                          # handshakes, 1 and 64 KiB, in TLS 1.3
     python bench/compare.py --http2                        # streams of one connection, and of 20
-    python bench/compare.py --applications                 # answers as Django, Rails, ... give them
+    python bench/compare.py --applications                 # responses of Django, Rails and others
     python bench/compare.py --lb DIR/bin/lb --only nginx,accord,accord-pure
 
-Everything stays on the loopback, on free ports, and what was started is stopped by its pid.
+All traffic uses free loopback ports, and every process that was started is stopped by its pid.
 """
 
 from __future__ import annotations
@@ -59,10 +59,11 @@ from programs import (
 from visitors import POSTED
 
 ROOT = Path(__file__).resolve().parent.parent
-NAMES = ("nginx", "haproxy", "caddy", "accord", "accord-pure")  # The last: beside another `--lb`.
+# "accord-pure" is for comparison with another build given by `--lb`.
+NAMES = ("nginx", "haproxy", "caddy", "accord", "accord-pure")
 SIZES = {"1k": 1024, "64k": 65536}
-# 1 KiB, each over a connection of its own; a POST of 64 KiB; a file of 100 MiB; 1 KiB in an open
-# loop, at half of what the first proxy can do.
+# In order: 1 KiB with a new connection per request; a 64 KiB POST; a 100 MiB file; 1 KiB in an open
+# loop at half of the first proxy's maximum rate.
 KINDS = ("new", "up", "100m", "half")
 TITLES = {
     "1k": "1 KiB",
@@ -72,13 +73,13 @@ TITLES = {
     "100m": "100 MiB",
     "half": "1 KiB, at half load",
 }
-# With --applications: where answers are that are not at /NAME, and what a script of ours does.
+# For --applications: the cases whose path is not /NAME.
 PATHS = {"chunks": "/django/chunks", "post": "/api"}
-APPLICATIONS = (*HEADS, "mixed", *PATHS, "field")  # The last: with one of the proxy's.
+APPLICATIONS = (*HEADS, "mixed", *PATHS, "field")  # With "field", the proxy adds a header.
 DIALOGUES = ("messages", "events")
-HANDSHAKES = ("full", "resumed")  # with --tls, and beside the sizes in the table
+HANDSHAKES = ("full", "resumed")  # Extra cases for --tls.
 TLS_NAMES = ("nginx", "haproxy", "accord", "accord-pure")
-# With --http2: connections and streams of each, beside HTTP/1.1.
+# For --http2: the number of connections, and of streams per connection.
 STREAMS = {"1x100": (1, 100), "20x5": (20, 5)}
 BASE = {
     "full": "nginx",
@@ -91,24 +92,24 @@ BASE = {
     "up": "haproxy",
     "100m": "haproxy",
     "half": "nginx",
-}  # whom a ratio of that size is first read against
+}  # The baseline proxy for each size.
 
 PROXY_CORE = 0
 LOAD_CORE = 1
 CONNECTIONS = 64
-DOWNLOADS = 4  # at once, of the file
+DOWNLOADS = 4  # Concurrent downloads of the large file.
 FILE_BYTES = 100 << 20
 START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 10.0
 WARM_UP_SECONDS = 1
-WARM_UP_RATE = 1000.0  # requests a second of `half`
-WARM_UP_HANDSHAKES = 8  # the first of each of the client's threads
+WARM_UP_RATE = 1000.0  # Requests per second, for `half`.
+WARM_UP_HANDSHAKES = 8  # The first handshake of each client thread.
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
 class Turn:
-    """What wrk and /proc said of one proxy, one size, one round."""
+    """The measurements of one run: one proxy, one size, one round."""
 
     requests: float
     errors: int
@@ -118,7 +119,7 @@ class Turn:
 
     @property
     def cost_us(self) -> float:
-        """CPU microseconds a request, of all the proxy's processes."""
+        """CPU microseconds per request, summed over the proxy's processes."""
         return self.cpu_seconds * 1e6 / max(1.0, self.requests)
 
 
@@ -127,9 +128,9 @@ class Turn:
 
 @contextlib.contextmanager
 def running(proxy: Proxy, core: int | None, folder: Path) -> Iterator[Proxy]:
-    """Run a program on one core or all, ready to serve; stop it by its pid at the end."""
+    """Run a program on one core or on all cores, wait until it serves, and stop it on exit."""
     errors = folder / f"{proxy.name}.stderr"
-    # Appending, so that the file can be emptied between turns under its writer.
+    # Open in append mode, so that the file can be truncated between runs while it is in use.
     with errors.open("ab") as stderr, proxy.log.open("ab") as stdout:
         proxy.process = subprocess.Popen(
             [*([] if core is None else ["taskset", "-c", str(core)]), *proxy.command],
@@ -147,7 +148,7 @@ def running(proxy: Proxy, core: int | None, folder: Path) -> Iterator[Proxy]:
 
 
 def stop(process: subprocess.Popen[bytes]) -> None:
-    """Ask it to end, and end it if it has not heard after a while."""
+    """Terminate a process, and kill it if it does not exit in time."""
     if process.poll() is None:
         process.send_signal(signal.SIGTERM)
         try:
@@ -160,7 +161,7 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 
 def wait_ready(proxy: Proxy, errors: Path) -> None:
-    """Wait for the right answer, which also shows that the path to the backends works."""
+    """Wait for the expected response, which also shows that the backends are reachable."""
     assert proxy.process is not None
     deadline = time.monotonic() + START_SECONDS_MAX
     reason = "no try yet"
@@ -183,7 +184,7 @@ def wait_ready(proxy: Proxy, errors: Path) -> None:
 
 
 def fetch(port: int, path: str, scheme: str = "http") -> bytes:
-    """GET, and nothing but 200 will do."""
+    """Send a GET and return the body. The status must be 200."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     if scheme == "https":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -207,7 +208,7 @@ def tail(path: Path, lines: int = 15) -> str:
 
 
 def family(root: int) -> list[int]:
-    """Return a process and all that descend from it."""
+    """Return the pids of a process and all of its descendants."""
     children: dict[int, list[int]] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -224,16 +225,17 @@ def family(root: int) -> list[int]:
 
 
 def stat_fields(pid: int) -> list[str]:
-    """Fields of /proc/PID/stat from the third on; the second, a name, may hold spaces."""
+    """Return /proc/PID/stat from the third field on. The second, the name, may contain spaces."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
 def cpu_seconds(root: int) -> float:
-    """User and system time of a program so far: all its processes, and those that have ended."""
+    """Return the user and system time of a process tree, including exited children."""
     seconds = 0.0
     for pid in family(root):
         with contextlib.suppress(OSError):
-            # What clock_getcpuclockid(3) returns. /proc counts in hundredths of a second.
+            # This is the clock id that clock_getcpuclockid(3) returns. /proc has only 10 ms
+            # resolution.
             seconds += time.clock_gettime(~pid << 3 | 2)
             seconds += sum(map(int, stat_fields(pid)[13:15])) / TICKS_A_SECOND  # cutime cstime
     return seconds
@@ -242,7 +244,7 @@ def cpu_seconds(root: int) -> float:
 # --- The load ---------------------------------------------------------------------------------
 
 
-# A browser's, but for Host; `@` stands where `--vary` has a number.
+# A browser's headers, except Host. `--vary` replaces `@` with a number.
 HEADERS = [
     "User-Agent: Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0@",
     "Accept: text/html,application/xhtml+xml,application/xml;q=0.9,image/webp,*/*;q=0.8",
@@ -256,7 +258,7 @@ HEADERS = [
     "Sec-Fetch-Site: same-origin",
     'If-None-Match: "33a64df551425fcc55e4d42a148795d9@"',
 ]
-# How each script for wrk ends.
+# The final part of every wrk script.
 RESULT = """
 function done(summary, latency, requests)
   local e = summary.errors
@@ -268,16 +270,16 @@ end
 
 
 def path_of(size: str) -> str:
-    """Return where a kind of answer is."""
+    """Return the request path for a benchmark case."""
     return PATHS.get(size, "/django" if size == "field" else f"/{size}")
 
 
 def lua(port: int, size: str, vary: bool) -> str:
     """
-    Return a wrk script: a browser's 12 headers, and a line of JSON at the end.
+    Return a wrk script that sends 12 browser headers and prints its result as JSON.
 
-    With `vary`, the query, the referer, the cookie, the agent and the cache validator differ on
-    every request, so that nothing which remembers a head it has seen is of any use.
+    With `vary`, the query, referer, cookie, user agent and cache validator differ in every request,
+    which defeats any caching of parsed headers.
     """
     line, body = f"GET {path_of(size)}@ HTTP/1.1", ""
     fields = [f"Host: 127.0.0.1:{port}", *HEADERS]
@@ -306,12 +308,12 @@ end
 
 
 def lua_string(text: str) -> str:
-    """Quote text for Lua; JSON's escapes for what is in a head are Lua's too."""
+    """Quote text for Lua. The JSON escapes that headers need are also valid in Lua."""
     return json.dumps(text)
 
 
 def put_under_load(proxy: Proxy, command: list[str], seconds: int) -> tuple[bytes, float]:
-    """Run a client on its core; return what it said, and the CPU seconds that it cost the proxy."""
+    """Run a client on its core. Return its output and the CPU seconds that the proxy used."""
     assert proxy.process is not None
     before = cpu_seconds(proxy.process.pid)
     done = subprocess.run(
@@ -329,20 +331,20 @@ def put_under_load(proxy: Proxy, command: list[str], seconds: int) -> tuple[byte
 
 def forget_connections() -> None:
     """
-    Have the kernel forget how connections to here went: those of the next proxy begin by that.
+    Flush the kernel's cached TCP metrics, which new connections would otherwise inherit.
 
-    Else what 64 KiB cost depends on whose turn came before, by up to a tenth.
+    Without this, the cost of 64 KiB varies by up to 10% depending on which proxy ran before.
     """
-    with contextlib.suppress(BenchError):  # It need not be installed.
+    with contextlib.suppress(BenchError):  # The program may not be installed.
         flush = [program("ip"), "tcp_metrics", "flush", "127.0.0.1"]
-        # It fails where there is nothing to forget, and for whoever is not root.
+        # This fails if there is nothing to flush, or without root.
         subprocess.run(flush, check=False, stderr=subprocess.DEVNULL)
 
 
 def load(
     proxy: Proxy, size: str, seconds: int, vary: bool, folder: Path, rate: float = 0.0
 ) -> Turn:
-    """One turn: wrk against one proxy, and what that cost the proxy. `rate` is for `half`."""
+    """Measure one wrk run against one proxy. `rate` applies only to `half`."""
     forget_connections()
     if size in HANDSHAKES:
         return shake(proxy, size, seconds)
@@ -356,7 +358,7 @@ def load(
     script = folder / f"{proxy.name}.{size}.lua"
     script.write_text(lua(proxy.port, size, vary))
     port = proxy.fields_port if size == "field" else proxy.port
-    if size == "100m":  # Few downloads end within a turn, so what came of them is counted.
+    if size == "100m":  # Few downloads finish within a run, so count the bytes received.
         return press(proxy, port, script, DOWNLOADS, seconds, FILE_BYTES)
     return press(proxy, port, script, CONNECTIONS, seconds)
 
@@ -364,7 +366,7 @@ def load(
 def press(
     proxy: Proxy, port: int, script: Path, connections: int, seconds: int, octets: int = 0
 ) -> Turn:
-    """Have wrk run a script; with `octets`, so many of them count as one request."""
+    """Run a wrk script. If `octets` is given, that many bytes count as one request."""
     url = f"{proxy.scheme}://127.0.0.1:{port}/"
     wrk = [program("wrk"), "-t1", f"-c{connections}", f"-d{seconds}s", "-s", str(script), url]
     wrk[1:1] = ["--timeout", "30s"]
@@ -376,7 +378,7 @@ def press(
 
 
 def stream(proxy: Proxy, size: str, seconds: int) -> Turn:
-    """One turn in HTTP/2: 1 KiB each time, by h2load."""
+    """Measure one HTTP/2 run with h2load and 1 KiB responses."""
     connections, streams = STREAMS.get(size, (20, 5))
     fields = [word for line in HEADERS for word in ("-H", line.replace("@", ""))]
     url = f"http://127.0.0.1:{proxy.http2_port or proxy.port}"
@@ -391,7 +393,7 @@ def stream(proxy: Proxy, size: str, seconds: int) -> Turn:
 
 
 def ask_by(script: str, proxy: Proxy, how: str, seconds: int) -> tuple[dict[str, int], float]:
-    """Run a client of ours; return what it counted, and the CPU seconds that it cost the proxy."""
+    """Run a client script. Return its counters and the CPU seconds that the proxy used."""
     file = Path(__file__).with_name(script)
     command = [sys.executable, str(file), str(proxy.port), how, str(seconds)]
     out, spent = put_under_load(proxy, command, seconds)
@@ -399,13 +401,13 @@ def ask_by(script: str, proxy: Proxy, how: str, seconds: int) -> tuple[dict[str,
 
 
 def keep_asking(proxy: Proxy, rate: float, seconds: int) -> Turn:
-    """One turn in an open loop: so many requests a second, whether answers come or not."""
+    """Measure one open-loop run, which sends `rate` requests per second without waiting."""
     said, spent = ask_by("open_loop.py", proxy, f"{rate:.0f}", seconds)
     return Turn(said["requests"], said["errors"], seconds, said["p99_us"] / 1e3, spent)
 
 
 def shake(proxy: Proxy, kind: str, seconds: int) -> Turn:
-    """One turn: TLS connections one after the other, each with one request."""
+    """Measure one run of successive TLS connections with one request each."""
     said, spent = ask_by("handshakes.py", proxy, kind, seconds)
     wrong = said["resumed"] if kind == "full" else said["requests"] - said["resumed"]
     if wrong > WARM_UP_HANDSHAKES:
@@ -419,7 +421,7 @@ Results = dict[tuple[str, str], list[Turn]]
 
 
 def report(results: Results, arguments: argparse.Namespace) -> str:
-    """Return the table, in Markdown, with how it was made above it."""
+    """Return the results as a Markdown table, preceded by a description of the setup."""
     kind = "no two requests alike" if arguments.vary else "12 browser headers"
     if arguments.tls:
         kind += "; TLS 1.3, P-256"
@@ -433,7 +435,7 @@ def report(results: Results, arguments: argparse.Namespace) -> str:
         "|---|---|---:|---:|---:|---:|---:|---:|",
     ]
     for (size, name), turns in results.items():
-        timed = size in (*SIZES, *KINDS, *APPLICATIONS)  # By wrk, request by request.
+        timed = size in (*SIZES, *KINDS, *APPLICATIONS)  # wrk times each request.
         cells = [
             size,
             name,
@@ -449,7 +451,7 @@ def report(results: Results, arguments: argparse.Namespace) -> str:
 
 
 def costs(results: Results) -> dict[str, dict[str, float]]:
-    """Return what a request costs each proxy, by what was asked of it."""
+    """Return the cost per request for each case and proxy."""
     found: dict[str, dict[str, float]] = {}
     for (size, name), turns in results.items():
         cost = statistics.median(turn.cost_us for turn in turns)
@@ -458,7 +460,7 @@ def costs(results: Results) -> dict[str, dict[str, float]]:
 
 
 def ratio(results: Results, size: str, name: str, base: str) -> str:
-    """Median over the rounds of what one cost beside the other in the same round."""
+    """Return the median over all rounds of the cost of `name` relative to `base`."""
     if (size, base) not in results:
         return "-"
     pairs = zip(results[size, name], results[size, base], strict=True)
@@ -472,7 +474,7 @@ def ratio(results: Results, size: str, name: str, base: str) -> str:
 
 
 def beside_nginx(rounds: list[list[Turn]]) -> str:
-    """Return three cells by rounds of two turns: what nginx costs, what we do, and the ratio."""
+    """Return three table cells from pairs of runs: nginx's cost, Accord's, and their ratio."""
     if failed := sum(turn.errors for both in rounds for turn in both):
         raise BenchError(f"{failed} requests failed")
     theirs, ours = (statistics.median(both[at].cost_us for both in rounds) for at in (0, 1))
@@ -482,7 +484,7 @@ def beside_nginx(rounds: list[list[Turn]]) -> str:
 
 
 def cpu_model() -> str:
-    """Return what the processor calls itself."""
+    """Return the processor's model name."""
     with contextlib.suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
@@ -491,7 +493,7 @@ def cpu_model() -> str:
 
 
 def versions(arguments: argparse.Namespace) -> str:
-    """Return the programs' versions, as they give them."""
+    """Return the versions that the programs report."""
     commands = {
         "nginx": (["-v"], "nginx "),
         "haproxy": (["-v"], "HAProxy "),
@@ -516,7 +518,7 @@ def versions(arguments: argparse.Namespace) -> str:
 
 
 def comma_list(allowed: tuple[str, ...]) -> Callable[[str], list[str]]:
-    """Return an argparse type: words out of a few, separated by commas, in our order."""
+    """Return an argparse type for a comma-separated subset of `allowed`, in that order."""
 
     def parse(text: str) -> list[str]:
         words = set(text.split(","))
@@ -560,7 +562,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Start the programs, go round, print the table."""
+    """Run the benchmark and print the table."""
     arguments = parse_arguments()
     if not os.sched_getaffinity(0) >= {PROXY_CORE, LOAD_CORE}:
         print("compare: cores 0 and 1 are needed, one to measure on and one for the load")
@@ -589,7 +591,7 @@ def main() -> int:
 def start_backends(
     arguments: argparse.Namespace, folder: Path, stack: contextlib.ExitStack
 ) -> list[int]:
-    """Start what answers, on the core of the load; return its ports."""
+    """Start the backends on the load generator's core and return their ports."""
     backends = [free_port(), free_port()]
     config = folder / "backend.conf"
     config.write_text(backend_config(folder, backends))
@@ -608,7 +610,7 @@ def start_backends(
 def start_proxies(
     arguments: argparse.Namespace, folder: Path, backends: list[int], stack: contextlib.ExitStack
 ) -> list[Proxy]:
-    """Start all that are compared, on a core that they share."""
+    """Start all selected proxies on one shared core."""
     pem = certificate(folder) if arguments.tls else None
     log = arguments.log
     makers: dict[str, Callable[[], Proxy]] = {
@@ -629,7 +631,7 @@ def start_proxies(
 
 
 def run(arguments: argparse.Namespace, folder: Path, stack: contextlib.ExitStack) -> Results:
-    """Start everything, warm it up, and go round."""
+    """Start all programs, warm them up, and run the rounds."""
     backends = start_backends(arguments, folder, stack)
     proxies = start_proxies(arguments, folder, backends, stack)
     for proxy in proxies:

@@ -1,8 +1,9 @@
-"""How long 8 MB take from far away by HTTP/2: directly, by nginx, and by Accord, side by side.
+"""
+Time an 8 MB HTTP/2 transfer with added latency: direct, through nginx and through Accord.
 
-A forwarder adds half of a round trip each way, and has room for all that is on its way, so that
-windows alone decide. Of all rounds the quickest counts. nginx speaks HTTP/1.1 with its backend,
-which has no windows.
+A forwarder adds half of the round-trip time in each direction and buffers all data in flight, so
+only the flow-control windows limit the speed. The fastest round counts. nginx uses HTTP/1.1, which
+has no such windows, to reach its backend.
 
     python bench/distance.py [--ms 20 100] [--rounds 5] [--lb .venv/bin/lb]
 """
@@ -25,7 +26,7 @@ from typing import Final
 
 SIZE: Final = 8_000_000
 PATIENCE: Final = 30.0
-# The backend: files by HTTP/1.1 and by 2, and an upload is read to its end by proxying it.
+# The backend serves files over HTTP/1.1 and HTTP/2. It proxies uploads in order to read them fully.
 NGINX: Final = """
 daemon off; pid {folder}/pid; error_log {folder}/error.log; worker_processes 1;
 events {{}}
@@ -68,14 +69,14 @@ backends = ["127.0.0.1:{away}"]
 
 
 def free() -> int:
-    """Return a port that nobody has."""
+    """Return an unused port."""
     with closing(socket.create_server(("127.0.0.1", 0))) as sock:
         port: int = sock.getsockname()[1]
         return port
 
 
 class Forwarder:
-    """Passes octets on to a port, late."""
+    """Forwards bytes to a port after a delay."""
 
     def __init__(self, port: int, target: int) -> None:
         self._target = target
@@ -116,7 +117,7 @@ class Forwarder:
 
 @contextmanager
 def running(command: list[str], port: int) -> Iterator[None]:
-    """Run a program until it listens, and end it afterwards."""
+    """Start a program, wait until it listens, and stop it on exit."""
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         end = time.monotonic() + PATIENCE
@@ -145,7 +146,7 @@ def seconds(port: int, *words: str) -> float:
 
 
 def measure(options: argparse.Namespace, stack: ExitStack) -> None:
-    """Start all, and print a row for each direction and distance."""
+    """Start all programs and print a row for each direction and latency."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     folder.chmod(0o755)
     file = folder / "file"
@@ -157,9 +158,9 @@ def measure(options: argparse.Namespace, stack: ExitStack) -> None:
     plain = ACCORD.format(folder=folder, two=ports["two"], **accord)
     (folder / "lb.toml").write_text(plain)
     late = [
-        Forwarder(ports["away"], ports["one"]),  # backends, of nginx and of Accord
+        Forwarder(ports["away"], ports["one"]),  # Distant backends, for nginx and Accord.
         Forwarder(accord["away"], ports["two"]),
-        Forwarder(ports["late"], ports["two"]),  # clients, of all three
+        Forwarder(ports["late"], ports["two"]),  # Distant clients, for all three.
         Forwarder(ports["nginx_late"], ports["near"]),
         Forwarder(ports["accord_late"], accord["near"]),
     ]
@@ -185,7 +186,7 @@ def measure(options: argparse.Namespace, stack: ExitStack) -> None:
             for turn in range(options.rounds + 1):
                 for port, found in zip(asked, times, strict=True):
                     took = ask(port)
-                    if turn:  # The first makes the connections.
+                    if turn:  # The first round only opens the connections.
                         found.append(took)
             one, two, three = (min(found) * 1000 for found in times)
             row = f"{one:.0f} | {two:.0f} | {three:.0f} | {three / two:.2f}"
@@ -193,7 +194,7 @@ def measure(options: argparse.Namespace, stack: ExitStack) -> None:
 
 
 def main() -> None:
-    """Measure."""
+    """Parse the command line and run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--ms", type=int, nargs="+", default=[20, 100], help="round trips")
     parser.add_argument("--rounds", type=int, default=5)

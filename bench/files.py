@@ -1,8 +1,9 @@
-"""What a file of a folder costs: Accord beside nginx, in turns.
+"""
+Compare the CPU cost of serving static files in Accord and nginx.
 
-Set up as `compare.py` has it, and read in the same way: CPU of all processes, a request. A browser
-asks for the sixty files of a page, so neither its target nor its fields are those of the request
-before. nginx has `sendfile`, `open_file_cache` and `gzip_static`.
+The setup and the metric are those of `compare.py`: CPU time of all processes per request. The
+client requests the sixty files of a page like a browser, so consecutive requests differ in target
+and headers. nginx uses `sendfile`, `open_file_cache` and `gzip_static`.
 
     python bench/files.py --lb out/compiled/venv/bin/lb
     python bench/files.py --visits first,large --rounds 9
@@ -47,7 +48,7 @@ VISITS = {
 FILES = 60
 LARGE_AT_ONCE = 8  # downloads
 CALM_RATE = 1000.0
-# By which a browser asks for each kind: its Accept, and its Sec-Fetch-Dest.
+# The Accept and Sec-Fetch-Dest headers that a browser sends for each file type.
 KINDS = {
     "css": ("text/css,*/*;q=0.1", "style"),
     "js": ("*/*", "script"),
@@ -64,7 +65,7 @@ BY_ACCORD = '\n[route.all]\nfiles = "{site}"\n'
 
 
 def paths_of(visit: str) -> list[str]:
-    """Return where the files of a visit are."""
+    """Return the paths that a visit requests."""
     if visit == "download":
         return paths_of("large")[:1]
     folder = visit if visit in ("gzip", "large") else "small"
@@ -72,7 +73,7 @@ def paths_of(visit: str) -> list[str]:
 
 
 def lay_out(site: Path) -> None:
-    """Write all files."""
+    """Write the files of the test site."""
     octets = random.Random(7).randbytes
     files = {f"/{name}": b"x" * size for name, size in SIZES.items()}
     files |= {path: octets(1024) for path in paths_of("first")}
@@ -87,7 +88,7 @@ def lay_out(site: Path) -> None:
 
 
 def servers(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
-    """Start both, with the same folder."""
+    """Start both servers on the same directory."""
     site, nobody = folder / "site", free_port()
     lay_out(site)
     made = [nginx(folder, [nobody]), accord(folder, [nobody], lb)]
@@ -99,7 +100,7 @@ def servers(folder: Path, lb: str, stack: contextlib.ExitStack) -> list[Proxy]:
 
 
 def request(proxy: Proxy, visit: str, path: str) -> str:
-    """Return how a browser asks this server for a file."""
+    """Return a browser's request to this server for a file."""
     accept, destination = KINDS[path.rpartition(".")[2]]
     fields = [line.replace("@", "") for line in HEADERS if not line.startswith(OF_PAGES)]
     fields[1:1] = [f"Accept: {accept}"]
@@ -114,7 +115,7 @@ def request(proxy: Proxy, visit: str, path: str) -> str:
 
 
 def turn(proxy: Proxy, visit: str, seconds: int, folder: Path) -> Turn:
-    """Have one server asked for a while."""
+    """Measure one run against one server."""
     if visit == "calm":
         return keep_asking(proxy, CALM_RATE, seconds)
     heads = ", ".join(lua_string(request(proxy, visit, path)) for path in paths_of(visit))
@@ -128,7 +129,7 @@ def turn(proxy: Proxy, visit: str, seconds: int, folder: Path) -> Turn:
 
 
 def main() -> int:
-    """Go round, and print what each costs."""
+    """Measure the servers alternately and print the cost of each."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--visits", type=comma_list(tuple(VISITS)), default=list(VISITS))
     parser.add_argument("--rounds", type=int, default=5)
@@ -140,7 +141,7 @@ def main() -> int:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="files-")))
         both = servers(folder, options.lb, stack)
         for visit in options.visits:
-            for proxy in both:  # Now they know the files.
+            for proxy in both:  # Warm up the file caches.
                 turn(proxy, visit, 1, folder)
             rounds = [
                 [turn(proxy, visit, options.seconds, folder) for proxy in both]

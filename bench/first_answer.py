@@ -1,8 +1,10 @@
-"""From nothing to the first proxied answer: the files of a release beside Caddy's, in turns.
+"""
+Compare the time from installation to the first proxied response for Accord and Caddy.
 
-Each way begins with empty caches and a folder of its own, installs, starts, and is asked until it
-passes on a backend's answer. Caddy comes from conda-forge, by micromamba; the wheel is run by uvx,
-which fetches what it stands on; the folder is unpacked. Of ours the file itself is there already.
+Each method starts with empty caches in its own directory. It installs and starts the proxy, which
+is then polled until it returns a backend's response. micromamba installs Caddy from conda-forge,
+uvx runs the wheel and downloads its dependencies, and the standalone bundle is unpacked. Accord's
+own release file is local, so its download is not timed.
 
     make release && python bench/first_answer.py
     python bench/first_answer.py --only caddy,uvx --wheel out/compiled/*.whl
@@ -28,18 +30,18 @@ from programs import BenchError, Proxy, backend_config, free_port, program
 WAYS = ("caddy", "uvx", "folder")
 RELEASE = ROOT / "out/release"
 SECONDS_MAX = 180.0
-STEP_S = 0.01  # between two tries
+STEP_S = 0.01  # Polling interval.
 
 
 def released(pattern: str) -> Path:
-    """Return a file of the release."""
+    """Return the release file that matches `pattern`."""
     for path in RELEASE.glob(pattern):
         return path
     raise BenchError(f"{RELEASE} has no {pattern}: `make release` makes it")
 
 
 def line_of(way: str, options: argparse.Namespace, port: int, backend: int) -> str:
-    """Return what somebody types."""
+    """Return the shell command that a user would type for this method."""
     to = f"--to 127.0.0.1:{backend}"
     run = f"run --listen 127.0.0.1:{port} {to} --admin 127.0.0.1:{free_port()}"
     if way == "uvx":
@@ -52,7 +54,7 @@ def line_of(way: str, options: argparse.Namespace, port: int, backend: int) -> s
 
 
 def first_answer(way: str, options: argparse.Namespace, backend: int) -> float:
-    """Return the seconds that it takes."""
+    """Return the seconds until the first proxied response."""
     port = free_port()
     with tempfile.TemporaryDirectory(prefix="first-") as folder:
         empty = ("UV_CACHE_DIR", "MAMBA_ROOT_PREFIX", "CONDA_PKGS_DIRS", "XDG_CACHE_HOME", "HOME")
@@ -84,7 +86,7 @@ def first_answer(way: str, options: argparse.Namespace, backend: int) -> float:
 
 
 def main() -> int:
-    """Go round, and print what each takes."""
+    """Measure the methods alternately and print the time of each."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--only", type=comma_list(WAYS), default=list(WAYS))
     parser.add_argument("--rounds", type=int, default=5)

@@ -1,16 +1,17 @@
-"""A group of three beside three of etcd's: what agreeing costs, and how long a loss is felt.
+"""
+Compare three-member clusters of Accord and etcd: write cost and failover time.
 
-Both run on this machine, with real syncs of a real disk, and are asked by the same client over
-kept connections: etcd through its JSON gateway, Accord through its admin API, where an answer
-means committed, applied, and routed by every worker of the instance asked. README.md beside this
-file says how to read the table.
+Both run on this machine with real disk syncs, and the same client uses keep-alive connections to
+both. It reaches etcd through the JSON gateway, and Accord through the admin API, where a response
+means that the write is committed, applied, and used by every worker of that instance.
+bench/README.md explains how to read the table.
 
     python bench/group.py                                  # everything, about five minutes
     python bench/group.py --only writes,idle --no-etcd
     python bench/group.py --kills 30
-    python bench/group.py --store --only writes,routed     # the same group with an etcd behind it
+    python bench/group.py --store --only writes,routed     # Accord with etcd as its external store
 
-Everything stays on the loopback, on free ports, and what was started is stopped by its pid.
+All traffic uses free loopback ports, and every process that was started is stopped by its pid.
 """
 
 from __future__ import annotations
@@ -44,12 +45,12 @@ LOCKS = 10_000
 RENEW_SECONDS = 1_200.0  # A third of an hour.
 SETTLE_SECONDS = 12.0
 OFFERS_BEFORE = 20
-OFFER_EVERY = 0.01  # Seconds between the writes that look for the end of a gap.
+OFFER_EVERY = 0.01  # Seconds between the writes that detect the end of an outage.
 GAP_SECONDS_MAX = 20.0
 BUSY_SECONDS = 60.0
-BEHIND_WRITES = 12_000  # More than a log keeps for those who are behind.
+BEHIND_WRITES = 12_000  # More entries than the log retains for lagging members.
 PROBE_EVERY = 0.001
-REJOIN_SECONDS_MAX = 60.0  # Its old id must be silent for ten elections' time.
+REJOIN_SECONDS_MAX = 60.0  # The member's old id must be unresponsive for ten election timeouts.
 
 NUMBERS = count(1)
 
@@ -58,7 +59,7 @@ NUMBERS = count(1)
 
 
 async def write(connection: Connection, trio: Trio) -> float:
-    """Write once; return how long it took."""
+    """Write once and return the latency in seconds."""
     began = time.perf_counter()
     status, body = await connection.ask(trio.write(next(NUMBERS)))
     if status not in (200, 201):
@@ -67,7 +68,7 @@ async def write(connection: Connection, trio: Trio) -> float:
 
 
 async def writes(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """One client, on the leader and on another; then many at once, on all three."""
+    """Measure one client on the leader and on a follower, then many on all three members."""
     leader = trio.wait_formed()
     other = next(member for member in trio.members if member != leader)
     for role, member in (("the leader", leader), ("a follower", other)):
@@ -108,12 +109,12 @@ async def many_writes(trio: Trio, table: Table, seconds: float) -> None:
 
 
 async def locks(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """Take a lock and give it up, as plain writes are made: over 64 connections to all three."""
+    """Measure lock acquisition and release over 64 connections to all three members."""
     trio.wait_formed()
     await many_writes(trio, table, options.seconds)
     leases = [trio.lease() for _ in range(CONNECTIONS)]
     if all(leases):
-        # Cheaper, and less: all that a client holds ends together.
+        # A shared lease is cheaper but weaker: all of a client's locks expire together.
         rate = await locks_a_second(trio, leases, options.seconds)
         table.note(trio, "locks/s, all of a client's under one lease", rate, "/s")
     rate = await locks_a_second(trio, [""] * CONNECTIONS, options.seconds)
@@ -123,7 +124,7 @@ async def locks(trio: Trio, table: Table, options: argparse.Namespace) -> None:
 
 
 async def locks_a_second(trio: Trio, leases: Sequence[str], seconds: float) -> float:
-    """Have as many clients as there are leases take locks of their own; return their rate."""
+    """Run one client per lease, each taking its own locks, and return the total rate."""
     ports = [trio.ports[member] for member in trio.members]
     connections = [await Connection.open(ports[n % 3]) for n in range(len(leases))]
     taken = 0
@@ -149,15 +150,17 @@ async def locks_a_second(trio: Trio, leases: Sequence[str], seconds: float) -> f
 
 
 async def held(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """What ten thousand locks of an hour add to whoever leads, renewed as they should be."""
+    """Measure the leader's extra load from holding and renewing 10,000 one-hour locks."""
     if not isinstance(trio, Accord):
         return
     leader = trio.wait_formed()
     supervisor = trio.processes[leader].pid
 
     async def share_during(act: Callable[[int], Awaitable[object]]) -> float:
-        """Return the controller's share of a core while `act` is called in its turn."""
-        await asyncio.sleep(SETTLE_SECONDS)  # The last changes are written down meanwhile.
+        """
+        Return the fraction of a core that the controller uses while `act` is called regularly.
+        """
+        await asyncio.sleep(SETTLE_SECONDS)  # Let the last changes reach the disk.
         before, began = trio.cpu_of_controller(supervisor), time.monotonic()
         for number in count():
             await asyncio.sleep(max(0.0, began + number * RENEW_SECONDS / LOCKS - time.monotonic()))
@@ -192,7 +195,7 @@ async def held(trio: Trio, table: Table, options: argparse.Namespace) -> None:
 
 
 async def routed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """From sending a write until every worker of every instance routes by it."""
+    """Measure the time from sending a write until every worker of every instance uses it."""
     if not isinstance(trio, Accord):
         return
     trio.wait_formed()
@@ -223,21 +226,21 @@ async def routed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     table.note(trio, "sent to routed everywhere, p99", percentile(everywhere, 0.99), "ms", aim=50)
 
 
-# --- Gaps ---------------------------------------------------------------------------------------
+# --- Failover time ------------------------------------------------------------------------------
 
 
 class Offers:
-    """Writes offered every few milliseconds, each over whatever connection is free."""
+    """Sends a write every few milliseconds, each on any free connection."""
 
     def __init__(self, trio: Trio, members: Sequence[str]) -> None:
         self._trio = trio
         self._members = members
         self._tasks: set[asyncio.Task[None]] = set()
         self._free: dict[str, list[Connection]] = {member: [] for member in members}
-        self.done: list[tuple[float, float]] = []  # When it was sent, and when answered.
+        self.done: list[tuple[float, float]] = []  # Time of request and of response.
 
     async def until(self, over: Callable[[Offers], bool]) -> None:
-        """Offer until something is so, or for as long as a gap may last."""
+        """Send writes until `over` is true or the longest allowed outage has passed."""
         deadline = time.monotonic() + GAP_SECONDS_MAX
         number = 0
         while not over(self) and time.monotonic() < deadline:
@@ -248,17 +251,17 @@ class Offers:
             await asyncio.sleep(OFFER_EVERY)
 
     async def more(self, count: int) -> None:
-        """Offer until so many more were done."""
+        """Send writes until `count` more have succeeded."""
         goal = len(self.done) + count
         await self.until(lambda _: len(self.done) >= goal)
 
     def first_after(self, moment: float) -> float | None:
-        """Return when the first was answered of those sent after a moment, if any was."""
+        """Return the earliest response time among writes sent after `moment`, or None."""
         after = [answered for sent, answered in self.done if sent > moment]
         return min(after, default=None)
 
     async def close(self) -> None:
-        """Wait for no answer any more."""
+        """Cancel the outstanding writes."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -278,17 +281,17 @@ class Offers:
 
 
 def is_done_after(moment: float, offers: Offers) -> bool:
-    """Whether a write that was sent after a moment has been answered."""
+    """Return whether a write sent after `moment` has been acknowledged."""
     return offers.first_after(moment) is not None
 
 
 def has_ended(trio: Trio, member: str, offers: Offers) -> bool:
-    """Whether a member has ended."""
+    """Return whether a member has exited."""
     return trio.ended(member)
 
 
 async def killed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """Kill the leader, again and again; writes go on at the others after a gap."""
+    """Kill the leader repeatedly and measure how long writes are unavailable."""
     gaps = []
     for _ in range(options.kills):
         leader = trio.wait_formed()
@@ -309,7 +312,7 @@ async def killed(trio: Trio, table: Table, options: argparse.Namespace) -> None:
 
 
 async def stopped(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """Stop the leader in order; the longest time in which no write was answered."""
+    """Stop the leader gracefully and measure the longest time without an acknowledged write."""
     gaps = []
     for _ in range(max(3, options.kills // 2)):
         leader = trio.wait_formed()
@@ -329,7 +332,7 @@ async def stopped(trio: Trio, table: Table, options: argparse.Namespace) -> None
 
 
 async def busy(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """Keep all cores busy with other work: leaders that are well must not be replaced."""
+    """Load all cores with other work. A healthy leader must not be replaced."""
     if not isinstance(trio, Accord):
         return
     trio.wait_formed()
@@ -340,11 +343,11 @@ async def busy(trio: Trio, table: Table, options: argparse.Namespace) -> None:
     table.note(trio, f"leaders replaced in {BUSY_SECONDS:g} s of busy cores", changes, "", aim=0)
 
 
-# --- At rest, and large -------------------------------------------------------------------------
+# --- Idle cost and large state ------------------------------------------------------------------
 
 
 async def idle(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """What it costs to do nothing, of all three together."""
+    """Measure the combined cost of three idle members."""
     trio.wait_formed()
     await asyncio.sleep(2.0)
     only = "lb.control " if isinstance(trio, Accord) else ""
@@ -358,14 +361,14 @@ async def idle(trio: Trio, table: Table, options: argparse.Namespace) -> None:
 
 
 class Probe:
-    """Asks a worker for what it answers by itself, all the time; the slowest answer tells."""
+    """Detects stalls by continuously requesting a response that the worker generates itself."""
 
     def __init__(self, port: int) -> None:
         self._port = port
         self.took: list[float] = []
 
     async def run(self) -> None:
-        """Ask until cancelled."""
+        """Send requests until cancelled."""
         connection = await Connection.open(self._port)
         look = request("GET", "/here")
         try:
@@ -378,7 +381,7 @@ class Probe:
             connection.close()
 
     async def during(self, work: Awaitable[None]) -> float:
-        """Ask while something is done; return the slowest answer."""
+        """Send requests while `work` runs and return the highest latency."""
         self.took.clear()
         task = asyncio.ensure_future(self.run())
         try:
@@ -390,7 +393,7 @@ class Probe:
 
 
 async def large(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """10,000 backends: what adding them costs traffic, and a snapshot to one who was away."""
+    """Measure how adding 10,000 backends affects traffic, and catching up by snapshot."""
     if not isinstance(trio, Accord):
         return
     leader = trio.wait_formed()
@@ -406,7 +409,7 @@ async def large(trio: Trio, table: Table, options: argparse.Namespace) -> None:
         work = several(trio, leader, 100, upstream=upstream)
         stall = await Probe(trio.doors[other]).during(work)
         table.note(trio, f"slowest answer at writes {what} {BACKENDS:,}", stall, "ms", aim=5)
-    # A box whose log is gone: it serves what it last knew, and is sent all by a snapshot.
+    # An instance that has lost its log serves its last known state and receives a snapshot.
     await several(trio, leader, BEHIND_WRITES, CONNECTIONS)
     trio.kill(away)
     shutil.rmtree(trio.folder / away / "raft")
@@ -431,17 +434,17 @@ def is_serving(trio: Accord, member: str) -> bool:
 
 
 def has_joined(trio: Accord, member: str) -> bool:
-    """Whether an instance is in the group, as far as it knows."""
+    """Return whether an instance reports that it has joined the cluster."""
     return bool(trio.ask(member, "/v1/status")["cluster"]["state"] != "forming")
 
 
 def catch_up(trio: Accord, member: str, goal: int) -> None:
-    """Wait until an instance knows all."""
+    """Wait until an instance has caught up to revision `goal`."""
     trio.wait(partial(routes_by, trio, member, goal), f"{member} routes by all of it")
 
 
 def add_backends(trio: Accord, leader: str) -> None:
-    """Add many backends by the file of one instance: that is one command."""
+    """Add many backends through one instance's config file, which takes a single command."""
     path = trio.folder / f"{leader}.toml"
     listed = ", ".join(f'"10.8.{n // 250}.{n % 250 + 1}:80"' for n in range(BACKENDS))
     before, _, _ = path.read_text().partition("[upstream.big]")
@@ -453,14 +456,14 @@ def add_backends(trio: Accord, leader: str) -> None:
 
 
 def routes_by(trio: Accord, member: str, revision: int) -> bool:
-    """Whether all workers of an instance route by a revision."""
+    """Return whether all workers of an instance have applied `revision`."""
     return trio.routed(member) >= revision
 
 
 async def several(
     trio: Accord, member: str, writes: int, connections: int = 1, upstream: str = "app"
 ) -> None:
-    """Write so many times."""
+    """Perform `writes` writes."""
     left = iter(range(writes))
 
     async def work() -> None:
@@ -497,7 +500,7 @@ MEASURES: dict[str, Callable[[Trio, Table, argparse.Namespace], Awaitable[None]]
 
 
 async def measure(options: argparse.Namespace, folder: Path) -> Table:
-    """Measure one trio after the other, so that neither is in the other's way."""
+    """Measure the clusters one at a time, so that they do not interfere."""
     table = Table()
     rule = f'election = "{options.election}"' if options.election else ""
     trios: list[Callable[[], Trio]] = [partial(Accord, folder / "accord", options.lb, rule)]
@@ -506,7 +509,7 @@ async def measure(options: argparse.Namespace, folder: Path) -> Table:
     elif options.etcd:
         trios.insert(0, partial(Etcd, folder / "etcd"))
     for make in trios:
-        with running(make()) as trio:  # The one before may have taken what was a free port.
+        with running(make()) as trio:  # Create it late: the previous one may have taken free ports.
             for name in options.only.split(","):
                 print(f"{trio.name}: {name}", file=sys.stderr)
                 await MEASURES[name](trio, table, options)
@@ -534,7 +537,7 @@ def main() -> int:
         text = uvloop.run(measure(options, folder)).text()
     except BenchError as error:
         print(f"group: {error}", file=sys.stderr)
-        return 1  # The logs stay, to be looked at.
+        return 1  # Keep the logs for inspection.
     shutil.rmtree(folder)
     print(text)
     if options.out:

@@ -1,7 +1,8 @@
-"""TLS connections one after the other, as compare.py counts them; README.md says how to read that.
+"""
+TLS handshake load generator for compare.py. bench/README.md explains the results.
 
-Each is made, asks once, and ends: a full handshake each time, or one that resumes the session of
-the connection before. A few at a time, so that the server never waits for us.
+Each connection sends one request and closes. It either performs a full handshake or resumes the
+previous connection's session. Several run concurrently, so that the server is never idle.
 
     python bench/handshakes.py PORT full|resumed SECONDS
 """
@@ -21,7 +22,7 @@ TIMEOUT_S = 10.0
 
 
 class Asker(threading.Thread):
-    """Makes connections until a point in time."""
+    """Opens successive connections until a deadline."""
 
     def __init__(self, port: int, until: float, *, resume: bool) -> None:
         super().__init__()
@@ -38,7 +39,7 @@ class Asker(threading.Thread):
         self._context.minimum_version = ssl.TLSVersion.TLSv1_3
 
     def run(self) -> None:
-        """Ask, and ask again."""
+        """Send one request per connection until the deadline."""
         while time.monotonic() < self._until:
             try:
                 self._ask()
@@ -58,11 +59,11 @@ class Asker(threading.Thread):
             while sock.recv(65536):
                 pass
             if self._resume:
-                self._session = sock.session  # A ticket comes after the handshake.
+                self._session = sock.session  # The session ticket arrives after the handshake.
 
 
 def main() -> None:
-    """Run them, and print what they did as a line of JSON."""
+    """Run the client threads and print their totals as one line of JSON."""
     port, kind, seconds = int(sys.argv[1]), sys.argv[2], float(sys.argv[3])
     start = time.monotonic()
     askers = [Asker(port, start + seconds, resume=kind == "resumed") for _ in range(THREADS)]

@@ -1,11 +1,11 @@
-"""Instructions that a request costs a worker's own code: the same twice, on however busy a machine.
+"""
+Count the instructions per request in the worker's own code, independent of machine load.
 
-A GET with twelve fields and its answer of 1 KiB, from the client connection to the backend
-connection and back, access log and counters included; no octet goes through a socket. What
-is `new` comes over a connection of its own, and ends it; in HTTP/2 a hundred requests are under way
-at a time, on one connection. Valgrind counts, so that a change can be judged by less than a
-percent. What the kernel, the event loop and Python's start cost is not in it: a whole worker is
-counted by `whole_instructions.py`.
+A GET with twelve headers and its 1 KiB response pass between the client and backend connections,
+including the access log and counters, without any socket I/O. In the `new` case, each request has
+its own connection. In HTTP/2, a hundred requests are in flight on one connection. Valgrind does the
+counting, which resolves changes of less than one percent. The kernel, the event loop and Python's
+startup are excluded; `whole_instructions.py` measures a complete worker.
 
     make instructions-own
 """
@@ -37,7 +37,8 @@ from lb.proxy.backends.backend import ANY
 from lb.proxy.server import ProxyServer
 from lb.telemetry.metrics import Meters, create_memory
 
-COUNTS: Final = (100, 900)  # the difference is what counts; less than one connection carries
+# The result is the difference between these two runs. Both fit on one connection.
+COUNTS: Final = (100, 900)
 KINDS: Final = ("kept", "new", "http2")
 HEAD: Final = (
     b"GET /catalogue/chairs?page=%d HTTP/1.1\r\n"
@@ -57,36 +58,36 @@ STREAMS: Final = 100
 
 
 class Transport:
-    """Takes what is written. Its socket is there to be asked whether something came: nothing."""
+    """A fake transport that discards writes. Its socket can be polled but never has data."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._info = {"socket": sock, "peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 2)}
         self.written = 0
 
     def write(self, data: bytes) -> None:
-        """Count."""
+        """Count the bytes written."""
         self.written += len(data)
 
     def get_extra_info(self, name: str) -> Any:
-        """Return what there is of it."""
+        """Return the named transport attribute, or None."""
         return self._info.get(name)
 
     def is_closing(self) -> bool:
-        """Return that it stays."""
+        """Return False: the transport never closes."""
         return False
 
     def nothing(self, *_: object) -> None:
-        """Take it."""
+        """Ignore the call."""
 
     def get_write_buffer_size(self) -> int:
-        """Return that all has left."""
+        """Return 0: nothing is ever buffered."""
         return 0
 
     writelines = set_write_buffer_limits = set_protocol = close = nothing
 
 
 def reads(requests: int, kind: str, *, vary: bool) -> Iterator[bytes]:
-    """Return what comes of so many, each time that the socket is read."""
+    """Yield the data of each socket read for this many requests."""
     heads = [HEAD % ((number if vary else 7,) * 5) for number in range(requests)]
     if kind == "new":
         heads = [head.replace(b"keep-alive", b"close", 1) for head in heads]
@@ -109,7 +110,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def fields_in(head: bytes) -> list[tuple[bytes, bytes]]:
-    """Return a head as HTTP/2 has it."""
+    """Convert an HTTP/1.1 request line and headers to an HTTP/2 header list."""
     line, _, lines = head.partition(b"\r\n")
     (_, host), *fields = fields_of(b"\r\n" + lines[:-4])
     pseudo = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", line.split()[1])]
@@ -118,7 +119,7 @@ def fields_in(head: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def carry(octets: list[bytes], kind: str) -> None:
-    """Carry what comes over one connection to a backend, or in HTTP/2 over a hundred."""
+    """Proxy one client connection's requests over one backend connection (HTTP/2: a hundred)."""
     http2 = kind == "http2"
     loop = asyncio.new_event_loop()
     memory, tables = create_memory(), create_tables(64)
@@ -131,7 +132,7 @@ def carry(octets: list[bytes], kind: str) -> None:
         upstreams=(Upstream("app", keepalive=Keepalive(STREAMS, 3600.0)),),  # Valgrind is slow.
         access_log=AccessLog(output=os.devnull),
     )
-    server.worker.deadlines.stop()  # So slow, it would take itself for overloaded.
+    server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.
     server.config.install(plans, {"app": (Endpoint("a", "127.0.0.1:2"),)}, {})
     asks, answers = map(Transport, socket.socketpair())
     pool: Any = next(iter(server.config.upstreams["app"]._endpoints.values())).pool
@@ -151,13 +152,13 @@ def carry(octets: list[bytes], kind: str) -> None:
             client.connection_lost(None)
             client = connect(server, asks)
         if http2:
-            loop.call_soon(loop.stop)  # It writes at the end of a turn.
+            loop.call_soon(loop.stop)  # Writes happen at the end of a loop iteration.
             loop.run_forever()
     assert asks.written > len(octets) * len(backends) * 1024, "all are answered"
 
 
 def connect(server: ProxyServer, transport: Transport) -> Any:
-    """Have a client come."""
+    """Simulate a new client connection."""
     client: Any = server.accept("127.0.0.1:1")
     client.connection_made(transport)
     return client
@@ -165,26 +166,26 @@ def connect(server: ProxyServer, transport: Transport) -> Any:
 
 def carry_each(kinds: Iterable[str]) -> None:
     """
-    Carry few requests of each kind, and many, in a process each; print their ids.
+    Run a short and a long series of each kind, one process per series, and print the pids.
 
-    All are forks of this one, since Python's start costs more under Valgrind than all else here.
+    The processes are forked, because under Valgrind Python's startup costs more than all the rest.
     """
-    gc.freeze()  # As in a worker: no collection looks at what all of them import.
+    gc.freeze()  # As in a worker, exclude imported objects from garbage collection.
     for kind, vary in itertools.product(kinds, (False, True)):
-        octets = list(reads(COUNTS[-1], kind, vary=vary))  # Once: what it costs is no part of it.
+        octets = list(reads(COUNTS[-1], kind, vary=vary))  # Built once, so it is not measured.
         for requests in COUNTS:
             count = 1 + requests // STREAMS if kind == "http2" else requests
             pid = os.fork()
             if not pid:
                 carry(octets[:count], kind)
-                os._exit(0)  # Without Python's end.
+                os._exit(0)  # Skip interpreter shutdown.
             print(pid, flush=True)
             if os.waitpid(pid, 0)[1]:
                 sys.exit(1)
 
 
 def count(kinds: Iterable[str]) -> Iterator[int]:
-    """Return what each process of `carry_each` has cost."""
+    """Yield the instruction count of each process that `carry_each` starts."""
     words = [sys.executable, __file__, "--carry", "--only", *kinds]
     valgrind = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={os.devnull}"]
     done = subprocess.run(
@@ -200,7 +201,7 @@ def count(kinds: Iterable[str]) -> Iterator[int]:
 
 
 def main() -> None:
-    """Count, and print what one request costs."""
+    """Print the instructions per request."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--carry", action="store_true", help="carry, and count nothing")
     parser.add_argument("--only", nargs="+", choices=KINDS, default=KINDS, help="count these alone")

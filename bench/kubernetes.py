@@ -1,8 +1,9 @@
-"""What replaced pods cost clients: by `kubernetes://`, and by the name of a headless Service.
+"""
+Measure client errors during pod replacement, with `kubernetes://` and with headless DNS.
 
-Real servers of Kubernetes, without kubelet or container, in a network of the script's own, where
-each pod is a small web server with an address. Pods are replaced as a Deployment does it: when the
-new one is ready, an old one is told to end, and does; what is sent to its address vanishes.
+The script runs a real Kubernetes control plane, without kubelet or containers, in its own network
+namespace. Each pod is a small web server with its own address. Pods are replaced as in a
+Deployment: when a new pod is ready, an old one terminates, and packets to its address are dropped.
 
     micromamba create --prefix out/kubernetes --channel conda-forge kubernetes-server=1.34 etcd
     python bench/kubernetes.py [--replaced 50] [--pre-stop 0] [--bin out/kubernetes/bin]   # as root
@@ -40,14 +41,14 @@ PATIENCE = 90.0
 PODS = 4
 PORT = 8080
 SLOW_S = 0.5
-RATE = 50  # Requests a second to each instance.
-FAST_RATE = 400  # The same where it is counted how soon workers know.
-SERVICES, ENDPOINTS = 20, 50  # At rest.
+RATE = 50  # Requests per second to each instance.
+FAST_RATE = 400  # The rate used when measuring how soon workers learn of a change.
+SERVICES, ENDPOINTS = 20, 50  # For the idle measurement.
 REST_S = 20.0
 ADDRESSES = (f"10.77.{number // 200}.{number % 200 + 1}" for number in itertools.count())
 FIELDS = "Host: a\r\nContent-Length: 0\r\nConnection: close\r\n"
 NUMBERS = itertools.count()
-ARRIVED: dict[str, tuple[str, float]] = {}  # By path, which no two requests share.
+ARRIVED: dict[str, tuple[str, float]] = {}  # Keyed by path, which is unique per request.
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices"
 READER = {
     "rules": [
@@ -61,7 +62,7 @@ READER = {
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that nobody has."""
+    """Return `count` unused ports."""
     socks = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [sock.getsockname()[1] for sock in socks]
     for sock in socks:
@@ -70,12 +71,12 @@ def free_ports(count: int) -> list[int]:
 
 
 def ip(*words: str) -> None:
-    """Change the network that we are in."""
+    """Run `ip` in the current network namespace."""
     subprocess.run(["ip", *words], check=True)
 
 
 class Cluster:
-    """etcd, API server and the controllers that make slices of pods."""
+    """etcd, the API server and the controllers that derive EndpointSlices from pods."""
 
     def __init__(
         self,
@@ -168,16 +169,16 @@ class Cluster:
         self.start(name)
 
     def start(self, name: str) -> None:
-        """Start a program, once more as well."""
+        """Start or restart a program."""
         with (self._folder / f"{name}.log").open("ab") as log:
             self._children[name] = subprocess.Popen(self._commands[name], stdout=log, stderr=log)
 
     def signal(self, name: str, number: int) -> None:
-        """Have one of the programs stop, go on or end."""
+        """Send a signal to one of the programs."""
         self._children[name].send_signal(number)
 
     async def ask(self, method: str, path: str, body: object = None, **query: str) -> Any:
-        """Ask the API server; a merge, where something is changed."""
+        """Send a request to the API server. A PATCH is sent as a merge patch."""
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         sent = None if body is None else body if isinstance(body, str) else json.dumps(body)
         if isinstance(body, str):
@@ -201,11 +202,11 @@ class Pod:
 
     @property
     def path(self) -> str:
-        """Where the cluster has it."""
+        """The pod's path in the Kubernetes API."""
         return f"/api/v1/namespaces/shop/pods/{self.name}"
 
     async def start(self) -> None:
-        """Serve, then say that we are ready."""
+        """Start serving, then report the pod as ready."""
         ip("addr", "add", f"{self.address}/32", "dev", "lo")
         self._server = await asyncio.start_server(self._serve, self.address, PORT)
         self._open: set[asyncio.StreamWriter] = set()
@@ -227,14 +228,14 @@ class Pod:
         )
 
     async def end(self, pre_stop: float) -> None:
-        """Be told to end, go on for as long as `preStop` does, and be gone."""
+        """Delete the pod, keep serving for `pre_stop` seconds, then shut down."""
         await self.cluster.ask("DELETE", self.path)
         await asyncio.sleep(pre_stop)
         self._server.close()
         self._ended = True
         for writer in self._open:
             writer.close()
-        await asyncio.sleep(0.05)  # What ends says so, before its address goes.
+        await asyncio.sleep(0.05)  # Let connections close before the address is removed.
         ip("addr", "del", f"{self.address}/32", "dev", "lo")
         await self.cluster.ask("DELETE", self.path, gracePeriodSeconds="0")
 
@@ -298,7 +299,7 @@ upstream = "web"
 
 
 class Client:
-    """Asks one instance at a steady rate, each time over a connection of its own."""
+    """Sends requests to one instance at a steady rate, each on a new connection."""
 
     def __init__(self, name: str, port: int, method: str, rate: float) -> None:
         self.name, self._port, self._method, self._rate = name, port, method, rate
@@ -306,7 +307,7 @@ class Client:
         self.times: list[float] = []
 
     async def run(self, over: asyncio.Event) -> None:
-        """Go on until it is over."""
+        """Send requests until `over` is set."""
         loop = asyncio.get_running_loop()
         due = loop.time()
         async with asyncio.TaskGroup() as group:
@@ -329,7 +330,7 @@ class Client:
         self.times.append(time.perf_counter() - began)
 
     def row(self) -> str:
-        """Say how it went."""
+        """Return the results as a table row."""
         bad = sum(count for end, count in self.ends.items() if end != "200")
         slow = sum(each > SLOW_S for each in self.times)
         longest = f"{max(self.times):.1f} s"
@@ -337,7 +338,7 @@ class Client:
 
 
 async def replace_pods(cluster: Cluster, dns: DnsServer, options: argparse.Namespace) -> None:
-    """Count what clients of several instances notice while pods are replaced one after another."""
+    """Count the errors that clients of several instances see during a rolling replacement."""
     pods = [Pod(cluster, f"web-{number}") for number in range(PODS)]
 
     def name_pods() -> None:
@@ -377,7 +378,7 @@ async def replace_pods(cluster: Cluster, dns: DnsServer, options: argparse.Names
 
 
 async def count_delays(cluster: Cluster, pods: list[Pod], port: int, log: Path) -> None:
-    """Say how long after a slice has changed each worker sends requests to a new pod."""
+    """Report the delay from an EndpointSlice change until each worker uses the new pod."""
     seen: dict[str, float] = {}
 
     async def watch() -> None:
@@ -413,7 +414,7 @@ async def count_delays(cluster: Cluster, pods: list[Pod], port: int, log: Path) 
 
 
 async def rest(cluster: Cluster, dns: DnsServer) -> None:
-    """Say what many endpoints cost while nothing changes."""
+    """Report the idle cost of watching many endpoints."""
     texts = ['[upstream.web]\nbackends = ["10.0.0.1:80"]']
     for number in range(SERVICES):
         row = {"conditions": {"ready": True}}
@@ -441,7 +442,7 @@ async def rest(cluster: Cluster, dns: DnsServer) -> None:
 
 
 async def outages(cluster: Cluster, dns: DnsServer) -> None:
-    """Have the source fail in every way, and say what requests and `lb status` made of it."""
+    """Break the discovery source in each way and report the effect on requests and `lb status`."""
     pods = [Pod(cluster, f"kept-{number}") for number in range(2)]
     for pod in pods:
         await pod.start()
@@ -449,7 +450,7 @@ async def outages(cluster: Cluster, dns: DnsServer) -> None:
     shown: list[str] = []
 
     async def see(what: str, wanted: str, seconds: float, *, asked: str = "200") -> None:
-        """Wait until status has a word, and ask meanwhile: pods that run are to be used."""
+        """Wait until the status contains `wanted`, while checking that running pods get traffic."""
         client, over = Client("", port, "GET", 20), asyncio.Event()
         running = asyncio.get_running_loop().create_task(client.run(over))
         end = time.monotonic() + seconds
@@ -491,13 +492,13 @@ async def outages(cluster: Cluster, dns: DnsServer) -> None:
 
 
 def children_of(pid: int) -> list[int]:
-    """Return the processes that one has started."""
+    """Return the pids of a process's children."""
     found = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return [int(each) for each in found]
 
 
 def command_of(pid: int) -> bytes:
-    """Return how a process was started."""
+    """Return a process's command line."""
     return Path(f"/proc/{pid}/cmdline").read_bytes()
 
 
@@ -508,9 +509,9 @@ def cpu_of(pid: int) -> float:
 
 
 async def measure(options: argparse.Namespace) -> None:
-    """Set up a cluster, then all of it."""
+    """Set up a cluster and run all measurements."""
     ip("link", "set", "lo", "up")
-    # Where packets to a pod that has gone end: nobody asks who has the address, nobody takes them.
+    # A black hole for packets to deleted pods: they cause no ARP request and get no reply.
     ip("link", "add", "nowhere", "type", "veth", "peer", "name", "nobody")
     ip("link", "set", "nowhere", "up", "arp", "off")
     ip("link", "set", "nobody", "up", "arp", "off")
@@ -548,7 +549,7 @@ async def measure(options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Go into a network of our own first."""
+    """Enter a new network namespace and run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--bin", type=Path, default=ROOT / "out/kubernetes/bin")
     parser.add_argument("--replaced", type=int, default=50)

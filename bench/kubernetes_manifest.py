@@ -1,9 +1,10 @@
-"""Plays `packaging/kubernetes.yaml`: real servers of Kubernetes, and a kubelet of a page.
+"""
+Test `packaging/kubernetes.yaml` against a real control plane and a minimal fake kubelet.
 
-API server, scheduler and all controllers are Kubernetes' own, so what they refuse, and when they
-end which pod, is as in a cluster. Instead of a container a pod gets namespaces: an address, a name,
-a process table and the files that its volumes say; what runs there is this checkout. Not here:
-images, cgroups, kube-proxy (clients of this script follow the EndpointSlices as it does).
+The API server, scheduler and controllers are the real ones, so validation and pod termination
+behave as in a cluster. A pod runs this checkout in namespaces instead of a container, with its own
+address, hostname, process table and volumes. Images, cgroups and kube-proxy are not covered; the
+script's clients follow the EndpointSlices as kube-proxy would.
 
     micromamba create --prefix out/kubernetes --channel conda-forge kubernetes-server=1.34 etcd
     python bench/kubernetes_manifest.py [--bin out/kubernetes/bin] [--without-volumes]   # as root
@@ -41,8 +42,8 @@ SET = "/apis/apps/v1/namespaces/default/statefulsets/lb"
 SECRETS = "var/run/secrets/kubernetes.io/serviceaccount"
 DOMAIN = "default.svc.cluster.local"
 BACKENDS = ("10.77.1.1", "10.77.1.2")
-PROXY_LAG_S = 0.5  # From a changed slice to rules of kube-proxy that know it.
-# A container's root: this machine's, with what the pod has laid over it. Its first process is lb.
+PROXY_LAG_S = 0.5  # Simulated delay from an EndpointSlice change to updated kube-proxy rules.
+# The container uses the host's root file system with the pod's files on top. Its PID 1 is lb.
 CONTAINER = """
 set -eu
 until ip -4 addr show eth0 2>/dev/null | grep -q inet; do sleep 0.05; done
@@ -69,7 +70,7 @@ addresses = itertools.count(11)
 
 
 class Container:
-    """One pod's process, probed and told to end as a kubelet does it."""
+    """One pod's process, probed and terminated as a kubelet would."""
 
     def __init__(self, cluster: Cluster, folder: Path, pod: Plain) -> None:
         self._cluster, self._pod = cluster, pod
@@ -85,7 +86,7 @@ class Container:
         self._environment: list[str] = []
 
     async def run(self) -> None:
-        """Start it, again where it ends by itself, until the pod is deleted."""
+        """Run the process, restarting it when it exits, until the pod is deleted."""
         await self._make_volumes()
         self._environment = await self._environment_said()
         while not self.ending.is_set():
@@ -102,21 +103,21 @@ class Container:
         await self._cluster.ask("DELETE", f"{PODS}/{self.name}", gracePeriodSeconds="0")
 
     def signal(self, number: int) -> None:
-        """Tell the container's first process something."""
+        """Send a signal to the container's PID 1."""
         [first] = (
             Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
         )
         os.kill(int(first), number)
 
     async def get(self, path: str) -> str:
-        """Return what the pod answers itself, "" where it does not."""
+        """Return the pod's response to a direct request, or "" if that fails."""
         with suppress(aiohttp.ClientError, TimeoutError, OSError):
             async with aiohttp.request("GET", f"http://{self.address}:8080{path}") as said:
                 return await said.text()
         return ""
 
     async def _make_volumes(self) -> None:
-        """Lay out what the pod's volumes say: files of the ConfigMap, the state, the account."""
+        """Create the pod's volumes: the ConfigMap files, the state and the service account."""
         config, account = self._volumes / "config", self._volumes / "account"
         for each in (config, account):
             each.mkdir(parents=True)
@@ -138,7 +139,7 @@ class Container:
         (account / "namespace").write_text("default")
 
     async def write_config(self) -> None:
-        """Bring a ConfigMap's files up to date, in one step: by a link that is replaced."""
+        """Update the ConfigMap's files atomically by replacing a symlink."""
         config = self._volumes / "config"
         said = await self._cluster.ask("GET", "/api/v1/namespaces/default/configmaps/lb")
         version = config / f"..{said['metadata']['resourceVersion']}"
@@ -151,9 +152,9 @@ class Container:
         (config / "..next").rename(config / "..data")
 
     async def _environment_said(self) -> list[str]:
-        """Return what the manifest and Kubernetes say; then the image."""
+        """Return the environment variables from the manifest, Kubernetes and the image."""
         said = {
-            "KUBERNETES_SERVICE_HOST": HOST,  # There is no kube-proxy to lead 10.96.0.1 there.
+            "KUBERNETES_SERVICE_HOST": HOST,  # No kube-proxy routes 10.96.0.1 to the API server.
             "KUBERNETES_SERVICE_PORT": self._cluster.url.rpartition(":")[2],
             "PATH": f"{ROOT}/.venv/bin:/usr/bin:/bin",
             "STATE_DIRECTORY": "/var/lib/lb",
@@ -191,7 +192,7 @@ class Container:
             "bash",
             "-c",
         ]
-        command = ["lb", "run", "-c", "/etc/lb/lb.toml"]  # As the image has it.
+        command = ["lb", "run", "-c", "/etc/lb/lb.toml"]  # The image's default command.
         with (self._folder / f"{self.name}.log").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *words,
@@ -204,7 +205,7 @@ class Container:
                 env=about,
             )
         pid, link = str(self._process.pid), f"v{self.address.rpartition('.')[2]}-{self.restarts}"
-        await asyncio.sleep(0.1)  # Until it has left our network.
+        await asyncio.sleep(0.1)  # Wait until it has its own network namespace.
         ip("link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", pid)
         ip("link", "set", link, "master", "pods", "up")
         inside = ["nsenter", "--net", "--target", pid]
@@ -213,7 +214,7 @@ class Container:
         await self._say()
 
     async def _stop(self, ended: asyncio.Task[int]) -> None:
-        """Run `preStop`, say TERM, and lose patience."""
+        """Run `preStop`, send SIGTERM, and enforce the termination grace period."""
         patience = self._pod["spec"]["terminationGracePeriodSeconds"]
         began = time.monotonic()
         if "lifecycle" in self._spec:
@@ -231,7 +232,7 @@ class Container:
             )
 
     async def _probe(self) -> None:
-        """Ask what the manifest says, as often as it says."""
+        """Run the manifest's probes at their configured intervals."""
         ports = {each["name"]: each["containerPort"] for each in self._spec["ports"]}
 
         async def good(probe: Plain) -> bool:
@@ -284,13 +285,13 @@ class Container:
             "phase": "Running", "podIP": self.address, "podIPs": [{"ip": self.address}],
             "conditions": [*conditions, {"type": "PodScheduled", "status": "True"}],
         }  # fmt: skip
-        with suppress(AssertionError, TimeoutError):  # It was deleted meanwhile, or nobody answers.
+        with suppress(AssertionError, TimeoutError):  # The pod was deleted, or the API is down.
             async with asyncio.timeout(2):
                 await self._cluster.ask("PATCH", f"{PODS}/{self.name}/status", {"status": status})
 
 
 class Kubelet:
-    """Sees to the pods of the one node, and to the names of the headless Service."""
+    """Manages the pods of the single node and the DNS names of the headless Service."""
 
     def __init__(self, cluster: Cluster, folder: Path, dns: DnsServer) -> None:
         self._cluster, self._folder, self._dns = cluster, folder, dns
@@ -298,7 +299,7 @@ class Kubelet:
         self._running: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Look again and again."""
+        """Poll and reconcile the pods until cancelled."""
         while True:
             with suppress(aiohttp.ClientError, TimeoutError):
                 await self._look()
@@ -322,13 +323,13 @@ class Kubelet:
             for endpoint in each["endpoints"] or ():
                 if endpoint["conditions"][
                     "ready"
-                ]:  # Also what is not, by publishNotReadyAddresses.
+                ]:  # Includes unready pods, because of publishNotReadyAddresses.
                     name = f"{endpoint['hostname']}.lb-cluster.{DOMAIN}."
                     names[name, "A"] = endpoint["addresses"]
         self._dns.records = names
 
     async def close(self) -> None:
-        """Kill all that runs."""
+        """Kill all running pods."""
         for task in self._running.values():
             task.cancel()
         await asyncio.gather(*self._running.values(), return_exceptions=True)
@@ -344,7 +345,7 @@ async def slices_of(cluster: Cluster, service: str) -> list[Plain]:
 
 
 class Visitors:
-    """Ask the Service `lb` all the time, by the endpoints that kube-proxy would know."""
+    """Sends continuous requests to the Service `lb`, using the endpoints that kube-proxy would."""
 
     def __init__(self, cluster: Cluster, kubelet: Kubelet) -> None:
         self._cluster, self._kubelet = cluster, kubelet
@@ -354,7 +355,7 @@ class Visitors:
         self._endpoints: list[str] = []
 
     async def follow(self) -> None:
-        """Know endpoints a moment late."""
+        """Track the endpoints with kube-proxy's delay."""
         loop = asyncio.get_running_loop()
         while True:
             with suppress(aiohttp.ClientError, TimeoutError):
@@ -368,7 +369,7 @@ class Visitors:
             await asyncio.sleep(0.1)
 
     async def ask(self) -> None:
-        """Ask ten times a second, each time over a new connection."""
+        """Send ten requests per second, each on a new connection."""
         timeout = aiohttp.ClientTimeout(10)
         async with (
             aiohttp.ClientSession(
@@ -393,7 +394,7 @@ class Visitors:
             self.failures.append(f"{time.strftime('%X')} {address} {end}")
 
     async def watch_quorum(self) -> None:
-        """Add up for how long no member had a quorum."""
+        """Accumulate the time during which no member had a quorum."""
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(1)) as session:
 
             async def decides(container: Container) -> bool:
@@ -414,7 +415,7 @@ class Visitors:
 
 
 async def until(what: str, holds: Any, seconds: float = PATIENCE) -> float:
-    """Wait for something; return for how long."""
+    """Wait for a condition and return the seconds waited."""
     began = time.monotonic()
     while not await holds():
         assert time.monotonic() < began + seconds, f"not in time: {what}"
@@ -423,7 +424,7 @@ async def until(what: str, holds: Any, seconds: float = PATIENCE) -> float:
 
 
 async def scale(cluster: Cluster) -> None:
-    """Have one more, whom the ConfigMap does not name, and one less."""
+    """Scale up by one pod that the ConfigMap does not list, then scale down again."""
 
     async def ready() -> int:
         return int((await cluster.ask("GET", SET))["status"].get("readyReplicas", 0))
@@ -442,7 +443,7 @@ async def scale(cluster: Cluster) -> None:
 
 
 async def evict(cluster: Cluster) -> None:
-    """Take two pods from their node at once, as `kubectl drain` does: one may go."""
+    """Evict two pods concurrently, as `kubectl drain` does. Only one eviction may succeed."""
     answers = []
     for name in ("lb-0", "lb-1"):
         wanted = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
@@ -455,7 +456,7 @@ async def evict(cluster: Cluster) -> None:
 
 
 async def change_config(cluster: Cluster, kubelet: Kubelet) -> None:
-    """Add a route to the ConfigMap; say when all instances have taken it up."""
+    """Add a route to the ConfigMap and report when all instances have applied it."""
     path = "/api/v1/namespaces/default/configmaps/lb"
     text = (await cluster.ask("GET", path))["data"]["lb.toml"]
     text += '\n[route.new]\npath = "/new"\nrespond = { status = 200, body = "new" }\n'
@@ -471,7 +472,7 @@ async def change_config(cluster: Cluster, kubelet: Kubelet) -> None:
 
 
 async def start_without_source(cluster: Cluster, kubelet: Kubelet) -> None:
-    """Kill an instance while the API server does not answer; its container is started again."""
+    """Kill an instance while the API server is unresponsive, so that its container restarts."""
     cluster.signal("kube-apiserver", signal.SIGSTOP)
     container = next(iter(kubelet.containers.values()))
     before = container.restarts
@@ -486,7 +487,7 @@ async def start_without_source(cluster: Cluster, kubelet: Kubelet) -> None:
 
 
 async def apply(cluster: Cluster, without_volumes: bool) -> None:
-    """Do what `kubectl apply` does, and have what is misspelt refused."""
+    """Apply the manifest like `kubectl apply`, rejecting unknown fields."""
     secret = {"metadata": {"name": "lb"}, "stringData": {"cluster": "0123456789abcdef" * 4}}
     await cluster.ask("POST", "/api/v1/namespaces/default/secrets", secret)
     places = {
@@ -508,7 +509,7 @@ async def apply(cluster: Cluster, without_volumes: bool) -> None:
 
 
 async def play(cluster: Cluster, kubelet: Kubelet, options: argparse.Namespace) -> None:
-    """Go through a cluster's days."""
+    """Run the scenarios of a cluster's life cycle."""
     visitors = Visitors(cluster, kubelet)
 
     async def all_ready() -> bool:
@@ -562,13 +563,14 @@ async def play(cluster: Cluster, kubelet: Kubelet, options: argparse.Namespace) 
 async def main_in_network(options: argparse.Namespace) -> None:
     """Set up a node's network, the servers and two backends."""
     ip("link", "set", "lo", "up")
-    # An address of its own: else it has a port's, and another one when that pod goes.
+    # Fix the bridge's MAC address. Otherwise it borrows a port's, which changes when that pod is
+    # deleted.
     ip("link", "add", "pods", "address", "02:00:00:00:00:01", "type", "bridge")
     ip("link", "set", "pods", "up")
     for address in (f"{HOST}/16", *(f"{each}/16" for each in BACKENDS)):
         ip("addr", "add", address, "dev", "pods")
     folder = Path(tempfile.mkdtemp(prefix="kubernetes-"))
-    os.chmod(folder, 0o755)  # Pods are no root.
+    os.chmod(folder, 0o755)  # Pods do not run as root.
     print(f"logs are in {folder}")
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -621,7 +623,7 @@ async def main_in_network(options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Go into a network of our own first."""
+    """Enter a new network namespace and run the scenarios."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--bin", type=Path, default=ROOT / "out/kubernetes/bin")
     parser.add_argument("--without-volumes", action="store_true", help="state in an emptyDir")

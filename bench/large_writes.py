@@ -1,4 +1,4 @@
-"""What a group's controllers hold after many writes as large as may be; a measure of `group.py`."""
+"""Controller memory after many writes of the maximum size. One of the measures of `group.py`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from trios import Accord, Trio
 
 WRITES: Final = 1_000
 BACKENDS: Final = 64
-LABELS: Final = 32  # Of each, as long as may be: all together half a megabyte.
+LABELS: Final = 32  # Labels per backend, each of maximum length: half a megabyte in total.
 PATIENCE: Final = 60.0
 MIB_MAX: Final = 120
 
 
 async def memory(trio: Trio, table: Table, options: argparse.Namespace) -> None:
-    """Write all labels of 64 backends anew, and again; nothing of the ones before is needed."""
+    """Rewrite all labels of 64 backends repeatedly. Old values need not stay in memory."""
     if not isinstance(trio, Accord):
         return
     connection = await Connection.open(trio.ports[trio.wait_formed()])

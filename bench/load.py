@@ -1,9 +1,11 @@
-"""`make load`: start the demo, send locust at it, leave a report, stop the demo.
+"""
+`make load`: start the demo, run locust against it, write a report, and stop the demo.
 
-Beside it stands an instance before `applications.py`, whose answers some of the users ask for.
+A second instance proxies `applications.py` for some of the simulated users.
 
-The report is out/load.html, the figures out/load_stats.csv. Shapes and limits: locustfile.py.
-The environment variable LOCUST names the locust program; by default it is looked up in PATH.
+The report is out/load.html and the statistics are in out/load_stats.csv. See locustfile.py for load
+shapes and limits. The environment variable LOCUST names the locust program; by default it is looked
+up in PATH.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ SLACK_SECONDS = 60.0
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that nobody listens on: a demo that runs already is left alone."""
+    """Return unused ports, so that an already running demo is not disturbed."""
     with contextlib.ExitStack() as stack:
         socks = [stack.enter_context(socket.socket()) for _ in range(count)]
         for sock in socks:
@@ -40,7 +42,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def wait_ready(demo: subprocess.Popen[bytes], admin: int) -> None:
-    """Wait until the demo is ready, or say why it is not."""
+    """Wait until the demo is ready, or report why it is not."""
     deadline = time.monotonic() + START_SECONDS_MAX
     while time.monotonic() < deadline:
         if demo.poll() is not None:
@@ -55,7 +57,7 @@ def wait_ready(demo: subprocess.Popen[bytes], admin: int) -> None:
 
 @contextlib.contextmanager
 def applications() -> Iterator[int]:
-    """Run an instance before answers as applications give them; yield its port."""
+    """Run an instance in front of `applications.py` and yield its port."""
     backend = free_port()
     script = str(ROOT / "bench/applications.py")
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
@@ -70,7 +72,7 @@ def applications() -> Iterator[int]:
 
 
 def locust(port: int, applications: int) -> int:
-    """Run locust to its end; return its status, which is 1 over a limit."""
+    """Run locust and return its exit status, which is 1 if a limit was exceeded."""
     command = [
         *(os.environ.get("LOCUST", "locust"), "-f", str(ROOT / "bench" / "locustfile.py")),
         *("--headless", "--only-summary", "--host", f"http://127.0.0.1:{port}"),
@@ -83,7 +85,7 @@ def locust(port: int, applications: int) -> int:
 
 
 def main() -> int:
-    """Demo up, locust through, demo down."""
+    """Start the demo, run locust, and stop the demo."""
     OUT.mkdir(exist_ok=True)
     port, admin, toys = map(str, free_ports(3))
     words = ("demo", "--port", port, "--admin-port", admin, "--backend-port", toys)

@@ -1,15 +1,17 @@
-"""People at a shop: how Accord behaves under a mixture, not how fast it can go.
+"""
+Locust scenario that simulates the users of a shop, to test Accord under mixed traffic.
 
-Locust reaches a few thousand requests a second on a core, so it can't saturate the proxy; wrk
-in compare.py does that. What this is for: mixes, shapes, failures, reloads under traffic.
+Locust reaches only a few thousand requests per second per core, so it cannot saturate the proxy;
+compare.py uses wrk for that. Use this file for traffic mixes, load shapes, failures and reloads
+under load.
 
-`make load` says where answers are as Django, Rails and others give them (LOAD_APPLICATIONS).
+`make load` sets LOAD_APPLICATIONS to the instance that serves realistic application responses.
 
-The environment decides, since a shape leaves no room for options:
+Settings come from the environment, because a load shape overrides locust's options:
 
     LOAD_SHAPE      steps (the default) | spike | soak
-    LOAD_SECONDS    how long in all; 60
-    LOAD_USERS      how many at the height; 50
+    LOAD_SECONDS    total duration; 60
+    LOAD_USERS      peak number of users; 50
     LOAD_FAIL_MAX   maximum fraction of failed requests; 0.001
     LOAD_P99_MS_MAX maximum 99th percentile of the response time, in milliseconds; 500
 
@@ -46,7 +48,7 @@ BROWSER = {
 
 
 class Person(FastHttpUser):
-    """What all have in common; nobody waits for an answer forever."""
+    """Base class that gives all users their timeouts."""
 
     abstract = True
     connection_timeout = 5.0
@@ -54,7 +56,7 @@ class Person(FastHttpUser):
 
 
 class Browse(Person):
-    """Opens pages, unhurried."""
+    """Opens pages at a slow pace."""
 
     weight = 6
     wait_time = constant_throughput(5)
@@ -93,7 +95,7 @@ class Api(Person):
 
 
 class Visit(Person):
-    """Reads what applications answer, with all their fields and cookies."""
+    """Requests realistic application responses, with all their headers and cookies."""
 
     weight = 3 if APPLICATIONS else 0
     wait_time = constant_throughput(10)
@@ -123,7 +125,7 @@ class Visit(Person):
 
 
 class Upload(Person):
-    """Sends something large."""
+    """Uploads a large body."""
 
     weight = 1
     wait_time = constant_throughput(1)
@@ -137,7 +139,7 @@ class Upload(Person):
 
 
 class Stream(Person):
-    """Reads a megabyte piece by piece, as a player would; the demo's toys have that path."""
+    """Reads a megabyte from the demo backends in pieces, like a media player."""
 
     weight = 1
     wait_time = constant_throughput(1)
@@ -152,7 +154,7 @@ class Stream(Person):
 
 
 def expect(response: Any, sound: bool, otherwise: str) -> None:
-    """Mark one answer: any 2xx that is sound is a success."""
+    """Record a response as a success if its status is 2xx and `sound` is true."""
     if not 200 <= response.status_code < 300:
         response.failure(f"status {response.status_code}")
     elif not sound:
@@ -161,22 +163,22 @@ def expect(response: Any, sound: bool, otherwise: str) -> None:
         response.success()
 
 
-# One shape is used, and locust takes the only one that it finds: so the class is made of the
-# function that was chosen. Each returns the number of users at a share of the whole time.
+# Locust uses the only shape class that it finds, so one class wraps the selected function. Each
+# function returns the number of users at a given fraction of the run.
 
 
 def steps(share: float) -> int:
-    """Five steps up, each held: where does it begin to hurt?"""
+    """Increase the load in five steps, to find where performance degrades."""
     return USERS * (int(share * 5) + 1) // 5
 
 
 def spike(share: float) -> int:
-    """Calm, ten times as many at once in the middle third, calm: does it recover?"""
+    """Raise the load tenfold during the middle third, to test recovery."""
     return USERS if 1 / 3 <= share < 2 / 3 else max(1, USERS // 10)
 
 
 def soak(share: float) -> int:
-    """A short rise, then the same for as long as is asked: does anything grow?"""
+    """Ramp up quickly and then hold the load, to reveal leaks."""
     return max(1, min(USERS, int(USERS * share * 20)))
 
 
@@ -186,10 +188,10 @@ if SHAPE not in SHAPES:
 
 
 class Shape(LoadTestShape):
-    """The shape that was chosen."""
+    """The load shape selected by LOAD_SHAPE."""
 
     def tick(self) -> tuple[int, float] | None:
-        """Return users and users a second to get there; None ends the run."""
+        """Return the user count and spawn rate, or None to end the run."""
         passed = self.get_run_time()
         if passed >= SECONDS:
             return None

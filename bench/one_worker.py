@@ -1,6 +1,7 @@
-"""One worker of Accord by itself, as a config has it: to be counted, without its controller.
+"""
+Run a single worker from a config file, without a controller, for instruction counting.
 
-python bench/one_worker.py CONFIG
+    python bench/one_worker.py CONFIG
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ GC_AFTER_OBJECTS = 50_000  # As in a worker.
 
 
 async def serve(path: str) -> None:
-    """Serve as the file says, until told to end."""
+    """Serve the config file at `path` until the process is signalled to stop."""
     loop = asyncio.get_running_loop()
     config = load(path, os.environ).config
     store = CertificateStore(time.time, lambda: None)
@@ -39,7 +40,7 @@ async def serve(path: str) -> None:
     store.follow(config)
     meters, tables = Meters(create_memory()), SharedTables(create_tables(64))
     server = ProxyServer(loop, 0, 1, meters, random.Random(7), tables.table)
-    server.worker.deadlines.stop()  # So slow, it would take itself for overloaded.
+    server.worker.deadlines.stop()  # Under Valgrind, the worker would consider itself overloaded.
     listeners = Listeners(loop, server)
     plans = plan(config, "bench", "lb-00000000", store.current)
     endpoints = {
@@ -58,9 +59,10 @@ async def serve(path: str) -> None:
     loop.add_signal_handler(signal.SIGTERM, ended.set)
     log = server.worker.log
     assert log is not None, "the file says where it is"
-    loop.add_signal_handler(signal.SIGUSR1, log.flush)  # So that each line counts where it belongs.
+    # Lets the benchmark attribute log lines to the right measurement.
+    loop.add_signal_handler(signal.SIGUSR1, log.flush)
     await ended.wait()
-    os._exit(0)  # Its end is no part of what is counted.
+    os._exit(0)  # Keep shutdown out of the count.
 
 
 if __name__ == "__main__":

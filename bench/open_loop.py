@@ -1,9 +1,10 @@
-"""Requests that are sent when they are due, whether earlier ones were answered or not.
+"""
+Open-loop load generator: sends requests on schedule, regardless of earlier responses.
 
-What an open loop's 99th percentile says is what users feel: a client that waits for its answer
-before it asks again (wrk) hides most of a stall, since it does not ask meanwhile. Arrivals are as
-random as people are (Poisson), the same ones each time; a request that finds no free connection
-waits for one, and its time counts from when it was due.
+A closed-loop client such as wrk sends nothing during a stall and so hides most of it (coordinated
+omission). An open loop's 99th percentile reflects what users experience. Arrivals follow a Poisson
+process and are the same in every run. A request that finds no free connection waits for one, and
+its latency counts from its scheduled time.
 
     python bench/open_loop.py PORT REQUESTS_A_SECOND SECONDS
 """
@@ -22,13 +23,13 @@ from raw_client import answer_in
 
 CONNECTIONS = 256
 REQUEST = b"GET /1k HTTP/1.1\r\nHost: localhost\r\nUser-Agent: open-loop\r\nAccept: */*\r\n\r\n"
-PATIENCE_S = 10.0  # for the last answers
+PATIENCE_S = 10.0  # How long to wait for the last responses.
 READ_SIZE = 65536
 SEED = 7
 
 
 def ask(port: int, rate: float, seconds: float) -> tuple[list[float], int]:
-    """Return how long each answer took from when its request was due, and how many went wrong."""
+    """Return each request's latency from its scheduled time, and the number of failures."""
     socks: dict[int, socket.socket] = {}
     for _ in range(CONNECTIONS):
         sock = socket.create_connection(("127.0.0.1", port))
@@ -54,7 +55,7 @@ def ask(port: int, rate: float, seconds: float) -> tuple[list[float], int]:
             due += arrivals.expovariate(rate)
         if due >= end and (not since or now > due + PATIENCE_S):
             return took, errors + len(since)
-        # An epoll object waits in whole milliseconds, select for as long as it is told.
+        # epoll rounds timeouts to whole milliseconds, whereas select does not.
         wait = max(0.0, due - now) if free and due < end else 1.0
         if not select.select([poller], [], [], wait)[0]:
             continue
@@ -72,7 +73,7 @@ def ask(port: int, rate: float, seconds: float) -> tuple[list[float], int]:
 
 
 def main() -> None:
-    """Ask, and print what came of it as a line of JSON."""
+    """Run the load and print the result as one line of JSON."""
     port, rate, seconds = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
     took, errors = ask(port, rate, seconds)
     took.sort()

@@ -1,7 +1,8 @@
-"""The programs that compare.py sets side by side: how each is configured and started.
+"""
+Configuration and startup of the proxies that compare.py measures.
 
-On for all of them: one worker or thread, an access log to a file, keep-alive to the backends,
-the X-Forwarded fields, and timeouts.
+All of them use one worker or thread, an access log file, keep-alive connections to the backends,
+the X-Forwarded headers, and timeouts.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ BURNERS = 4  # For each core.
 
 
 class BenchError(Exception):
-    """Something that the person who runs this can put right."""
+    """A problem that the user running the benchmark can fix."""
 
 
 @dataclass
@@ -32,18 +33,18 @@ class Proxy:
     command: list[str]
     port: int
     log: Path
-    ready_port: int | None = None  # Accord: wait for /readyz there; else for the port itself.
+    ready_port: int | None = None  # Port to poll for /readyz (Accord). If None, poll `port`.
     environment: dict[str, str] = field(default_factory=dict)
     scheme: str = "http"
-    http2_port: int = 0  # Where HTTP/2 is spoken from the first octet on, if that is another one.
+    http2_port: int = 0  # Port for HTTP/2 with prior knowledge, if it is a separate one.
     tls_port: int = 0
-    fields_port: int = 0  # Who comes here gets answers with a field of the proxy's,
-    inside_port: int = 0  # and here what it has itself: files, kept answers.
+    fields_port: int = 0  # Port on which the proxy adds a response header.
+    inside_port: int = 0  # Port for static files and cached responses.
     process: subprocess.Popen[bytes] | None = None
 
 
 def backend_config(folder: Path, ports: list[int]) -> str:
-    """nginx answering by `return`. A word of its config ends at 4 KiB: 64 KiB is 64 times `$k`."""
+    """Configure nginx as a backend. A config token is at most 4 KiB, so 64 KiB repeats `$k`."""
     listens = "\n    ".join(f"listen 127.0.0.1:{port} backlog=4096;" for port in ports)
     return f"""
 {nginx_head(folder, "backend")}
@@ -65,7 +66,7 @@ http {{
 
 
 def nginx_head(folder: Path, name: str) -> str:
-    """Everything outside of `http`, for one worker in the foreground."""
+    """Return the config outside the `http` block, for one worker in the foreground."""
     user = "user root;\n" if os.geteuid() == 0 else ""
     return f"""{user}daemon off;
 worker_processes 1;
@@ -75,13 +76,13 @@ events {{ worker_connections 4096; }}"""
 
 
 def nginx_folders(folder: Path, name: str) -> str:
-    """Temporary folders of our own, since the packaged ones belong to somebody else."""
+    """Return directives for private temporary directories; the defaults belong to another user."""
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     return "\n  ".join(f"{kind}_temp_path {folder}/{name}.{kind};" for kind in kinds)
 
 
 def certificate(folder: Path) -> Path:
-    """Make a certificate for localhost, P-256, and its key: one file, as HAProxy wants it."""
+    """Create a P-256 certificate and key for localhost in one file, as HAProxy requires."""
     pem, key, cert = (folder / name for name in ("tls.pem", "tls.key", "tls.cert"))
     subprocess.run(
         [program("openssl"), "req", "-x509", "-nodes", "-days", "2", "-subj", "/CN=localhost",
@@ -94,7 +95,7 @@ def certificate(folder: Path) -> Path:
 
 
 def nginx(folder: Path, backends: list[int], pem: Path | None = None) -> Proxy:
-    """nginx as a proxy: keep-alive to the backends, the X-Forwarded fields, a log line each."""
+    """Configure nginx as a proxy with keep-alive, X-Forwarded headers and an access log."""
     port, http2_port, tls_port, fields_port = (free_port() for _ in range(4))
     log = folder / "nginx.access.log"
     tls = f"""
@@ -153,7 +154,7 @@ http {{
 
 
 def haproxy(folder: Path, backends: list[int], pem: Path | None = None) -> Proxy:
-    """HAProxy, one thread; its log goes to its stdout, which is a file, as the others' do."""
+    """Configure HAProxy with one thread. It logs to stdout, which is redirected to a file."""
     port, tls_port, fields_port = (free_port() for _ in range(3))
     log = folder / "haproxy.access.log"
     tls = f"bind 127.0.0.1:{tls_port} backlog 4096 ssl crt {pem} ssl-min-ver TLSv1.3"
@@ -196,7 +197,7 @@ backend app
 
 
 def caddy(folder: Path, backends: list[int]) -> Proxy:
-    """Caddy on one processor: GOMAXPROCS beside the pinning, or its scheduler fights itself."""
+    """Configure Caddy. GOMAXPROCS must match the CPU pinning to avoid scheduler contention."""
     port, fields_port, log = free_port(), free_port(), folder / "caddy.access.log"
     config = folder / "Caddyfile"
     config.write_text(f"""
@@ -240,7 +241,7 @@ def accord(
     name: str = "accord",
     log_format: str = "json",
 ) -> Proxy:
-    """Accord, one worker, everything on that is on by default: log, metrics, timeouts."""
+    """Configure Accord with one worker and its default logging, metrics and timeouts."""
     port, admin_port, tls_port, fields_port = (free_port() for _ in range(4))
     log = folder / f"{name}.access.log"
     config = folder / f"{name}.toml"
@@ -288,12 +289,12 @@ backends = [{", ".join(f'"127.0.0.1:{backend}"' for backend in backends)}]
 
 
 def checkout_lb() -> str:
-    """`lb` of this checkout, by this interpreter, installed or not."""
+    """Return a command that runs this checkout's `lb` with the current interpreter."""
     return shlex.join([sys.executable, "-c", "from lb.cli import main; main()"])
 
 
 def program(name: str) -> str:
-    """Where a program is; Debian keeps servers in /usr/sbin, which is not in everyone's PATH."""
+    """Find a program, also in /usr/sbin, where Debian installs servers."""
     found = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
     if found is None:
         package = {"nginx": "nginx-light", "ip": "iproute2"}.get(name, name)
@@ -302,7 +303,7 @@ def program(name: str) -> str:
 
 
 def free_port() -> int:
-    """Return a port nobody listens on now."""
+    """Return a currently unused port."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         port: int = sock.getsockname()[1]
@@ -311,7 +312,7 @@ def free_port() -> int:
 
 @contextlib.contextmanager
 def busy_cores() -> Iterator[None]:
-    """Have other work on all cores for the time of the block."""
+    """Keep all cores busy for the duration of the block."""
     burners = [
         subprocess.Popen([sys.executable, "-c", "while True: pass"])
         for _ in range(BURNERS * (os.cpu_count() or 1))

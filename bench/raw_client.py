@@ -1,7 +1,7 @@
-"""An HTTP/1.1 client that costs next to nothing: one connection, one request at a time.
+"""
+A minimal, low-overhead HTTP/1.1 client: one connection, one request at a time.
 
-Not here: anything that a server under measurement does not send. Bodies come with a length or
-in chunks; everything else is an error.
+It supports only what the measured servers send. A body must have a Content-Length or be chunked.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ PATIENCE = 10.0
 
 
 class Connection(asyncio.Protocol):
-    """A connection that is kept; `ask` is called again only when the last answer is there."""
+    """A keep-alive connection. Call `ask` only after the previous response has arrived."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._waiting: asyncio.Future[tuple[int, bytes]] | None = None
         self._buffer = b""
-        self.head = b""  # Of the last answer.
+        self.head = b""  # Headers of the last response.
 
     @classmethod
     async def open(cls, port: int) -> Connection:
@@ -30,7 +30,7 @@ class Connection(asyncio.Protocol):
         return made
 
     async def ask(self, request: bytes, patience: float = PATIENCE) -> tuple[int, bytes]:
-        """Send a whole request; return the answer's status and body."""
+        """Send a serialised request and return the response's status and body."""
         if self._transport is None:
             raise ConnectionError("closed")
         waiting: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
@@ -43,18 +43,19 @@ class Connection(asyncio.Protocol):
             self._waiting = None
 
     def close(self) -> None:
-        """Close it."""
+        """Close the connection."""
         if self._transport is not None:
             self._transport.abort()
 
     # --- Called by the loop -------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the transport."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's are none by class.
+        """Store the transport."""
+        # uvloop's transports are not subclasses.
+        self._transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        """Answer whoever waits once an answer is whole."""
+        """Wake the caller once the response is complete."""
         self._buffer = self._buffer + data if self._buffer else data
         whole = answer_in(self._buffer)
         if whole is None:
@@ -65,14 +66,14 @@ class Connection(asyncio.Protocol):
             self._waiting.set_result((int(self.head[9:12]), body))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell whoever waits."""
+        """Report the lost connection to a waiting caller."""
         self._transport = None
         if self._waiting is not None and not self._waiting.done():
             self._waiting.set_exception(exc or ConnectionError("closed before an answer"))
 
 
 def answer_in(data: bytes) -> tuple[bytes, bytes] | None:
-    """Cut an answer into head and body; None while it is not whole."""
+    """Split a response into headers and body. Return None if it is incomplete."""
     end = data.find(b"\r\n\r\n")
     if end < 0:
         return None
@@ -101,7 +102,7 @@ def answer_in(data: bytes) -> tuple[bytes, bytes] | None:
 def request(
     method: str, path: str, body: bytes = b"", fields: Mapping[str, str] | None = None
 ) -> bytes:
-    """Make a whole request."""
+    """Return a serialised request."""
     lines = [f"{method} {path} HTTP/1.1", "Host: 127.0.0.1"]
     if body:
         lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]
@@ -110,7 +111,7 @@ def request(
 
 
 def field_of(head: bytes, name: str) -> str:
-    """Return a field of an answer's head, or nothing."""
+    """Return the value of a response header, or "" if it is absent."""
     for line in head.split(b"\r\n")[1:]:
         key, _, value = line.partition(b":")
         if key.decode("latin-1").lower() == name:

@@ -1,7 +1,8 @@
-"""A hundred replicas on one etcd: what each write costs the store, and when all have it.
+"""
+Measure etcd's cost per write and the propagation delay with a hundred replicas.
 
-A replica is an instance's part in its group, without its workers and its API. They run in a few
-processes, and one of them writes at a steady rate. Figures of the store are etcd's own.
+A replica is the cluster component of an instance, without workers or API. The replicas run in a few
+processes, and one of them writes at a steady rate. The store's figures come from etcd itself.
 
     python bench/replicas.py --replicas 100 --rate 20 --seconds 10
 """
@@ -41,7 +42,7 @@ SENT = re.compile(r"^etcd_network_client_grpc_sent_bytes_total (\S+)$", re.MULTI
 
 
 def outside(seen: dict[int, float]) -> Outside:
-    """Note how late the last replica of this process hears of each revision."""
+    """Return callbacks that record how late this process's last replica sees each revision."""
 
     def applied(news: Sequence[Applied]) -> None:
         for each in news:
@@ -56,7 +57,7 @@ def outside(seen: dict[int, float]) -> Outside:
 
 
 async def open_replica(url: str, seen: dict[int, float], id_: int) -> JournalReplica:
-    """Make one that reads all there is."""
+    """Create a replica that reads the whole journal."""
     journal = journal_of(Group(listen="127.0.0.1:1", store=url))
     await journal.open()
     replay = await read_snapshot(journal)
@@ -70,7 +71,7 @@ async def open_replica(url: str, seen: dict[int, float], id_: int) -> JournalRep
 
 
 async def read(url: str, many: int, told: Connection) -> None:
-    """Follow with so many replicas, until told to end; then say how late each write came."""
+    """Run `many` replicas until told to stop, then report the delay of each write."""
     seen: dict[int, float] = {}
     async with AsyncExitStack() as stack:
         for number in range(many):
@@ -82,12 +83,12 @@ async def read(url: str, many: int, told: Connection) -> None:
 
 
 def reader(url: str, many: int, told: Connection) -> None:
-    """Be one of the processes."""
+    """Entry point of a reader process."""
     uvloop.run(read(url, many, told))
 
 
 def store_now(trio: Etcd) -> tuple[float, float]:
-    """Return the seconds of CPU that etcd has had, and the bytes that it has sent to clients."""
+    """Return the CPU seconds that etcd has used and the bytes that it has sent to clients."""
     sent = 0.0
     for port in trio.ports.values():
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
@@ -96,7 +97,7 @@ def store_now(trio: Etcd) -> tuple[float, float]:
 
 
 async def measure(trio: Etcd, options: argparse.Namespace) -> str:
-    """Write at a steady rate while all follow."""
+    """Write at a steady rate while all replicas follow."""
     url = f"etcd://{','.join(f'127.0.0.1:{port}' for port in trio.ports.values())}"
     writer = await open_replica(url, {}, 1)
     said = (Said("127.0.0.1:9"),)

@@ -1,11 +1,12 @@
-"""How one instance's control plane grows: with the backends of an upstream, and with upstreams.
+"""
+Measure how one instance's control plane scales with the number of backends and upstreams.
 
     python bench/scale.py                        # 10, 100, 1,000 and 5,000 of each: some minutes
     python bench/scale.py --sizes 10,2000 --only upstreams
 
-Each column should grow no faster than the first. `pause` is the longest that anybody else waited
-for the admin meanwhile: what the loop was held for, and with it the leases and the group.
-Backends are checked (TCP), and all lead to one socket on the loopback.
+No column should grow faster than the first. `pause` is the longest wait of a concurrent admin API
+request. It shows how long the event loop, and with it leases and the cluster, was blocked. Backends
+have TCP health checks, and all lead to one loopback socket.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def address_of(number: int, port: int) -> str:
 def config_of(
     kind: str, count: int, folder: Path, ports: tuple[int, int, int], workers: int
 ) -> str:
-    """Return a file with so many backends in one upstream, or so many upstreams with one each."""
+    """Return a config with many backends in one upstream, or many upstreams with one each."""
     listen, admin, backend = ports
     addresses = [address_of(number, backend) for number in range(count)]
     check = 'health = { type = "tcp", interval = "60s" }'
@@ -78,7 +79,7 @@ upstream = "u0"
 
 @contextlib.contextmanager
 def running(config: Path, lb: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run an instance for the time of the block."""
+    """Run an instance for the duration of the block."""
     root = str(Path(__file__).resolve().parent.parent)
     with open(config.with_suffix(".log"), "wb") as log:
         process = subprocess.Popen(
@@ -97,7 +98,7 @@ def running(config: Path, lb: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 async def until_ready(process: subprocess.Popen[bytes], admin: int) -> None:
-    """Wait until the instance serves, first checks included."""
+    """Wait until the instance is ready, which includes its first health checks."""
     deadline = time.monotonic() + START_SECONDS_MAX
     while time.monotonic() < deadline:
         if process.poll() is not None:
@@ -113,7 +114,7 @@ async def until_ready(process: subprocess.Popen[bytes], admin: int) -> None:
 
 
 async def timed(admin: int, *requests: bytes) -> tuple[float, float]:
-    """Ask, and return the milliseconds that took, and the longest that others waited."""
+    """Send requests. Return their duration and the longest concurrent wait, in milliseconds."""
     asking, other = await Connection.open(admin), await Connection.open(admin)
     longest, done = 0.0, False
 
@@ -176,7 +177,7 @@ async def measure(kind: str, count: int, folder: Path, lb: str, workers: int) ->
 
 
 async def accept(sock: socket.socket) -> None:
-    """Take connections, and end them."""
+    """Accept connections and close them immediately."""
     sock.setblocking(False)
     loop = asyncio.get_running_loop()
     while True:
@@ -185,14 +186,15 @@ async def accept(sock: socket.socket) -> None:
 
 
 def main() -> int:
-    """Measure what the words say, and print a table."""
+    """Run the measurements selected on the command line and print a table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--sizes", default="10,100,1000,5000", help="how many, by commas")
     parser.add_argument("--only", choices=KINDS, help="only with more of these")
     parser.add_argument("--lb", default=checkout_lb(), help="another lb to measure")
     parser.add_argument("--workers", type=int, default=1, help="how many workers it has")
     words = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # What was started is stopped then, too.
+    # Also clean up child processes on SIGTERM.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     print(HEAD)
     print("|---" * HEAD.count(" |") + "|")
     try:

@@ -1,9 +1,9 @@
 """
-What one slow client costs everybody else, where a backend works on one request at a time.
+Measure how one slow client delays others when the backend handles one request at a time.
 
-gunicorn with a single sync worker stands behind nginx, behind Accord, and behind Accord with
-`upstream.buffer`. One client uploads 60 kB in 6 s, then one reads 40 MB in 6 s; meanwhile others
-ask for little, one after the other. Printed is the longest that one of them waited.
+gunicorn with a single sync worker runs behind nginx, behind Accord, and behind Accord with
+`upstream.buffer`. One client uploads 60 kB in 6 s, then one downloads 40 MB in 6 s. Meanwhile other
+clients send small requests in sequence. The script prints their longest wait.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def wsgi(environ, start_response):
 
 
 def ask(port: int) -> float:
-    """Ask for little, on a connection of its own; return the seconds that it took."""
+    """Send a small request on a new connection and return its duration in seconds."""
     started = time.monotonic()
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     connection.request("GET", "/")
@@ -68,9 +68,9 @@ def download(port: int) -> None:
 
 
 def longest_wait(port: int, slow: threading.Thread) -> float:
-    """Return how long others wait at most while the slow one is at it."""
+    """Return the longest wait of other clients while the slow client runs."""
     slow.start()
-    time.sleep(SECONDS / 10)  # It has begun.
+    time.sleep(SECONDS / 10)  # Let the slow client start.
     waits = [ask(port)]
     while slow.is_alive():
         waits.append(ask(port))

@@ -1,4 +1,4 @@
-"""What was measured of several groups, side by side."""
+"""A table that compares the measurements of several clusters."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from trios import Trio
 
 @dataclass(frozen=True)
 class Row:
-    """One line of the table; `aim` is the most, or with `least` the least, that it should be."""
+    """One table row. `aim` is the target maximum, or the minimum if `least` is set."""
 
     what: str
     unit: str
@@ -20,7 +20,7 @@ class Row:
     least: bool = False
 
     def verdict(self) -> str:
-        """Return whether Accord is where it should be."""
+        """Return whether Accord meets the target, as text for the table."""
         value = self.values.get("accord")
         if self.aim is None or value is None:
             return ""
@@ -28,7 +28,7 @@ class Row:
 
 
 class Table:
-    """What was measured, of whom."""
+    """The measurements of each cluster."""
 
     def __init__(self) -> None:
         self._rows: dict[str, Row] = {}
@@ -43,17 +43,17 @@ class Table:
         aim: float | None = None,
         least: bool = False,
     ) -> None:
-        """Put down one figure, and say it at once."""
+        """Record one measurement and print it immediately."""
         row = self._rows.setdefault(what, Row(what, unit, aim, {}, least))
         row.values[trio.name] = value
         print(f"  {trio.name}: {what}: {value:,.2f} {unit}", file=sys.stderr)
 
     def value(self, trio: Trio, what: str) -> float:
-        """Return a figure that was put down."""
+        """Return a recorded measurement."""
         return self._rows[what].values[trio.name]
 
     def text(self) -> str:
-        """Return it in Markdown."""
+        """Return the table as Markdown."""
         names = list(dict.fromkeys(name for row in self._rows.values() for name in row.values))
         lines = [f"| | aim | {' | '.join(names)} | reached |", "|---" * (len(names) + 3) + "|"]
         for row in self._rows.values():
@@ -67,6 +67,6 @@ class Table:
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """Return the value that so large a share of all do not pass."""
+    """Return the quantile of `values` at `share`, a fraction between 0 and 1."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]

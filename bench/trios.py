@@ -1,6 +1,7 @@
-"""Three instances of one group, and three members of one etcd: started, asked, broken, stopped.
+"""
+Start, query, kill and stop three-member clusters of Accord and etcd for benchmarks.
 
-Both with what they do by default, and with a disk that is really waited for.
+Both use their default settings and real disk syncs.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ START_SECONDS_MAX = 40.0
 STOP_SECONDS_MAX = 20.0
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-KEYS = 200  # Written in turn.
+KEYS = 200  # Number of keys, written in rotation.
 
 T = TypeVar("T")
 
 
 class Trio(ABC):
-    """Three processes, or families of processes, that agree with each other."""
+    """A cluster of three members, each a process or a process tree."""
 
     name: str
 
@@ -41,39 +42,39 @@ class Trio(ABC):
         self.folder = folder
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.members = ("a", "b", "c")
-        self.ports = {member: free_port() for member in self.members}  # Where writes go.
+        self.ports = {member: free_port() for member in self.members}  # Ports that accept writes.
         folder.mkdir(parents=True)
 
     @abstractmethod
     def command(self, member: str) -> tuple[list[str], dict[str, str]]:
-        """Return how a member is started, and what more its environment needs."""
+        """Return a member's command line and extra environment variables."""
 
     @abstractmethod
     def leader(self) -> str | None:
-        """Return who leads now, if anybody says so."""
+        """Return the current leader, or None if no member reports one."""
 
     @abstractmethod
     def write(self, number: int) -> bytes:
-        """Return a whole request that writes something new."""
+        """Return a serialised request that writes a new value."""
 
     @abstractmethod
     def lock(self, name: str, lease: str) -> bytes:
-        """Return a whole request that takes a lock for a minute, or for as long as a lease."""
+        """Return a serialised request that takes a lock for a minute or for the life of a lease."""
 
     @abstractmethod
     def unlock(self, name: str, answer: bytes) -> bytes:
-        """Return the one that gives it up, by what taking it was answered."""
+        """Return the request that releases a lock, given the response to acquiring it."""
 
     def lease(self) -> str:
-        """Grant what many locks may end with; nothing where each ends by itself."""
+        """Grant a lease that several locks can share, or return "" if locks have their own TTL."""
         return ""
 
     def formed(self) -> bool:
-        """Whether all are there and agree."""
+        """Return whether all members are running and agree on a leader."""
         return self.leader() is not None
 
     def start(self, member: str) -> None:
-        """Start one and do not wait."""
+        """Start a member without waiting for it."""
         command, environment = self.command(member)
         with open(self.folder / f"{member}.log", "ab") as log:
             self.processes[member] = subprocess.Popen(
@@ -87,13 +88,13 @@ class Trio(ABC):
             )
 
     def wait_formed(self) -> str:
-        """Wait until all are there and agree; return who leads."""
+        """Wait until the cluster has formed and return the leader."""
         self.wait(self.formed, "all three agree")
         leader = self.leader()
         return leader if leader is not None else self.wait_formed()
 
     def wait(self, what: Callable[[], T], says: str, seconds: float = START_SECONDS_MAX) -> T:
-        """Wait until something is so."""
+        """Poll `what` until it returns a true value."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             with contextlib.suppress(OSError, KeyError, ValueError):
@@ -103,21 +104,21 @@ class Trio(ABC):
         raise BenchError(f"{self.name}: not in {seconds:g} s: {says}; see {self.folder}")
 
     def kill(self, member: str) -> None:
-        """End a member with all of its children, as a power cut would."""
+        """Kill a member and all its children abruptly."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.processes[member].pid, signal.SIGKILL)
         self.processes[member].wait()
 
     def stop(self, member: str) -> None:
-        """Ask a member to end; do not wait for it."""
+        """Send SIGTERM to a member without waiting for it to exit."""
         self.processes[member].send_signal(signal.SIGTERM)
 
     def ended(self, member: str) -> bool:
-        """Whether a member has ended."""
+        """Return whether a member has exited."""
         return self.processes[member].poll() is not None
 
     def cpu_seconds(self, only: str = "") -> float:
-        """Return the CPU time that all their processes have had, or those with a word in them."""
+        """Return the CPU time of all processes, or of those whose command line contains `only`."""
         return sum(
             cpu_of(pid)
             for process in self.processes.values()
@@ -126,7 +127,7 @@ class Trio(ABC):
         )
 
     def ask(self, member: str, path: str, body: object = None, method: str = "") -> Any:
-        """Ask one thing, out of any measurement."""
+        """Send one request that is not part of a measurement."""
         data = None if body is None else json.dumps(body).encode()
         asked = urllib.request.Request(
             f"http://127.0.0.1:{self.ports[member]}{path}",
@@ -138,14 +139,14 @@ class Trio(ABC):
             return json.load(answer)
 
     def end(self) -> None:
-        """Leave nothing behind."""
+        """Stop all processes."""
         for member in self.processes:
             self.kill(member)
 
 
 @contextlib.contextmanager
 def running(trio: Trio) -> Iterator[Trio]:
-    """Run all three for the time of the block."""
+    """Run the cluster for the duration of the block."""
     try:
         for member in trio.members:
             trio.start(member)
@@ -203,13 +204,13 @@ backends = ["127.0.0.1:9"]
 """)
 
     def command(self, member: str) -> tuple[list[str], dict[str, str]]:
-        """Start it from this checkout, or by a command that knows its own place."""
+        """Run this checkout, or the `lb` command that was given."""
         root = str(Path(__file__).resolve().parent.parent)
         command = [*self._lb, "run", "-c", str(self.folder / f"{member}.toml")]
         return command, {} if self._installed else {"PYTHONPATH": root}
 
     def leader(self) -> str | None:
-        """Return whom anybody who runs names as the leader."""
+        """Return the leader that any running member reports."""
         for member in self.members:
             if member in self.processes and not self.ended(member):
                 with contextlib.suppress(OSError, ValueError):
@@ -219,14 +220,14 @@ backends = ["127.0.0.1:9"]
         return None
 
     def leader_changes(self, member: str) -> int:
-        """Return how often a member has got another leader."""
+        """Return the number of leader changes that a member has seen."""
         url = f"http://127.0.0.1:{self.ports[member]}/metrics"
         with urllib.request.urlopen(url, timeout=10) as answer:
             text = answer.read().decode()
         return int(float(text.split("\nlb_cluster_leader_changes_total ", 1)[1].split()[0]))
 
     def formed(self) -> bool:
-        """Whether each of them knows of three voters and of the same leader."""
+        """Return whether every member reports three voters and the same leader."""
         said = [self.ask(member, "/v1/cluster") for member in self.members]
         voters = [sum(each["role"] == "voter" for each in group["members"]) for group in said]
         return voters == [3, 3, 3] and len({group["leader"] or None for group in said}) == 1
@@ -238,19 +239,19 @@ backends = ["127.0.0.1:9"]
         return request("PUT", f"/v1/upstreams/app/backends/{key}", body)
 
     def lock(self, name: str, lease: str) -> bytes:
-        """Take it; each has a TTL of its own."""
+        """Return a request that takes a lock with its own TTL."""
         return request("PUT", f"/v1/locks/{name}", b'{"owner":"bench","ttl":"60s"}')
 
     def unlock(self, name: str, answer: bytes) -> bytes:
-        """Give it up by its token."""
+        """Return a request that releases a lock by its fencing token."""
         return request("DELETE", f"/v1/locks/{name}?token={json.loads(answer)['token']}")
 
     def cpu_of_controller(self, supervisor: int) -> float:
-        """Return the CPU time that an instance's controller has had."""
+        """Return the CPU time that an instance's controller has used."""
         return sum(cpu_of(pid) for pid in family(supervisor) if "lb.control " in command_line(pid))
 
     def memory(self) -> float:
-        """Return the MiB of the largest controller."""
+        """Return the resident memory of the largest controller, in MiB."""
         running = [pid for each in self.processes.values() for pid in family(each.pid)]
         return max(resident(pid) for pid in running if "lb.control " in command_line(pid))
 
@@ -259,14 +260,14 @@ backends = ["127.0.0.1:9"]
         return int(self.ask(member, "/v1/status")["cluster"]["revision"])
 
     def routed(self, member: str) -> int:
-        """Return the newest revision that all workers of an instance route by."""
+        """Return the newest revision that all workers of an instance have applied."""
         url = f"http://127.0.0.1:{self.ports[member]}/v1/upstreams/app"
         with urllib.request.urlopen(url, timeout=10) as answer:
             return int(answer.headers["X-Revision"])
 
 
 class Etcd(Trio):
-    """Three of etcd's, asked through the JSON gateway."""
+    """Three etcd members, accessed through the JSON gateway."""
 
     name = "etcd"
 
@@ -276,7 +277,7 @@ class Etcd(Trio):
         self._ids: dict[str, str] = {}
 
     def command(self, member: str) -> tuple[list[str], dict[str, str]]:
-        """Start it with its defaults, but for names and addresses."""
+        """Run etcd with its defaults, except for names and addresses."""
         listed = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in self._peers.items())
         here, peer = (f"http://127.0.0.1:{ports[member]}" for ports in (self.ports, self._peers))
         command = [
@@ -291,7 +292,7 @@ class Etcd(Trio):
         return command, {}
 
     def leader(self) -> str | None:
-        """Return who says that it is the leader."""
+        """Return the member that reports itself as the leader."""
         for member in self.members:
             if member in self.processes and not self.ended(member):
                 with contextlib.suppress(OSError, ValueError, KeyError):
@@ -301,7 +302,7 @@ class Etcd(Trio):
         return None
 
     def formed(self) -> bool:
-        """Whether each of them knows of the same leader."""
+        """Return whether every member reports the same leader."""
         said = [self.ask(member, "/v3/maintenance/status", {}) for member in self.members]
         return len({each["leader"] for each in said}) == 1 and said[0]["leader"] != "0"
 
@@ -312,22 +313,22 @@ class Etcd(Trio):
         return request("POST", "/v3/kv/put", json.dumps({"key": key, "value": value}).encode())
 
     def lease(self) -> str:
-        """Grant one for a minute."""
+        """Grant a lease of one minute."""
         return str(self.ask("a", "/v3/lease/grant", {"TTL": 60})["ID"])
 
     def lock(self, name: str, lease: str) -> bytes:
-        """Take it under a lease; without one, etcd grants one for it alone, of a minute."""
+        """Return a request that takes a lock. Without a lease, etcd grants one of a minute."""
         body = {"name": base64.b64encode(name.encode()).decode(), "lease": lease or "0"}
         return request("POST", "/v3/lock/lock", json.dumps(body).encode())
 
     def unlock(self, name: str, answer: bytes) -> bytes:
-        """Give it up by its key."""
+        """Return a request that releases a lock by its key."""
         body = {"key": json.loads(answer)["key"]}
         return request("POST", "/v3/lock/unlock", json.dumps(body).encode())
 
 
 class AccordOnEtcd(Accord):
-    """The same three instances, whose group lives in three of etcd's."""
+    """Three Accord instances that use a three-member etcd as their external store."""
 
     name = "accord on etcd"
 
@@ -337,7 +338,7 @@ class AccordOnEtcd(Accord):
         super().__init__(folder, lb, f'store = "etcd://{servers}"')
 
     def start(self, member: str) -> None:
-        """Start both a server of the store and an instance; the store comes first."""
+        """Start an instance, after starting the store if necessary."""
         if not self.store.processes:
             for each in self.store.members:
                 self.store.start(each)
@@ -345,17 +346,17 @@ class AccordOnEtcd(Accord):
         super().start(member)
 
     def formed(self) -> bool:
-        """Whether each of them knows of three members and of the same leader."""
+        """Return whether every instance reports three members and the same leader."""
         said = [self.ask(member, "/v1/cluster") for member in self.members]
         members = [len(group["members"]) for group in said]
         return members == [3, 3, 3] and len({group["leader"] or None for group in said}) == 1
 
     def cpu_seconds(self, only: str = "") -> float:
-        """Count the store's servers too, where all is counted."""
+        """Return the CPU time, including the store's unless `only` is given."""
         return super().cpu_seconds(only) + (0.0 if only else self.store.cpu_seconds())
 
     def end(self) -> None:
-        """End both."""
+        """Stop the instances and the store."""
         super().end()
         self.store.end()
 
@@ -364,7 +365,7 @@ class AccordOnEtcd(Accord):
 
 
 def family(pid: int) -> list[int]:
-    """Return a process and all that descend from it."""
+    """Return the pids of a process and all of its descendants."""
     children: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):
         if name.isdigit():
@@ -378,12 +379,12 @@ def family(pid: int) -> list[int]:
 
 
 def stat_of(pid: int) -> list[str]:
-    """Return /proc/PID/stat from the state on."""
+    """Return the fields of /proc/PID/stat, starting with the state."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
 
 
 def cpu_of(pid: int) -> float:
-    """Return the seconds of CPU that a process has had; none if it is gone."""
+    """Return the CPU seconds that a process has used, or 0 if it has exited."""
     try:
         stat = stat_of(pid)
     except OSError:
@@ -392,14 +393,14 @@ def cpu_of(pid: int) -> float:
 
 
 def resident(pid: int) -> float:
-    """Return the MiB of memory that a process has; none if it is gone."""
+    """Return the resident memory of a process in MiB, or 0 if it has exited."""
     with contextlib.suppress(OSError):
         return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES / (1 << 20)
     return 0.0
 
 
 def command_line(pid: int) -> str:
-    """Return a process's words, or nothing if it is gone."""
+    """Return the command line of a process, or "" if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
     except OSError:

@@ -1,7 +1,8 @@
-"""Visitors who do so many things one after the other, on connections of their own.
+"""
+Closed-loop clients that each perform a fixed number of operations on their own connections.
 
-Each waits for its answer, so that what a slow server does is the same each time, but for how many
-of them it finds at once.
+Each client waits for its response, so a slow server does the same work in every run. Only the
+number of requests that it finds ready together varies.
 
     python bench/visitors.py PORT messages|events SECONDS
 """
@@ -47,11 +48,11 @@ MESSAGE = b'{"kind": "typing", "room": 118, "who": "mary"}'
 
 _LENGTH = re.compile(rb"\r\ncontent-length: *([0-9]+)", re.IGNORECASE)
 
-Visit = Callable[[int, int], None]  # To a port, so many times.
+Visit = Callable[[int, int], None]  # Arguments: port, repetitions.
 
 
 class Visitor:
-    """One connection, and what has come of it."""
+    """One connection and its receive buffer."""
 
     def __init__(self, port: int, *, tls: bool = False) -> None:
         self._sock = socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
@@ -64,24 +65,24 @@ class Visitor:
         self._got = b""
 
     def send(self, octets: bytes) -> None:
-        """Send all of it."""
+        """Send all the bytes."""
         self._sock.sendall(octets)
 
     def until(self, end: bytes) -> bytes:
-        """Return what comes up to this, and with it."""
+        """Read and return the data up to and including `end`."""
         while end not in self._got:
             self._read()
         before, _, self._got = self._got.partition(end)
         return before + end
 
     def take(self, size: int) -> None:
-        """Wait for so many octets."""
+        """Read and discard `size` bytes."""
         while len(self._got) < size:
             self._read()
         self._got = self._got[size:]
 
     def answer(self) -> None:
-        """Wait for a whole answer, which has to be a good one."""
+        """Read a complete response, which must be successful."""
         head = self.until(b"\r\n\r\n")
         if not head.startswith((b"HTTP/1.1 200", b"HTTP/1.1 101")):
             raise BenchError(f"not what was asked for: {head.decode()}")
@@ -97,7 +98,7 @@ class Visitor:
         self._got += data
 
     def close(self) -> None:
-        """Leave."""
+        """Close the connection."""
         self._sock.close()
 
 
@@ -111,7 +112,7 @@ def request(path: str, *, close: bool = False, body: bytes = b"") -> bytes:
 
 
 def ask(path: str, port: int, times: int, *, tls: bool = False, body: bytes = b"") -> None:
-    """Ask for the same, over one connection."""
+    """Repeat one request on a single connection."""
     octets = request(path, body=body)
     with contextlib.closing(Visitor(port, tls=tls)) as visitor:
         for _ in range(times):
@@ -120,7 +121,7 @@ def ask(path: str, port: int, times: int, *, tls: bool = False, body: bytes = b"
 
 
 def come_anew(path: str, port: int, times: int) -> None:
-    """Ask for the same, over a connection for each."""
+    """Repeat one request, each time on a new connection."""
     octets = request(path, close=True)
     for _ in range(times):
         with contextlib.closing(Visitor(port)) as visitor:
@@ -140,7 +141,7 @@ def chat(port: int, times: int) -> None:
 
 
 def listen(port: int, times: int) -> None:
-    """Take so many events, as they come."""
+    """Read `times` events as they arrive."""
     octets = request("/events")
     with contextlib.closing(Visitor(port)) as visitor:
         for _ in range(0, times, EVENTS_A_REQUEST):
@@ -152,7 +153,7 @@ def listen(port: int, times: int) -> None:
 
 
 def together(visit: Visit) -> Visit:
-    """Return a visit that eight make at a time; each does its part."""
+    """Return a visit that divides its work among eight concurrent clients."""
 
     def all_visit(port: int, times: int) -> None:
         with ThreadPoolExecutor(VISITORS) as pool:
@@ -163,7 +164,7 @@ def together(visit: Visit) -> Visit:
 
 
 def stream(path: str, port: int, times: int) -> None:
-    """Ask by HTTP/2: ten requests at a time on each of eight connections."""
+    """Send HTTP/2 requests, ten at a time on each of eight connections."""
     fields = [
         word for line in FIELDS.splitlines() if not line.startswith("Host") for word in ("-H", line)
     ]
@@ -175,7 +176,7 @@ def stream(path: str, port: int, times: int) -> None:
 
 
 def visits() -> Iterator[tuple[str, str, Visit]]:
-    """Return each kind of visit: what it is, to which door of a proxy, and how it is made."""
+    """Yield the name, the proxy listener and the function of each kind of visit."""
     yield "1 KiB, the same head each time", "plain", together(partial(ask, "/1k"))
     for name in ("django", "express", "api", "rails", "spring", "wordpress"):
         yield f"{name}'s answer", "plain", together(partial(ask, f"/{name}"))
@@ -193,7 +194,7 @@ def visits() -> Iterator[tuple[str, str, Visit]]:
 
 
 def keep_on(port: int, what: str, seconds: float) -> int:
-    """Do it again and again for so long; return how often it was done."""
+    """Repeat an operation for `seconds` and return the number completed."""
     visit, at_once = {"messages": (chat, 1000), "events": (listen, EVENTS_A_REQUEST)}[what]
     end = time.monotonic() + seconds
     times = 0

@@ -1,10 +1,11 @@
-"""Instructions that one request costs a whole worker, compiled, beside nginx and HAProxy.
+"""
+Count the instructions per request of a complete compiled worker, nginx and HAProxy.
 
-Real sockets, real answers (`applications.py`), eight visitors (`visitors.py`). Valgrind counts all
-of a process's user space: event loop, Python, OpenSSL, our code, but nothing of the kernel's. What
-is counted hardly minds a busy machine.
+The benchmark uses real sockets, realistic responses (`applications.py`) and eight clients
+(`visitors.py`). Valgrind counts all user-space work (event loop, Python, OpenSSL and Accord) but
+not the kernel. Machine load has little effect on the counts.
 
-    make instructions                                          # after `make compiled`, by itself
+    make instructions                                          # also runs `make compiled`
     python bench/whole_instructions.py --only nginx,accord --visits django,WebSocket
 """
 
@@ -31,9 +32,9 @@ ROOT = Path(__file__).resolve().parent.parent
 COMPILED = ROOT / "out/compiled/venv/bin/python"
 NAMES = ("nginx", "haproxy", "accord", "accord-combined")
 COUNTS = (64, 576)
-WARM_UP = 64  # of each kind, before it is counted
+WARM_UP = 64  # Requests of each kind before counting starts.
 START_SECONDS_MAX = 600.0
-# What has both of them answer by themselves: /site/ is a folder, of the rest answers are kept.
+# Config for responses without a backend: /site/ serves static files, and other paths are cached.
 BY_NGINX = """proxy_cache_path {folder}/kept keys_zone=kept:10m;
   server {{
     listen 127.0.0.1:{port};
@@ -79,7 +80,7 @@ def commands(folder: Path, backend: int, python: Path) -> dict[str, Proxy]:
     for name in ("accord", "accord-combined"):
         worker = Path(__file__).with_name("one_worker.py")
         made[name].command = [str(python), str(worker), made[name].command[-1]]
-        # What is compiled stands before the checkout.
+        # Import the compiled package rather than the checkout.
         made[name].environment = {"PYTHONSAFEPATH": "1", "PYTHONHASHSEED": "0"}
     return made
 
@@ -87,7 +88,7 @@ def commands(folder: Path, backend: int, python: Path) -> dict[str, Proxy]:
 def start(proxy: Proxy, folder: Path) -> subprocess.Popen[bytes]:
     """Start a program under Valgrind."""
     out = folder / f"{proxy.name}.callgrind"
-    # Not counted, its start is soon over; and each dump is to be read by itself.
+    # Startup is faster without instrumentation. Each dump must be readable on its own.
     options = ["--instr-atstart=no", "--compress-strings=no"]
     command = [
         "valgrind",
@@ -102,7 +103,7 @@ def start(proxy: Proxy, folder: Path) -> subprocess.Popen[bytes]:
 
 
 def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], folder: Path) -> None:
-    """Wait for a first answer."""
+    """Wait for the first response."""
     end = time.monotonic() + START_SECONDS_MAX
     while time.monotonic() < end and process.poll() is None:
         with contextlib.suppress(OSError):
@@ -116,9 +117,9 @@ def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], folder: Path) -> 
 
 def count(proxy: Proxy, pid: int, visit: Visit, port: int, out: Path) -> float:
     """
-    Return the instructions of one visit: how much more many cost than few, so no handshakes.
+    Return the instructions per visit, or 0 if the proxy has no listener for it.
 
-    0 where the program has no door for it.
+    The result is the difference between a long and a short run, which excludes handshakes.
     """
     if not port:
         return 0.0
@@ -139,14 +140,14 @@ def count(proxy: Proxy, pid: int, visit: Visit, port: int, out: Path) -> float:
 
 
 def write_log(proxy: Proxy, pid: int) -> None:
-    """Have Accord write the lines that wait; the others write each at once."""
+    """Make Accord flush its buffered log lines. The other proxies write them immediately."""
     if proxy.name.startswith("accord"):
         os.kill(pid, signal.SIGUSR1)
-        ask("/1k", proxy.port, 1)  # By then it has.
+        ask("/1k", proxy.port, 1)  # The flush is done once this request returns.
 
 
 def door_of(proxy: Proxy, door: str) -> int:
-    """Return the port where that is spoken, or done."""
+    """Return the port of the named listener."""
     if door == "inside":
         return proxy.inside_port
     doors = {"tls": proxy.tls_port, "fields": proxy.fields_port, "http2": proxy.http2_port}
@@ -154,12 +155,12 @@ def door_of(proxy: Proxy, door: str) -> int:
 
 
 def tell(pid: int, what: str) -> None:
-    """Have Valgrind do something with its counts, between two instructions."""
+    """Send a callgrind_control command to a process."""
     subprocess.run(["callgrind_control", what, str(pid)], check=True, capture_output=True)
 
 
 def main() -> int:
-    """Count, and print a table."""
+    """Count the instructions and print a table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--only", default=",".join(NAMES), help=f"some of {', '.join(NAMES)}")
     parser.add_argument("--visits", default="", help="words of their names, with commas between")

@@ -1,6 +1,6 @@
-# What a package brings, with digests: `awk -f brought.awk run.txt dev.txt`. Of the first all but
-# what builds us; of the tests' lock the libraries of plugins that come with Accord, and those that
-# speak to a group's store.
+# Lists the dependencies to bundle, with hashes: `awk -f brought.awk run.txt dev.txt`. Takes all of
+# run.txt except the build tools, and from dev.txt the libraries for the bundled plugins and the
+# clients for external stores.
 /^[a-z]/ && NR == FNR {
   wanted = !/^(editables|hatchling|packaging|pathspec|pluggy|tomlkit|trove-classifiers)==/
 }

@@ -1,6 +1,6 @@
 # docker compose -f packaging/compose.yaml up
-# In out/release lies accord-lb-VERSION-linux-MACHINE.tar.gz, of a release or by `make release`.
-# Two backends and one instance; http://127.0.0.1:8080 asks them in turn.
+# Needs out/release/accord-lb-VERSION-linux-MACHINE.tar.gz, from a release or from `make release`.
+# Runs two backends and one instance; http://127.0.0.1:8080 balances between the backends.
 
 services:
   lb:
@@ -10,7 +10,7 @@ services:
     ports: ["8080:8080"]
     volumes: ["state:/var/lib/lb"]
     configs: [{source: lb.toml, target: /etc/lb/lb.toml}]
-    stop_grace_period: 60s  # Above node.shutdown_delay and node.drain_timeout.
+    stop_grace_period: 60s  # Must exceed node.shutdown_delay plus node.drain_timeout.
   app:
     image: python:3.13-slim
     command: python -m http.server 80

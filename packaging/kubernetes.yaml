@@ -1,6 +1,6 @@
-# Three instances that agree on their backends. Once, before it:
+# A cluster of three instances that share their backends. Before applying it, run once:
 #   kubectl create secret generic lb --from-literal=cluster="$(openssl rand -hex 32)"
-# Its backends are the pods of a Service called app, whose port is called http.
+# The backends are the pods of the Service "app", on its port named "http".
 
 apiVersion: v1
 kind: ConfigMap
@@ -9,13 +9,13 @@ metadata:
 data:
   lb.toml: |
     [node]
-    watch = true  # A changed ConfigMap is taken up within a minute or two.
+    watch = true  # A changed ConfigMap is applied within a minute or two.
 
     [admin]
     probe_address = "0.0.0.0:9902"
 
     [cluster]
-    listen = "${POD_IP}:9901"  # By which others find a fourth replica; one of IPv6 in brackets.
+    listen = "${POD_IP}:9901"  # The address at which peers reach a fourth replica. Put an IPv6 address in brackets.
     members = { lb-0 = "lb-0.lb-cluster:9901", lb-1 = "lb-1.lb-cluster:9901", lb-2 = "lb-2.lb-cluster:9901" }
     secret = "${LB_CLUSTER_SECRET}"
 
@@ -33,7 +33,7 @@ metadata:
   name: lb
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: Role  # In each namespace whose Services are backends.
+kind: Role  # Needed in each namespace whose Services are backends.
 metadata:
   name: lb
 rules:
@@ -47,7 +47,7 @@ metadata:
   name: lb
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: lb}
 subjects:
-  - {kind: ServiceAccount, name: lb, namespace: default}  # Where you apply this.
+  - {kind: ServiceAccount, name: lb, namespace: default}  # The namespace in which you apply this file.
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -56,19 +56,19 @@ metadata:
 spec:
   serviceName: lb-cluster
   replicas: 3
-  podManagementPolicy: Parallel  # The first start waits for all of them.
+  podManagementPolicy: Parallel  # Bootstrapping the cluster needs all pods.
   selector:
     matchLabels: {app: lb}
   template:
     metadata:
       labels: {app: lb}
     spec:
-      terminationGracePeriodSeconds: 60  # Above node.shutdown_delay and node.drain_timeout.
+      terminationGracePeriodSeconds: 60  # Must exceed node.shutdown_delay plus node.drain_timeout.
       serviceAccountName: lb
       securityContext: {runAsUser: 900, fsGroup: 900}
       containers:
         - name: lb
-          image: accord-lb  # The release's, by the name under which your registry has it.
+          image: accord-lb  # Replace with the name of the release image in your registry.
           env:
             - name: POD_NAMESPACE
               valueFrom:
@@ -112,7 +112,7 @@ kind: PodDisruptionBudget
 metadata:
   name: lb
 spec:
-  maxUnavailable: 1  # However many there are: two voters at once may be the quorum.
+  maxUnavailable: 1  # At any replica count, losing two voters may lose the quorum.
   selector:
     matchLabels: {app: lb}
 ---
@@ -131,7 +131,7 @@ metadata:
   name: lb-cluster
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true  # They are ready once they have found each other.
+  publishNotReadyAddresses: true  # Pods become ready only after they have found each other.
   selector: {app: lb}
   ports:
     - {name: cluster, port: 9901}

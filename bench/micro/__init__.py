@@ -1,1 +1,1 @@
-"""Small measurements of one part alone."""
+"""Microbenchmarks of individual components."""

@@ -1,14 +1,15 @@
-"""What the checks of heads cost a request, apart from what reading a head costs anyway.
+"""
+Measure the cost of header validation per request, separately from parsing.
 
-Two readers of the same heads, a browser's request and a small reply: ours, and one that believes
-its peers. That one does what any proxy must (the start line, which fields go on, where the body
-ends) and judges nothing. The difference is the price of the checks. Where a head is the same as
-the one before on its connection it is compared, not read again, and the checks cost nothing.
+A browser's request and a small response are parsed by Accord's parser and by one that trusts its
+input. The latter does only what any proxy must: parse the start line, select the headers to
+forward, and find the body's length. The difference is the cost of validation. Headers identical to
+the previous ones on a connection are only compared, so they need no validation.
 
     python bench/micro/checks.py [--seconds 0.5] [--before FOLDER]
 
-`--before`: another checkout, whose readers are measured in turn with ours. What is wanted is
-that no more than `TARGET_US` is added to it.
+`--before` names another checkout, whose parsers are measured alternately with these. The target is
+to add no more than `TARGET_US` to its cost.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from pathlib import Path
 from lb.http1.head import RequestHead, read_request_head, read_response_head
 from lb.http1.identity import HOP_BY_HOP
 
-TARGET_US = 2.0  # that a request may cost more than before, both heads together
-TURNS = 3  # for each of two checkouts
+TARGET_US = 2.0  # Allowed extra cost for request and response headers together.
+TURNS = 3  # Runs per checkout.
 SUM = "both, as we judge:"
 ROUNDS = 5
-HEADS = 64  # different ones, gone through in turn: none is the one before
+HEADS = 64  # Distinct header blocks, used in rotation so that none repeats the previous one.
 
 REQUEST = (
     b"GET /catalogue/chairs?n=%d HTTP/1.1\r\n"
@@ -58,7 +59,7 @@ Reader = Callable[[bytes], object]
 
 
 def believe_request(octets: bytes) -> object:
-    """Read a request's head as if every client meant well."""
+    """Parse request headers without validation."""
     line, _, rest = octets.partition(b"\r\n")
     method, target, version = line.split(b" ")
     kept, host, length, chunked = [b""], b"", -1, False
@@ -77,7 +78,7 @@ def believe_request(octets: bytes) -> object:
 
 
 def believe_response(octets: bytes) -> object:
-    """Read a response's head as if every backend meant well."""
+    """Parse response headers without validation."""
     line, _, rest = octets.partition(b"\r\n")
     version, status, _ = line.split(b" ", 2)
     kept, length, chunked = [b""], -1, False
@@ -94,22 +95,22 @@ def believe_response(octets: bytes) -> object:
 
 
 def judge_request(octets: bytes) -> object:
-    """Read it as we do."""
+    """Parse request headers with Accord's validating parser."""
     return read_request_head(octets, None, 8192, 100)
 
 
 def judge_response(octets: bytes) -> object:
-    """Read it as we do."""
+    """Parse response headers with Accord's validating parser."""
     return read_response_head(octets, None)
 
 
 def compare(before: RequestHead) -> Reader:
-    """Return what happens to a head that is the same as the one before."""
+    """Return a reader that only compares the headers with the previous ones."""
     return lambda octets: before if before.octets == octets else None
 
 
 def cost_us(read: Reader, heads: list[bytes], seconds: float) -> float:
-    """Return microseconds a head, the median of some rounds."""
+    """Return the microseconds per header block, as the median of several rounds."""
     runs = []
     for _ in range(ROUNDS):
         done, start = 0, time.perf_counter()
@@ -145,7 +146,7 @@ def report(seconds: float) -> Iterable[str]:
 
 
 def against(folder: Path, seconds: float) -> str:
-    """Measure our readers and another checkout's in turn; return what ours cost more."""
+    """Measure this checkout and another alternately, and report the extra cost of this one."""
     here = Path(__file__).resolve().parent.parent.parent
     differences = []
     for _ in range(TURNS):

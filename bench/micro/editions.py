@@ -1,13 +1,14 @@
-"""What an edition of 1,000 backends costs the worker that takes it in.
+"""
+Measure what it costs a worker to apply a config snapshot with 1,000 backends.
 
-A worker decodes one part per turn of its loop and swaps at the commit, as `lb/proxy/worker.py`
-does; here each of those turns is timed by itself, in CPU time, so that a busy neighbour does not
-count. A turn is what the loop is stalled by, their sum is when the edition is live.
+As in `lb/proxy/worker.py`, one part is decoded per event loop iteration and the snapshot is swapped
+in at the commit. Each iteration is timed separately in CPU time, which excludes other load. One
+iteration is a stall of the loop, and their sum is the time until the snapshot is active.
 
     python bench/micro/editions.py [--backends 1000] [--rounds 20]
 
-What is wanted: live within `LIVE_MS`, no turn longer than `STALL_MS`, or `HASH_STALL_MS` where
-`hash` fills a table.
+Targets: active within `LIVE_MS`, and no iteration longer than `STALL_MS` (`HASH_STALL_MS` when
+`hash` builds its table).
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ BALANCERS: Final = ("round_robin", "least_requests", "two_choices", "random", "p
 
 
 def config_of(balance: str) -> Config:
-    """One upstream that the registry fills, with a check."""
+    """Return a config with one health-checked upstream whose backends are in the registry."""
     return Config.model_validate(
         {
             "listener": {"web": {"address": "127.0.0.1:1", "upstream": "app"}},
@@ -57,7 +58,7 @@ def config_of(balance: str) -> Config:
 
 
 def sources_of(balance: str, count: int) -> Sources:
-    """So many backends, all healthy."""
+    """Return sources with `count` healthy backends."""
     addresses = [f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}:8080" for n in range(count)]
     backends = {each: BackendEntry(each, BY) for each in addresses}
     registry = Registry(id="bench", revision=1, upstreams={"app": UpstreamEntry(1, backends)})
@@ -66,7 +67,7 @@ def sources_of(balance: str, count: int) -> Sources:
 
 
 def with_entries(sources: Sources, change: Callable[[dict[str, BackendEntry]], None]) -> Sources:
-    """The same with other backends."""
+    """Return a copy of `sources` with `change` applied to its backends."""
     entry = sources.registry.upstreams["app"]
     backends = dict(entry.backends)
     change(backends)
@@ -78,24 +79,24 @@ def with_entries(sources: Sources, change: Callable[[dict[str, BackendEntry]], N
 
 
 def add_one(entries: dict[str, BackendEntry]) -> None:
-    """A new backend."""
+    """Add a backend."""
     entries["10.9.9.9:1"] = BackendEntry("10.9.9.9:1", BY)
 
 
 def weigh_one(entries: dict[str, BackendEntry]) -> None:
-    """One backend has another weight."""
+    """Change the weight of one backend."""
     first = next(iter(entries))
     entries[first] = replace(entries[first], weight=3)
 
 
 def weigh_all(entries: dict[str, BackendEntry]) -> None:
-    """All have other weights, many different ones."""
+    """Change the weights of all backends to many different values."""
     for number, key in enumerate(entries):
         entries[key] = replace(entries[key], weight=1 + number % 50)
 
 
 def replace_all(entries: dict[str, BackendEntry]) -> None:
-    """Others in the place of all."""
+    """Replace all backends."""
     for key in list(entries):
         del entries[key]
         other = key.replace("10.", "172.", 1)
@@ -103,7 +104,7 @@ def replace_all(entries: dict[str, BackendEntry]) -> None:
 
 
 def one_unhealthy(sources: Sources) -> Sources:
-    """A verdict of one."""
+    """Mark one backend as unhealthy."""
     verdicts = dict(sources.verdicts["app"])
     verdicts[next(iter(verdicts))] = Health.UNHEALTHY
     return replace(sources, verdicts={"app": verdicts})
@@ -122,13 +123,13 @@ CHANGES: Final[dict[str, Callable[[Sources], Sources]]] = {
 
 @dataclass
 class Worker:
-    """The part of a worker that takes editions in."""
+    """The part of a worker that applies config snapshots."""
 
     assembly: Assembly
     server: ProxyServer
 
     async def turns(self, edition: Edition, held: Edition | None) -> list[float]:
-        """Take an edition in as its frames come; return what each turn took, in ms."""
+        """Apply a snapshot frame by frame and return the time of each iteration, in ms."""
         before = held.parts if held is not None else {}
         steps: list[Callable[[], None]] = [
             partial(self.assembly.put, name, body)
@@ -147,7 +148,7 @@ class Worker:
         return took
 
     def commit(self, number: int) -> None:
-        """Swap."""
+        """Activate the assembled snapshot."""
         change = self.assembly.commit(number)
         self.server.config.install(
             change.plans, change.upstreams, change.verdicts, change.material, change.ejections
@@ -155,7 +156,7 @@ class Worker:
 
 
 async def measure(balance: str, what: str, count: int) -> list[float]:
-    """Return the turns of one change, in a worker of its own."""
+    """Return the iteration times of one change, measured in a new worker."""
     loop = asyncio.get_running_loop()
     memory = create_memory()
     tables = create_tables(64)
@@ -174,7 +175,7 @@ async def measure(balance: str, what: str, count: int) -> list[float]:
 
 
 def report(balance: str, count: int, rounds: int) -> Iterable[tuple[str, float, float]]:
-    """Yield each change's line: the time until it is live, and its longest turn."""
+    """Yield each change with its time until active and its longest iteration."""
     for what in CHANGES:
         runs = [uvloop.run(measure(balance, what, count)) for _ in range(rounds)]
         live = statistics.median(sum(turns) for turns in runs)
@@ -183,14 +184,14 @@ def report(balance: str, count: int, rounds: int) -> Iterable[tuple[str, float, 
 
 
 def main() -> int:
-    """Measure and print; 1 if what is wanted is missed."""
+    """Measure and print. Return 1 if a target is missed."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--backends", type=int, default=1000)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--balance", choices=BALANCERS, help="only this")
     given = parser.parse_args()
     gc.freeze()
-    gc.set_threshold(GC_AFTER_OBJECTS)  # As a worker has it.
+    gc.set_threshold(GC_AFTER_OBJECTS)  # The same threshold as in a worker.
     missed = 0
     print(f"{given.backends} backends, median of {given.rounds}, ms")
     print(f"{'balance':16} {'what changes':16} {'live':>7} {'longest turn':>13}")

@@ -1,13 +1,13 @@
-"""What plugins cost a request apart from what they do: two plain hooks that do nothing.
+"""
+Measure the per-request overhead of plugins, using two synchronous hooks that do nothing.
 
-An exchange from its start to its end, with everything of ours and no socket: the client and the
-backend are dolls. Once by a route without plugins, once by one with two plugins that have
-`on_request` and `on_response`, in turn, many times; the
-best batch of each is what they cost where nobody disturbs them.
+A request passes through all of the proxy code, with stubs in place of the client and the backend.
+Batches alternate between a route without plugins and a route with two plugins that implement
+`on_request` and `on_response`. The fastest batch of each is taken as its undisturbed cost.
 
     python bench/micro/plugins.py [--seconds 2]
 
-What is wanted: at most `TARGET_US` for each of the two kinds of hooks, plus what they do.
+The target is an overhead of at most `TARGET_US` for each of the two kinds of hook.
 """
 
 from __future__ import annotations
@@ -44,25 +44,25 @@ ANSWER: Final = (
 
 
 class Asks(Plugin[None]):
-    """Looks at requests."""
+    """A plugin with an empty request hook."""
 
     name = "asks"
 
     def on_request(self, req: Request) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 class Shows(Plugin[None]):
-    """Looks at responses."""
+    """A plugin with an empty response hook."""
 
     name = "shows"
 
     def on_response(self, req: Request, res: Response) -> None:
-        """Nothing."""
+        """Do nothing."""
 
 
 class Doll:
-    """Client, backend connection and pool at once: takes everything, and does nothing."""
+    """A stub for the client, the backend connection and the pool that ignores every call."""
 
     clogged = owned = False
     listener = Listener("web", ())
@@ -72,18 +72,18 @@ class Doll:
     wary_until = 0.0
 
     def take(self, now: float) -> Doll:
-        """Be a connection."""
+        """Return this stub as the pooled connection."""
         return self
 
     def _nothing(self, *_: object, **__: object) -> int:
-        """Take it."""
+        """Ignore the call."""
         return 0
 
     begin = put = send_head = send_end = finished = configure = close = _nothing
 
 
 def exchanges(*plugins: type[Plugin[Any]]) -> Any:
-    """Return what carries one exchange from start to end, past these plugins."""
+    """Return a function that runs one complete request through these plugins."""
     loop = asyncio.new_event_loop()
     memory = create_memory()
     meters = Meters(memory)
@@ -119,7 +119,7 @@ def exchanges(*plugins: type[Plugin[Any]]) -> Any:
 
 
 def batch_us(carry: Any) -> float:
-    """Return microseconds an exchange."""
+    """Return the microseconds per request for one batch."""
     start = process_time()
     for _ in range(BATCH):
         carry()
@@ -127,7 +127,7 @@ def batch_us(carry: Any) -> float:
 
 
 def main() -> int:
-    """Measure, and say whether it is what was wanted."""
+    """Measure and report whether the target is met."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )

@@ -1,9 +1,9 @@
-"""How fast the consensus core is: proposals a second, replicated to three members in memory.
+"""
+Measure the consensus core's proposals per second with three members in memory.
 
-No disk and no network: what is measured is our own Python, which is what will be the limit.
-Messages are passed on as values, and a write is over as soon as it is asked for. A batch is what
-a busy leader finds waiting when it comes round: with one proposal at a time, each pays for a
-whole round of messages.
+There is no disk or network, so only the Python code, which is the bottleneck, is measured. Messages
+are passed as objects and writes complete immediately. A batch models the proposals that queue up at
+a busy leader. Without batching, each proposal costs a full round of messages.
 
     python bench/micro/raft.py [--seconds 1] [--bytes 256]
 """
@@ -22,14 +22,14 @@ from lb.raft.node import Config, Node
 
 MEMBERS = (1, 2, 3)
 BATCHES = (1, 16, 64, 256)
-TARGET = 20_000  # Proposals a second, with batches of 64.
+TARGET = 20_000  # Proposals per second, with batches of 64.
 TARGET_BATCH = 64
 ROUNDS = 3
-KEPT_MAX = 20_000  # Entries; beyond, a member forgets them, as in production.
+KEPT_MAX = 20_000  # Log entries retained before compaction, as in production.
 
 
 class Trio:
-    """Three members that are told of each other's messages at once."""
+    """Three members whose messages are delivered immediately."""
 
     def __init__(self) -> None:
         conf = ConfState(frozenset(MEMBERS))
@@ -47,13 +47,13 @@ class Trio:
         }
         self.wires: list[Message] = []
         self.messages = 0
-        self.applied = 0  # By the leader.
+        self.applied = 0  # Entries applied by the leader.
         self.nodes[1].campaign()
         self.settle()
         assert self.nodes[1].role is Role.LEADER
 
     def settle(self) -> None:
-        """Go round until nobody has anything to do."""
+        """Run until no member has pending work."""
         while self.work():
             wires, self.wires = self.wires, []
             self.messages += len(wires)
@@ -61,7 +61,7 @@ class Trio:
                 self.nodes[message.to].step(message)
 
     def work(self) -> bool:
-        """Let each member's driver do its duties; whether there was any."""
+        """Process each member's pending work and return whether there was any."""
         for number, node in self.nodes.items():
             while node.has_ready():
                 ready = node.ready()
@@ -86,7 +86,7 @@ class Trio:
 
 
 def measure(batch: int, seconds: float, data: bytes) -> tuple[float, float]:
-    """Return proposals a second, and messages a proposal."""
+    """Return the proposals per second and the messages per proposal."""
     trio = Trio()
     leader = trio.nodes[1]
     start = time.perf_counter()

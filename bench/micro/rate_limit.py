@@ -1,12 +1,13 @@
-"""What the plugin `rate_limit` costs a request that it lets through.
+"""
+Measure the cost of the `rate_limit` plugin for a request that it allows.
 
-The hook alone, from the request to the number that is put back: over a plain dict, which is what
-its own code costs, and over the table in shared memory that it has in a worker. Each row is a
-client that comes again; the last one has a new address every time, which is as bad as it gets.
+Only the hook is timed: once with a plain dict, which shows the cost of its own code, and once with
+the shared-memory table that a worker uses. Each row is a returning client, except the last, which
+is the worst case of a new address for every request.
 
     python bench/micro/rate_limit.py [--seconds 0.5] [--rounds 3]
 
-What is wanted: `TARGET_US` for a client that comes again.
+The target is `TARGET_US` for a returning client.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ HEAD: Final = (
 
 @dataclass
 class Exchange:
-    """What a request is read from, by properties as the real one has them."""
+    """A stub exchange that exposes the request through properties, like the real one."""
 
     _head: RequestHead
     _client_info: ClientInfo
@@ -47,16 +48,16 @@ class Exchange:
 
     @property
     def head(self) -> RequestHead:
-        """The head."""
+        """The request line and headers."""
         return self._head
 
     @property
     def client_info(self) -> ClientInfo:
-        """Whom it comes from."""
+        """The client that sent the request."""
         return self._client_info
 
     def backend_keys(self) -> tuple[str, ...]:
-        """Nobody asks."""
+        """Return no backends."""
         return ()
 
     def endpoint_names(self) -> tuple[str, ...]:
@@ -72,7 +73,7 @@ class Clocked(FakeContext):
         self._shared = tables
 
     def now(self) -> float:
-        """Return the real clock."""
+        """Return the real monotonic time."""
         return monotonic()
 
     def table(self, name: str) -> Table:
@@ -81,13 +82,13 @@ class Clocked(FakeContext):
 
 
 def requests(addresses: Iterable[str]) -> list[Request]:
-    """Return a request of each address."""
+    """Return one request per address."""
     head = read_request_head(HEAD, None, 8192, 100)
     return [Request(Exchange(head, direct(address))) for address in addresses]
 
 
 def cost_us(hook: Callable[[Request], Any], given: list[Request], seconds: float) -> float:
-    """Return what a call takes, without the loop around it."""
+    """Return the microseconds per call, excluding loop overhead."""
 
     def loop(call: Callable[[Request], Any]) -> float:
         before = time.perf_counter()
@@ -104,7 +105,7 @@ def cost_us(hook: Callable[[Request], Any], given: list[Request], seconds: float
 
 
 def hook_of(key: str, tables: SharedTables | None) -> Callable[[Request], Any]:
-    """Return the hook of a plugin whose limit nobody meets."""
+    """Return the hook of a plugin whose limit is never reached."""
     plugin: Plugin[Any] = make(PLUGIN, {"rate": "1000000/s", "key": key}, Clocked(tables))
     hook: Callable[[Request], Any] = plugin.on_request  # type: ignore[attr-defined]
     assert hook(requests(["192.0.2.1"])[0]) is None
@@ -112,7 +113,7 @@ def hook_of(key: str, tables: SharedTables | None) -> Callable[[Request], Any]:
 
 
 def main() -> int:
-    """Measure and print; 1 if what is wanted is missed."""
+    """Measure and print. Return 1 if the target is missed."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--seconds", type=float, default=0.5, help="for each figure")
     parser.add_argument("--rounds", type=int, default=3, help="the best one counts")

@@ -1,16 +1,16 @@
 #!/bin/sh
-# Makes accord-lb_VERSION_ARCH.deb, for the Debian release that it is made on.
-# What Accord stands on comes along, as requirements/ pins it: Debian's own is too old.
-# `make deb` calls this; $1: a Python environment with uv and hatchling, $2: where to put it.
-# WHEEL: one that was made already. RELEASE, PYTHON: for another release of Debian, an interpreter
-# of the same version as that one's.
+# Builds accord-lb_VERSION_ARCH.deb for the Debian release that it runs on.
+# Dependencies are bundled as pinned in requirements/, because Debian's versions are too old.
+# Called by `make deb`. $1: a Python environment with uv and hatchling. $2: the output directory.
+# WHEEL: an existing wheel to use. RELEASE, PYTHON: to build for another Debian release, that
+# release and an interpreter of its Python version.
 set -eu
 umask 022
 cd "$(dirname "$0")/../.."
 venv=$1 out=$2
 python=${PYTHON:-/usr/bin/python3} home=/usr/lib/accord-lb
 release=${RELEASE:-$(. /etc/os-release && echo "$VERSION_ID")}
-# The time of all files: the commit's, where this is a checkout.
+# Timestamp for all files: the commit time, if this is a checkout.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
 stage=$(mktemp -d)
@@ -18,19 +18,19 @@ trap 'rm -rf "$stage"' EXIT
 root=$stage/root
 
 python_of_debian=$("$python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
-# A candidate sorts before its release, and a release of Debian before the next.
+# A release candidate sorts before its release, and each Debian release before the next.
 version=$("$venv/bin/python" -c 'import lb; print(lb.__version__.replace("rc", "~rc"))')+deb$release
 if [ -z "${WHEEL:-}" ]; then
-  # Compiled code is of one Python: where Debian's is another than the environment's, there is none.
+  # Compiled code needs one Python version. If Debian's differs from the environment's, do not compile.
   "$venv/bin/python" -c "import sys; sys.exit('python%d.%d' % sys.version_info[:2] != '$python_of_debian')" \
     || export ACCORD_COMPILE=0
   "$venv/bin/python" -m hatchling build -t wheel -d "$stage/wheel" >/dev/null
   WHEEL=$(echo "$stage"/wheel/*.whl)
 fi
 
-# An environment of Debian's own Python, moved to where it will lie.
+# Create an environment for Debian's Python, to be relocated to its installation path.
 "$python" -m venv --without-pip --symlinks "$root$home"
-# By uv: pip takes half a minute to read the index. As copies, which may be stripped.
+# Use uv, because pip takes half a minute to read the index. Copy files so that they can be stripped.
 install="$venv/bin/uv pip install --quiet --python $root$home/bin/python --no-deps"
 install="$install --link-mode copy --no-installer-metadata"
 awk -f packaging/brought.awk requirements/run.txt requirements/dev.txt >"$stage/brought.txt"
@@ -38,10 +38,10 @@ $install --require-hashes --requirement "$stage/brought.txt"
 $install --no-index "$WHEEL"
 find "$root$home/bin" -type f ! -name lb -delete
 rm -rf "$root$home/include" "$root$home/.lock"
-# Nothing tells of the folder that it was made in, so two builds are alike.
+# Remove references to the build directory, so that builds are reproducible.
 sed -i '\|^\.\./|d' "$root$home"/lib/*/site-packages/*.dist-info/RECORD
 sed -i "s|$root||g" "$root$home/bin/lb" "$root$home/pyvenv.cfg"
-find "$root$home" -name '*.so' -exec strip --strip-unneeded {} + &  # As Debian's own tools do it.
+find "$root$home" -name '*.so' -exec strip --strip-unneeded {} + &  # As Debian's tools do.
 "$root$home/bin/python" -m compileall -q -j 0 -s "$root" --invalidation-mode unchecked-hash \
   "$root$home/lib"
 wait $!
@@ -65,7 +65,7 @@ cp LICENSE "$root/usr/share/doc/accord-lb/copyright"
 mkdir "$root/DEBIAN"
 cp packaging/debian/postinst packaging/debian/prerm packaging/debian/postrm "$root/DEBIAN/"
 printf '%s\n' /etc/lb/lb.toml /etc/logrotate.d/accord-lb >"$root/DEBIAN/conffiles"
-# From here on it is an environment of that release's own Python.
+# Point the environment at the target release's own Python.
 rm "$root$home"/bin/python*
 ln -s "/usr/bin/$python_of_debian" "$root$home/bin/python"
 sed -i 's|^home = .*|home = /usr/bin|; /^executable/d; /^command/d' "$root$home/pyvenv.cfg"

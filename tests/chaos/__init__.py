@@ -1,7 +1,12 @@
-"""Real instances, real sockets, signals, and everything between them going wrong.
+"""
+Chaos tests: real instances and sockets under process, network and disk faults.
 
-In reading order: `proxy` stands between members and does to their frames what a bad network
-would; `strikes` what goes wrong and when, from a seed; `disks` power cuts;
-`clients` who use the group all the while; `judging` what they may have seen, by the simulator's
-own checkers; `running` all of them together.
+Suggested reading order:
+
+- `proxy`: injects network faults between members.
+- `strikes`: the faults and their seeded schedule.
+- `disks`: power cuts.
+- `clients`: the workload.
+- `judging`: checks the history with the simulator's checkers.
+- `running`: one complete run.
 """

@@ -1,9 +1,9 @@
-"""Who uses the group while it is broken: clients that write and read, watchers that follow.
+"""
+The chaos workload: clients that write and read, and watchers that follow the event stream.
 
-A client makes one call at a time and tries it on one instance after another, a write always
-under the same idempotency key, so that it is done at most once. After a while it gives up, and
-then does not know the outcome unless every try was refused for certain. Some calls are writes
-that replace, some replace only what the client believes to be there, some are reads.
+A client makes one call at a time and retries it on other instances. A write keeps its idempotency
+key, so it is applied at most once. If a client gives up, the outcome is unknown unless every
+attempt was definitely refused. Calls are unconditional writes, compare-and-swap writes, or reads.
 """
 
 from __future__ import annotations
@@ -24,42 +24,42 @@ from simulator.histories import NEVER, Call, End, History, Kind
 
 UPSTREAMS = ("u0", "u1", "u2", "u3")
 KEYS_AT_A_TIME = 8
-# Then the next instance is asked: this one may be held still. The patient are told more often
-# why there is no answer.
+# Timeouts before trying the next instance, since this one may be paused. With the longer timeout, a
+# client more often receives an explicit error.
 TRY_SECONDS = (2.5, 7.0)
 KINDS = (Kind.READ, Kind.PUT, Kind.CAS, Kind.CAS)
-PAUSE_SECONDS = 0.05  # After a try that was refused.
-REST_SECONDS = 0.02  # Between two calls of a client, at most.
+PAUSE_SECONDS = 0.05  # Delay after a refused attempt.
+REST_SECONDS = 0.02  # Maximum delay between a client's calls.
 PATIENCE = (2.0, 6.0, 6.0, 20.0)
-WATCH_SECONDS = 3.0  # Without a word for so long, a watcher goes elsewhere.
+WATCH_SECONDS = 3.0  # A watcher switches instance after this long without data.
 
-Desk = tuple[str, int | str]  # An instance's name, and where its admin API is asked.
+Desk = tuple[str, int | str]  # An instance's name and admin API address.
 
 
 class Notes:
-    """What all clients share: the history, and what they have last seen, to write by."""
+    """State shared by all clients: the history, and the last seen values for CAS writes."""
 
     def __init__(self, seed: int, calls_max: int) -> None:
         self.history = History()
         self.counts: Counter[str] = Counter()
-        self.surprises: list[str] = []  # Answers that no client should get.
+        self.surprises: list[str] = []  # Unexpected responses.
         self.stopping = threading.Event()
-        self.calm = threading.Event()  # Faults have ended: nobody gives up any more.
+        self.calm = threading.Event()  # Set when faults have ended; clients then never give up.
         self._rng = random.Random(seed)
         self._calls_max = calls_max
         self._lock = threading.Lock()
-        self._seen: dict[str, tuple[int, int]] = {}  # Value, and the revision it is of.
+        self._seen: dict[str, tuple[int, int]] = {}  # Value and its revision.
         self._of_key: Counter[str] = Counter()
         self._keys: list[str] = []
         self._made = 0
 
     @property
     def completed(self) -> int:
-        """Return how many calls ended with an answer."""
+        """Return the number of successfully completed calls."""
         return self.counts["ok"]
 
     def think(self, client: int, kinds: Sequence[Kind]) -> tuple[Call, int] | None:
-        """Make up a call, with the revision that a CAS is to find; None if there were enough."""
+        """Generate a call and the revision that a CAS expects, or None at the call limit."""
         with self._lock:
             if len(self.history.calls) >= self._calls_max or self.stopping.is_set():
                 return None
@@ -73,7 +73,7 @@ class Notes:
             return call, revision
 
     def told(self, call: Call, end: End, seen: tuple[int, int] | None = None) -> None:
-        """Note a call's end, and what its key held."""
+        """Record a call's outcome and the value that it saw."""
         with self._lock:
             if seen is not None and seen[1] >= self._seen.get(call.key, (0, 0))[1]:
                 self._seen[call.key] = seen
@@ -82,12 +82,12 @@ class Notes:
             call.returned = NEVER if end is End.UNKNOWN else time.monotonic_ns()
 
     def surprise(self, text: str) -> None:
-        """Note an answer that no client should get."""
+        """Record an unexpected response."""
         with self._lock:
             self.surprises.append(text)
 
     def _open_keys(self) -> list[str]:
-        """Keep so many keys in use that each has few calls, and those close to each other."""
+        """Return the active keys, rotated so that each gets only a few, closely spaced calls."""
         self._keys = [key for key in self._keys if self._of_key[key] < CALLS_OF_A_KEY_MAX]
         while len(self._keys) < KEYS_AT_A_TIME:
             self._made += 1
@@ -98,7 +98,7 @@ class Notes:
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """One answer of an instance."""
+    """One response from an instance."""
 
     status: int
     plain: dict[str, Any]
@@ -107,8 +107,9 @@ class Said:
 
 class Client(threading.Thread):
     """
-    One client. `consistent` reads ask for what is true now, others for what is known here; of
-    clients that ask so, every second one does nothing else, and stays wherever it is answered.
+    One client, whose reads are linearizable if `consistent` is set and local otherwise.
+
+    Every second consistent client only reads, and stays with any instance that responds.
     """
 
     def __init__(
@@ -134,7 +135,7 @@ class Client(threading.Thread):
         self._pause = threading.Event().wait
 
     def run(self) -> None:
-        """Make calls until there were enough."""
+        """Make calls until the limit is reached."""
         try:
             while (thought := self._notes.think(self._number, self._kinds)) is not None:
                 self._make(*thought)
@@ -172,7 +173,7 @@ class Client(threading.Thread):
                 return
 
     def _take(self, call: Call, said: Said) -> None:
-        """Take an answer that decides the call."""
+        """Record a response that determines the call's outcome."""
         notes = self._notes
         seen: tuple[int, int] | None = None
         if call.kind is Kind.READ:
@@ -224,7 +225,7 @@ class Client(threading.Thread):
 
 
 class Watcher(threading.Thread):
-    """Follows the group's events, now on one instance and now on another, from where it was."""
+    """Follows the cluster's events, resuming from its last revision when it changes instance."""
 
     def __init__(self, number: int, desks: Sequence[Desk], start: int) -> None:
         super().__init__(name=f"watcher {number}", daemon=True)
@@ -237,16 +238,16 @@ class Watcher(threading.Thread):
 
     @property
     def newest(self) -> int:
-        """Return the last revision that it was told of."""
+        """Return the last revision received."""
         told = self.watched.told
         return told[-1].revision if told else self.watched.start - 1
 
     def finish(self) -> None:
-        """Follow no further."""
+        """Stop watching."""
         self._over.set()
 
     def run(self) -> None:
-        """Follow until told to stop."""
+        """Watch until `finish` is called."""
         while not self._over.is_set():
             name, place = self._rng.choice(self._desks)
             connection = connection_to(place, WATCH_SECONDS)
@@ -266,7 +267,7 @@ class Watcher(threading.Thread):
             text = answer.read().decode()
             if answer.status == 503:
                 self.resumed["refused"] += 1
-            elif answer.status == 410:  # It has started since, and remembers nothing before.
+            elif answer.status == 410:  # The instance restarted and has no earlier events.
                 self.resumed["compacted"] += 1
             else:
                 self.surprises.append(f"{name} from {self.newest}: {answer.status} {text}")
@@ -279,13 +280,13 @@ class Watcher(threading.Thread):
             self.hear(frame)
 
     def hear(self, frame: dict[str, str]) -> None:
-        """Take in an event."""
+        """Record an event."""
         if (told := told_in(frame)) is not None:
             self.watched.told.append(told)
 
 
 def told_in(frame: dict[str, str]) -> Told | None:
-    """Return what an event tells of its revision; None if it is no more than a bookmark."""
+    """Return the change that an event reports, or None for a bookmark or other control event."""
     if "id" not in frame or frame.get("event") in ("bookmark", "created", "closed"):
         return None
     data = json.loads(frame["data"])
@@ -295,7 +296,7 @@ def told_in(frame: dict[str, str]) -> Told | None:
 
 
 def read_frame(readline: Callable[[], bytes]) -> dict[str, str] | None:
-    """Read one server-sent event, comments passed over; None when the stream ended."""
+    """Read one server-sent event, skipping comments. Return None at the end of the stream."""
     frame: dict[str, str] = {}
     while line := readline():
         text = line.decode().rstrip("\r\n")

@@ -1,8 +1,9 @@
-"""Power cuts: what was written and not made sure is gone when the instance starts again.
+"""
+Simulated power cuts, which discard unsynced writes before an instance restarts.
 
-The instances run with `power/` on their PYTHONPATH, which keeps undo notes of un-synced writes,
-and whose syncs can be told to do nothing. With honest syncs a cut takes nothing that was
-promised, and with lying ones it must be seen that it does.
+The instances run with `power/` on their PYTHONPATH, which keeps an undo log of unsynced writes and
+can disable syncs. With working syncs, a power cut must lose nothing that was acknowledged. With
+disabled syncs, the checker must detect the loss.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class Power:
         self._lies = folder / "lies"
 
     def environ(self) -> dict[str, str]:
-        """Return what the instance's environment needs."""
+        """Return the environment variables that the instance needs."""
         here = Path(__file__).parent / "power"
         return {
             "PYTHONPATH": f"{here}{os.pathsep}{ROOT}",
@@ -34,11 +35,11 @@ class Power:
         }
 
     def lie(self) -> None:
-        """From now on let no sync do anything."""
+        """Turn all further syncs into no-ops."""
         self._lies.touch()
 
     def cut(self) -> int:
-        """Take back what was not made sure; return how many bytes. After everything was killed."""
+        """Undo unsynced writes and return their size in bytes. Kill the instance first."""
         taken = 0
         for path in self._notes.glob("*.undo"):
             for name, offset, before in reversed(records(path.read_bytes())):
@@ -53,7 +54,7 @@ class Power:
 
 
 def records(notes: bytes) -> list[tuple[bytes, int, bytes]]:
-    """Read notes: file, offset, what was there. One that is not whole was not yet acted on."""
+    """Parse undo records (file, offset, old data). A partial record's write never happened."""
     found = []
     place = 0
     while place + RECORD.size <= len(notes):

@@ -1,9 +1,10 @@
-"""What clients and watchers saw, held against what may be: the simulator's checkers, black box.
+"""
+Black-box checks of the client and watcher histories, using the simulator's checkers.
 
-Watchers tell what each revision did and who had asked for it. That gives the effects which
-`simulator.revisions` replays, for each upstream by itself, since a read shows its upstream's
-revision only; the revisions of writes are compared over all upstreams. Then each key's calls
-are put in an order by `simulator.wing_gong`, which is told nothing of revisions.
+Watchers report the effect and the originating call of each revision. `simulator.revisions` replays
+these effects per upstream, because a read shows only its upstream's revision. The revisions of
+writes are compared across all upstreams. Finally, `simulator.wing_gong` checks each key for
+linearizability without using revisions.
 """
 
 from __future__ import annotations
@@ -16,21 +17,21 @@ from simulator.histories import Call, Effect, End, History, Kind, Value
 from simulator.revisions import check_revisions, initial
 from simulator.wing_gong import STEPS_MAX, Verdict, check, step_key
 
-CALLS_OF_A_KEY_MAX = 250  # What the search copes with.
+CALLS_OF_A_KEY_MAX = 250  # The most that the search can handle.
 
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What a watcher was told of one revision: the call that it names, and the keys it changed."""
+    """One revision as reported to a watcher: its call and the keys that it changed."""
 
     revision: int
-    call: str  # As the call's note had it; empty if none of ours.
+    call: str  # The call's `note`; empty if no test client made it.
     keys: tuple[str, ...]
 
 
 @dataclass(slots=True)
 class Watched:
-    """What one watcher was told, in the order in which it was."""
+    """The events that one watcher received, in order."""
 
     name: str
     start: int  # The first revision that it asked for.
@@ -40,7 +41,7 @@ class Watched:
 def judge(
     history: History, watched: Sequence[Watched], newest: int, steps_max: int = STEPS_MAX
 ) -> list[str]:
-    """Return all that is wrong; `newest` is the group's revision when everything had ended."""
+    """Return all violations. `newest` is the cluster's final revision."""
     wrong = [text for each in watched for text in _check_watched(each, newest)]
     told: dict[int, Told] = {}
     for each in watched:
@@ -64,24 +65,24 @@ def judge(
 
 
 def note_of(call: Call) -> str:
-    """Return by what a call is known in the group's events: its `note`."""
+    """Return the `note` that identifies a call in the cluster's events."""
     return f"c{call.client}.{call.number}"
 
 
 def upstream_of(key: str) -> str:
-    """Return the upstream of a key, which is its name, a slash and the backend's."""
+    """Return the upstream of a key of the form `upstream/backend`."""
     return key.partition("/")[0]
 
 
 def step_unseen(value: Value, call: Call) -> tuple[bool, Value]:
-    """As `step_key`, for clients who are not told what a key holds when they are told no."""
+    """Like `step_key`, but a failed CAS does not reveal the key's value."""
     if call.kind is Kind.CAS and call.end is End.OK and not call.done:
         return value != call.expected, value
     return step_key(value, call)
 
 
 def _check_watched(watched: Watched, newest: int) -> Iterator[str]:
-    """Each revision once, in order, without a gap, up to the last."""
+    """Check that a watcher saw every revision exactly once and in order, up to the newest."""
     due = watched.start
     for told in watched.told:
         if told.revision != due:
@@ -92,7 +93,7 @@ def _check_watched(watched: Watched, newest: int) -> Iterator[str]:
 
 
 def _check_keys(told: Iterable[Told], calls: Mapping[str, Call]) -> Iterator[str]:
-    """Two members must not tell that a call changed what it did not ask for."""
+    """Check that no event attributes a change to a call that did not request it."""
     for one in told:
         call = calls.get(one.call)
         if call is not None and one.keys != (call.key,):
@@ -100,7 +101,7 @@ def _check_keys(told: Iterable[Told], calls: Mapping[str, Call]) -> Iterator[str
 
 
 def _check_writes(history: History) -> Iterator[str]:
-    """Over all upstreams: a write's revision is above that of all which ended before it."""
+    """Check across upstreams that a write's revision exceeds those of all earlier writes."""
     writes = [
         call
         for call in history.calls
@@ -126,7 +127,7 @@ def _by_upstream(history: History) -> dict[str, History]:
 
 
 def _check_upstream(history: History, told: Sequence[tuple[int, Call]]) -> Iterator[str]:
-    """Number an upstream's own revisions 1, 2, 3, and replay them."""
+    """Renumber an upstream's revisions from 1 and replay them."""
     revisions = [revision for revision, _ in told]
     effects = [Effect(call.client, call.number, call.key, call.put) for _, call in told]
     values: dict[str, list[tuple[int, Value]]] = {}
@@ -141,7 +142,7 @@ def _check_upstream(history: History, told: Sequence[tuple[int, Call]]) -> Itera
             number = len(effects) + 1
         value = call.value
         if call.kind is Kind.CAS and call.end is End.OK and not call.done:
-            # A client who is told no is told the revision at which, and not the value then.
+            # A failed CAS returns the revision but not the value.
             value = _value_at(values.get(call.key, []), call.key, number)
         numbered.calls.append(replace(call, revision=number, value=value))
     yield from check_revisions(numbered, effects)

@@ -1,13 +1,13 @@
-"""A bad network between members, in user space: one listening address stands for each member.
+"""
+A user-space proxy that injects network faults between cluster members.
 
-Members' addresses in the configs are this proxy's; what an instance listens on is its own. All
-that members say is TLS, so who dials is found out from the kernel: by the process that holds the
-other end, whose folder has the member's name. So every octet that passes is known to go from one
-member to another, and faults are set for such a directed pair: of a link from `a` to `b` both what
-`a` says on connections that it dialled, and what it answers on those that `b` dialled.
+The configs list one proxy address per member. Peer traffic uses TLS, so the proxy identifies the
+connecting member through the kernel: the process that owns the socket runs in a directory named
+after the member. Faults are set per directed pair. The link from `a` to `b` covers all bytes that
+`a` sends to `b`, whichever of them opened the connection.
 
-What a link can do: nothing (cut: octets wait, as in a kernel that sends again and again; closing
-one end waits as well), be late, be slow, swap two records, repeat one, spoil one, and be reset.
+A link can be cut, delayed, throttled or reset, and can swap, duplicate or corrupt TLS records. On a
+cut link, bytes and the closing of the connection wait, as with TCP retransmission.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-HEADER = struct.Struct(">3sH")  # A record of TLS: what it is, and the length of all that follows.
+HEADER = struct.Struct(">3sH")  # TLS record header: type and version, then payload length.
 RECORD_BYTES_MAX = 1 << 17
 SOCK_DIAG, BY_FAMILY, REQUEST, INODE_AT = 4, 20, 1, 84  # Of linux/inet_diag.h.
-HELD_BYTES_MAX = 4 << 20  # Waiting in one direction of one connection; then reading stops.
+HELD_BYTES_MAX = 4 << 20  # Buffer limit per connection and direction; reading then pauses.
 CHUNK_BYTES = 64 << 10
-SWAP_WITHIN = 1.0  # Seconds that a record is held back for another to overtake it.
-ANYBODY = "*"  # A dialer that has gone before anybody could look.
+SWAP_WITHIN = 1.0  # Seconds that a record waits for another to overtake it.
+ANYBODY = "*"  # A connecting process that exited before it was identified.
 PATIENCE = 60.0
 
 T = TypeVar("T")
@@ -40,18 +40,18 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Link:
-    """What the network does to octets from one member to another. Set from any thread."""
+    """The faults on the link from one member to another. May be set from any thread."""
 
     cut: bool = False
-    delay: float = 0.0  # Seconds for everything, and up to `jitter` more for each piece.
+    delay: float = 0.0  # Seconds, plus up to `jitter` for each piece.
     jitter: float = 0.0
-    pace: float = 0.0  # Bytes a second; 0 is no bound.
-    swaps: int = 0  # So many records yet to be overtaken by the next one.
-    repeats: int = 0  # So many records yet to be sent twice.
-    spoils: int = 0  # So many records yet to have a bit turned.
+    pace: float = 0.0  # Bytes per second; 0 is unlimited.
+    swaps: int = 0  # Number of records still to be swapped with their successor.
+    repeats: int = 0  # Number of records still to be duplicated.
+    spoils: int = 0  # Number of records still to have a bit flipped.
 
     def heal(self) -> None:
-        """Be a good network again."""
+        """Clear all faults."""
         self.cut = False
         self.delay = self.jitter = self.pace = 0.0
         self.swaps = self.repeats = self.spoils = 0
@@ -59,15 +59,15 @@ class Link:
 
 class Proxy:
     """
-    The network of one group, whose members work in `folder`, in a thread of its own.
+    The network of one cluster whose members run in `folder`. It has its own thread.
 
-    `fired` counts what was done to octets, not what was set: a cut link that nobody used proves
-    nothing. `expect` before the instances start, since it gives the addresses of their configs.
+    `fired` counts faults that affected traffic, because cutting an unused link tests nothing. Call
+    `expect` before the instances start, since it returns the addresses for their configs.
     """
 
     def __init__(self, folder: Path, seed: int = 0) -> None:
         self.fired: Counter[str] = Counter()
-        self.dialled: Counter[tuple[str, str]] = Counter()  # Whom by whom.
+        self.dialled: Counter[tuple[str, str]] = Counter()  # Connections per member pair.
         self.folder = folder
         self._rng = random.Random(seed)
         self._closing = False
@@ -83,7 +83,7 @@ class Proxy:
     # --- Called by tests ----------------------------------------------------------------------
 
     def expect(self, name: str, target: tuple[str, int]) -> str:
-        """Stand for the member of this name, which listens at `target`; return our address."""
+        """Proxy for the member that listens at `target`, and return the proxy's address."""
         sock = socket.socket()
         sock.bind(("127.0.0.1", 0))
         sock.listen(256)
@@ -99,11 +99,11 @@ class Proxy:
         return f"127.0.0.1:{sock.getsockname()[1]}"
 
     def link(self, frm: str, to: str) -> Link:
-        """Return the link from one member to another, to be looked at."""
+        """Return the link from one member to another, for inspection."""
         return self._links.setdefault((frm, to), Link())
 
     def set(self, frm: str, to: str, change: Callable[[Link], None]) -> None:
-        """Have a link changed; what waits on it sees the change at once."""
+        """Change a link. The change immediately affects data that is waiting on it."""
 
         async def apply() -> None:
             change(self.link(frm, to))
@@ -112,7 +112,7 @@ class Proxy:
         self._do(apply)
 
     def cut(self, frm: str, to: str) -> None:
-        """Let nothing through from one to the other; the way back stays as it is."""
+        """Block traffic from `frm` to `to`, leaving the reverse direction unchanged."""
 
         def change(link: Link) -> None:
             link.cut = True
@@ -126,7 +126,7 @@ class Proxy:
             self.cut(other, name)
 
     def reset(self, frm: str, to: str) -> int:
-        """Reset the connections between two members that `frm` dialled; return how many."""
+        """Reset the connections that `frm` opened to `to`, and return their number."""
 
         async def apply() -> int:
             hit = [each for each in self._passages if (each.frm, each.to) == (frm, to)]
@@ -138,7 +138,7 @@ class Proxy:
         return self._do(apply)
 
     def heal(self) -> None:
-        """Be a good network everywhere."""
+        """Clear the faults on all links."""
 
         async def apply() -> None:
             for link in self._links.values():
@@ -148,7 +148,7 @@ class Proxy:
         self._do(apply)
 
     def connections(self) -> list[tuple[str, str]]:
-        """Return who dialled whom, for each connection that stands."""
+        """Return the source and target member of each open connection."""
 
         async def look() -> list[tuple[str, str]]:
             return sorted((each.frm, each.to) for each in self._passages)
@@ -156,7 +156,7 @@ class Proxy:
         return self._do(look)
 
     def close(self) -> None:
-        """Stop, and reset what stands."""
+        """Stop the proxy and reset all open connections."""
 
         async def end() -> None:
             for server in self._servers:
@@ -187,12 +187,12 @@ class Proxy:
         self._loop.run_forever()
 
     def _wake(self) -> None:
-        """Have all that wait on links look at them again."""
+        """Wake all tasks that wait for a link to change."""
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def changed(self, seconds: float | None) -> None:
-        """Wait until some link changed, or so long."""
+        """Wait until a link changes or `seconds` have passed."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._changed.wait(), seconds)
 
@@ -211,7 +211,7 @@ class Proxy:
         try:
             await passage.run()
         except (OSError, TimeoutError, EOFError):
-            self.fired["broken off"] += 1  # A side went away, as sides do.
+            self.fired["broken off"] += 1  # One side disconnected, which is normal.
         except asyncio.CancelledError:
             if not self._closing:
                 raise
@@ -221,7 +221,7 @@ class Proxy:
             self._tasks.discard(task)
 
     def treat(self, link: Link, record: bytes) -> list[bytes]:
-        """Return what becomes of one record, but for swapping."""
+        """Apply the link's faults, except swapping, to one record."""
         if link.spoils and len(record) > HEADER.size:
             link.spoils -= 1
             self.fired["spoilt"] += 1
@@ -236,7 +236,7 @@ class Proxy:
         return [record]
 
     def lateness(self, link: Link) -> float:
-        """Return how late the next piece is to be."""
+        """Return the delay of the next piece, in seconds."""
         if not link.delay and not link.jitter:
             return 0.0
         self.fired["delayed"] += 1
@@ -255,7 +255,7 @@ class _End:
 
 
 class _Passage:
-    """One connection through the proxy: who dialled whom, and a way in each direction."""
+    """One proxied connection: its two members and a `_Way` for each direction."""
 
     def __init__(self, proxy: Proxy, to: str, target: tuple[str, int], dialer: _End) -> None:
         self.frm = ANYBODY
@@ -266,20 +266,20 @@ class _Passage:
         self._ends = [dialer]
 
     async def run(self) -> None:
-        """Carry octets until either side ends."""
+        """Forward bytes until either side closes."""
         dialer = self._dialer.writer
         (_, at), (_, port) = map(dialer.get_extra_info, ("sockname", "peername"))
         self.frm = who_dialled(port, at, self._proxy.folder)
         self._proxy.dialled[self.frm, self.to] += 1
         out = self._proxy.link(self.frm, self.to)
-        # Not before the link is there: a target that nobody can reach sees no connection either.
+        # Wait for the link, so that an unreachable target sees no connection.
         while out.cut:
             self._proxy.fired["cut"] += 1
             await self._proxy.changed(None)
         try:
             answerer = _End(*await asyncio.open_connection(*self._target, limit=RECORD_BYTES_MAX))
         except OSError:
-            return  # Nobody listens: the dialer sees a reset.
+            return  # The target is not listening, so the source sees a reset.
         self._ends.append(answerer)
         there = _Way(self._proxy, out, self._dialer.reader, answerer.writer)
         back = _Way(
@@ -290,7 +290,7 @@ class _Passage:
         )
         works = [asyncio.ensure_future(work) for way in (there, back) for work in way.works()]
         try:
-            # A side's end travels like its octets. Whoever has passed it on is done.
+            # EOF is delayed like data. The connection ends once either EOF has been forwarded.
             await asyncio.wait([works[1], works[3]], return_when=asyncio.FIRST_COMPLETED)
         finally:
             for work in works:
@@ -304,7 +304,7 @@ class _Passage:
 
 
 class _Way:
-    """One direction of a connection: what was read and waits to be sent on."""
+    """One direction of a connection, with its queue of data to forward."""
 
     def __init__(
         self,
@@ -317,19 +317,19 @@ class _Way:
         self._link = link
         self._reader = reader
         self._writer = writer
-        self._held: deque[tuple[float, bytes]] = deque()  # HELD_BYTES_MAX; b"" is the end.
+        self._held: deque[tuple[float, bytes]] = deque()  # Up to HELD_BYTES_MAX; b"" is EOF.
         self._held_bytes = 0
         self._news = asyncio.Event()
         self._reading: asyncio.Future[bytes] | None = None
 
     def works(self) -> tuple[Coroutine[None, None, None], Coroutine[None, None, None]]:
-        """Return the two loops of a way: reading, and sending on."""
+        """Return the reading and the forwarding coroutine."""
         return self._take(), self._give()
 
     def _hold(self, piece: bytes) -> None:
         due = time.monotonic() + self._proxy.lateness(self._link)
         if self._held:
-            due = max(due, self._held[-1][0])  # TCP keeps the order, however late it is.
+            due = max(due, self._held[-1][0])  # TCP preserves order regardless of delay.
         self._held.append((due, piece))
         self._held_bytes += len(piece)
         self._news.set()
@@ -349,10 +349,10 @@ class _Way:
                 self._reading.cancel()
 
     async def _next(self, within: float | None = None) -> bytes | None:
-        """Return the next piece, b"" at the end; None if it did not come in time."""
+        """Return the next piece, b"" at EOF, or None on timeout."""
         if self._reading is None:
             self._reading = asyncio.ensure_future(read_record(self._reader))
-        # Not `wait_for`, which would throw away the half of a record that has come.
+        # `wait_for` would discard a partially read record.
         await asyncio.wait([self._reading], timeout=within)
         if not self._reading.done():
             return None
@@ -360,10 +360,10 @@ class _Way:
         try:
             return reading.result()
         except OSError:
-            return b""  # To the other side a reset is an end like any other.
+            return b""  # Forward a reset as an ordinary EOF.
 
     async def _swapped(self, record: bytes) -> list[bytes]:
-        """Let the next record overtake this one, if that is wanted and there soon is a next one."""
+        """Swap this record with the next, if a swap is requested and one arrives soon."""
         if not self._link.swaps:
             return [record]
         after = await self._next(SWAP_WITHIN)
@@ -389,7 +389,7 @@ class _Way:
                 await self._writer.drain()
 
     async def _until_passable(self) -> None:
-        """Wait as long as the link wants the oldest piece to wait."""
+        """Wait until the link's faults allow the oldest piece to be sent."""
         due, piece = self._held[0]
         if self._link.pace and piece:
             self._proxy.fired["slowed"] += 1
@@ -403,7 +403,7 @@ class _Way:
 
 
 async def read_record(reader: asyncio.StreamReader) -> bytes:
-    """Read one record of TLS, or half of one at the end, and then nothing."""
+    """Read one TLS record. At EOF, return any partial record, and then b""."""
     try:
         header = await reader.readexactly(HEADER.size)
         return header + await reader.readexactly(HEADER.unpack(header)[1])
@@ -412,10 +412,10 @@ async def read_record(reader: asyncio.StreamReader) -> bytes:
 
 
 def who_dialled(port: int, at: int, folder: Path) -> str:
-    """Name the member that dialled `at` from `port`: its process works in a folder of its name."""
+    """Return the member that connected from `port` to `at`, by its working directory."""
     sought = f"socket:[{inode_of(port, at)}]"
     for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # Gone since.
+        with contextlib.suppress(OSError):  # The process has exited.
             own = (process / "cwd").readlink()
             if own.parent == folder and sought in links_in(process / "fd"):
                 return own.name
@@ -423,7 +423,7 @@ def who_dialled(port: int, at: int, folder: Path) -> str:
 
 
 def links_in(folder: Path) -> set[str]:
-    """Return where the links in a folder lead that changes meanwhile."""
+    """Return the targets of the symlinks in a directory that may change concurrently."""
     found = set()
     for each in folder.iterdir():
         with contextlib.suppress(OSError):
@@ -432,7 +432,7 @@ def links_in(folder: Path) -> set[str]:
 
 
 def inode_of(port: int, to: int) -> int:
-    """Ask the kernel for one connection of the loopback; a list of all may be very long."""
+    """Query the kernel for one loopback socket's inode. Listing all sockets can be slow."""
     here = socket.inet_aton("127.0.0.1").ljust(16, b"\0")
     ends = struct.pack(">HH", port, to) + here + here + bytes(4) + b"\xff" * 8
     asked = struct.pack("=BBxxI", socket.AF_INET, socket.IPPROTO_TCP, 0xFFFFFFFF) + ends

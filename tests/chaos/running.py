@@ -1,4 +1,4 @@
-"""One run: a group behind a bad network, clients and watchers all the while, and the verdict."""
+"""One chaos run: a cluster on a faulty network, its clients and watchers, and the final check."""
 
 from __future__ import annotations
 
@@ -34,23 +34,23 @@ CONFIG = '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "u0"\n' + "".
 
 @dataclass(slots=True)
 class Outcome:
-    """What came of a run. `wrong` is empty, or the group is."""
+    """The result of a run. `wrong` lists the violations."""
 
     seed: int
     completed: int
     seconds: float
     wrong: list[str]
-    leaders: dict[int, str]  # By term, as status told.
+    leaders: dict[int, str]  # Leader by term, as reported by status.
     fired: Counter[str]
     counts: Counter[str] = field(default_factory=Counter)
 
     @property
     def leader_changes(self) -> int:
-        """Return how often somebody else, or the same one anew, came to lead."""
+        """Return the number of leader changes, including re-elections."""
         return max(0, len(self.leaders) - 1)
 
     def report(self) -> str:
-        """Return all of it as text."""
+        """Format the result as text."""
         lines = [
             f"seed {self.seed}: {self.completed:,} calls completed in {self.seconds:.0f} s, "
             f"{self.leader_changes} leader changes",
@@ -85,19 +85,19 @@ class Crowd:
         self._watchers = [Watcher(number, desks, start) for number in range(1, WATCHERS + 1)]
 
     def start(self) -> None:
-        """Begin."""
+        """Start all clients and watchers."""
         for thread in (*self._watchers, *self._clients):
             thread.start()
 
     def stop(self) -> None:
-        """Have all of them end, whatever came of it: no client waits for an answer any more."""
+        """Stop all clients and watchers without waiting for outstanding calls to succeed."""
         self.notes.calm.clear()
         self.notes.stopping.set()
         for watcher in self._watchers:
             watcher.finish()
 
     def finish(self) -> list[str]:
-        """When nothing goes wrong any more: have all calls end, and say what was wrong."""
+        """After faults have ended, let all calls finish and return the violations."""
         self.notes.calm.set()
         self.notes.stopping.set()
         for client in self._clients:
@@ -105,7 +105,7 @@ class Crowd:
         waiting = [client.name for client in self._clients if client.is_alive()]
         wrong = [f"{name} has no answer yet" for name in waiting]
         newest = self._group.leader().status()["revision"]
-        with contextlib.suppress(AssertionError):  # `judge` says who was not told of what.
+        with contextlib.suppress(AssertionError):  # `judge` reports missing events.
             until(lambda: all(each.newest >= newest for each in self._watchers), "all told")
         for watcher in self._watchers:
             watcher.finish()
@@ -119,7 +119,7 @@ class Crowd:
 
 
 class Lookout(threading.Thread):
-    """Asks all instances who leads, all the time."""
+    """Continuously polls all instances for the current leader."""
 
     def __init__(self, group: Group) -> None:
         super().__init__(name="lookout", daemon=True)
@@ -129,14 +129,14 @@ class Lookout(threading.Thread):
         self._over = threading.Event()
 
     def run(self) -> None:
-        """Look until told to stop."""
+        """Poll until `finish` is called."""
         while not self._over.wait(0.1):
             for instance in self._group:
                 with contextlib.suppress(OSError, http.client.HTTPException, ValueError):
                     self._note(instance)
 
     def finish(self) -> None:
-        """Look no further."""
+        """Stop polling."""
         self._over.set()
         self.join(CALM_SECONDS)
 
@@ -151,7 +151,7 @@ class Lookout(threading.Thread):
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """When a run may end: all of it reached, each fault fired, or `seconds_max` over."""
+    """A run ends when these targets are met and every fault has fired, or after `seconds_max`."""
 
     completed: int
     leader_changes: int
@@ -160,9 +160,9 @@ class Goal:
 
 def run(folder: Path, seed: int, goal: Goal, before: Path | None = None) -> Outcome:
     """
-    Break a group in every way while it is used, and judge it.
+    Inject every kind of fault into a cluster under load, and check the history.
 
-    `before`: the package of an earlier version, which one of its members runs.
+    `before` is the package of an earlier version, which one member runs.
     """
     rng = random.Random(seed)
     started = time.monotonic()
@@ -210,10 +210,10 @@ def behind_a_bad_network(
 
 
 def alarms(log: str) -> list[str]:
-    """Return what no log should ever say, whatever happens to processes and networks."""
+    """Return the log lines that no process or network fault should ever cause."""
     lines = log.splitlines()
     return [
-        # With the calls that led there: the log goes with the test.
+        # Include the traceback, because the log is deleted with the test.
         "\n".join([line, *takewhile(lambda each: each.startswith("    |"), lines[at:])])
         for at, line in enumerate(lines, 1)
         if "Traceback" in line or "AssertionError" in line or "damaged" in line
@@ -245,13 +245,13 @@ def _strike(scene: Scene, notes: Notes, lookout: Lookout, goal: Goal) -> None:
 
 
 def knows_its_upstreams(instance: Instance) -> bool:
-    """Whether the registry has all upstreams; until then they are served from the file."""
+    """Return whether the registry has all upstreams. Until then they come from the config file."""
     shown = instance.admin("/v1/upstreams").json()["upstreams"]
     return len(shown) >= len(UPSTREAMS) and all(each["revision"] for each in shown)
 
 
 def restart_the_ended(group: Group) -> None:
-    """Start who was killed at its start, and so ended as a whole: as whoever watches it would."""
+    """Restart instances that exited after a kill during startup, as a service manager would."""
     for instance in group:
         if not instance.runs:
             instance.end()

@@ -1,7 +1,8 @@
-"""What goes wrong, and when: strikes, dealt like cards from a seed, so that each has its turn.
+"""
+The chaos faults ("strikes"), drawn in a seeded, shuffled order so that each one occurs.
 
-A strike is a block: it begins, lasts while the block does, and is made good at its end. One
-round has a strike against processes and, mostly, one against the network at the same time.
+A strike is a context manager: the fault lasts for the block and is repaired on exit. Each round has
+one process fault and usually a concurrent network fault.
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ Strike = Callable[["Scene"], AbstractContextManager[None]]
 
 
 class Wires(Protocol):
-    """The network between members, as far as it can be cut: `Proxy`, or real wires."""
+    """A network between members that can be partitioned: `Proxy`, or real interfaces."""
 
     def cut(self, frm: str, to: str) -> None:
-        """Let nothing pass from one to another."""
+        """Block traffic from one member to another."""
 
     def isolate(self, name: str, others: Iterable[str]) -> None:
-        """Let nothing pass between one and these."""
+        """Block traffic between one member and `others`."""
 
     def heal(self) -> None:
-        """Let all pass."""
+        """Unblock all traffic."""
 
 
 @dataclass(slots=True)
 class Scene:
-    """What can be struck. `fired` counts the strikes that found what they wanted to hit."""
+    """The targets of faults. `fired` counts the faults that found a target."""
 
     group: Group
     proxy: Wires
@@ -46,11 +47,11 @@ class Scene:
     fired: Counter[str]
 
     def anyone(self) -> Instance:
-        """Return an instance that runs."""
+        """Return a random running instance."""
         return self.rng.choice([each for each in self.group if each.runs])
 
     def leader(self) -> Instance:
-        """Return who leads, as far as anyone says so now; else anyone."""
+        """Return the leader that any instance reports, or else a random instance."""
         for instance in self.group:
             with contextlib.suppress(OSError, http.client.HTTPException, ValueError, KeyError):
                 if instance.runs and instance.status()["role"] == "leader":
@@ -58,7 +59,7 @@ class Scene:
         return self.anyone()
 
     def others(self, instance: Instance) -> list[Instance]:
-        """Return everybody else."""
+        """Return all other instances."""
         return [each for each in self.group if each is not instance]
 
     def pairs(self) -> list[tuple[str, str]]:
@@ -67,12 +68,12 @@ class Scene:
         return [(a, b) for a in names for b in names if a != b]
 
 
-# --- Against the network ------------------------------------------------------------------------
+# --- Network faults -----------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
 def cut_off_the_leader(scene: Scene) -> Iterator[None]:
-    """Cut the leader off, both ways: it must not answer what is not true any more."""
+    """Isolate the leader in both directions. It must not return stale data."""
     leader = scene.leader()
     scene.proxy.isolate(leader.name, [each.name for each in scene.others(leader)])
     yield
@@ -97,14 +98,14 @@ def cut_a_pair(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def cut_one_way(scene: Scene) -> Iterator[None]:
-    """Let a member hear another that does not hear it."""
+    """Cut one direction of the link between two members."""
     scene.proxy.cut(*scene.rng.choice(scene.pairs()))
     yield
 
 
 @contextlib.contextmanager
 def deafen_the_leader(scene: Scene) -> Iterator[None]:
-    """Let the leader be heard, and hear nobody."""
+    """Block all traffic to the leader, but not from it."""
     leader = scene.leader()
     for other in scene.others(leader):
         scene.proxy.cut(other.name, leader.name)
@@ -112,7 +113,7 @@ def deafen_the_leader(scene: Scene) -> Iterator[None]:
 
 
 def weather(change: Callable[[random.Random, Link], None]) -> Strike:
-    """Make a strike of something that befalls most links, each in its own measure."""
+    """Return a fault that applies `change` to most links, with a random strength for each."""
 
     @contextlib.contextmanager
     def strike(scene: Scene) -> Iterator[None]:
@@ -155,7 +156,7 @@ def reset(scene: Scene) -> Iterator[None]:
     yield
 
 
-# --- Against processes --------------------------------------------------------------------------
+# --- Process faults -----------------------------------------------------------------------------
 
 
 @contextlib.contextmanager
@@ -189,7 +190,7 @@ def kill_a_controller(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def hold_the_leader(scene: Scene) -> Iterator[None]:
-    """Hold the leader still; it comes back and does not know that time has passed."""
+    """Pause the leader, so that it resumes with outdated state."""
     with contextlib.ExitStack() as stack:
         for pid in scene.leader().children("controller"):
             stack.enter_context(stopped(pid))
@@ -198,7 +199,7 @@ def hold_the_leader(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def hold_anyone(scene: Scene) -> Iterator[None]:
-    """Hold some controller still."""
+    """Pause a random controller."""
     with contextlib.ExitStack() as stack:
         for pid in scene.anyone().children("controller"):
             stack.enter_context(stopped(pid))
@@ -207,7 +208,7 @@ def hold_anyone(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def stop_the_leader(scene: Scene) -> Iterator[None]:
-    """Stop the leader in order, and start it again."""
+    """Stop the leader gracefully, and start it again."""
     leader = scene.leader()
     leader.stop()
     yield
@@ -216,7 +217,7 @@ def stop_the_leader(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def hand_over(scene: Scene) -> Iterator[None]:
-    """Have leadership handed over."""
+    """Request a leadership transfer."""
     with contextlib.suppress(OSError, http.client.HTTPException):
         scene.leader().admin("/v1/cluster/transfer-leader", "POST", body={}, timeout=5.0)
     yield
@@ -253,12 +254,12 @@ PROCESSES: dict[str, Strike] = {
     "leadership handed over": hand_over,
     "two killed": kill_two,
 }
-# What the proxy must have done to octets, whatever was set.
+# Faults that must actually have affected traffic.
 ON_THE_WIRE = ("cut", "delayed", "slowed", "reordered", "repeated", "spoilt", "reset")
 
 
 class Deck:
-    """Strikes in a shuffled order, and again in another once all had their turn."""
+    """Deals the faults in shuffled order, and reshuffles once all have been used."""
 
     def __init__(self, strikes: dict[str, Strike], rng: random.Random) -> None:
         self._strikes = strikes
@@ -266,7 +267,7 @@ class Deck:
         self._left: list[str] = []
 
     def draw(self) -> tuple[str, Strike]:
-        """Take the next one."""
+        """Return the next fault and its name."""
         if not self._left:
             self._left = list(self._strikes)
             self._rng.shuffle(self._left)

@@ -1,6 +1,7 @@
-"""A group under fire, and two groups that lie, which must be found out.
+"""
+Test a cluster under faults, and check that two deliberately broken setups are detected.
 
-`make soak` runs for longer and from other seeds: CHAOS_SECONDS, CHAOS_SEED.
+`make soak` runs longer and with other seeds; see CHAOS_SECONDS and CHAOS_SEED.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from versions.record import archives, unpacked
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
-SECONDS_MAX = 300.0  # For what should take 60: the machine may be busy, or slow.
+SECONDS_MAX = 300.0  # A run normally takes 60 s, but the machine may be busy or slow.
 GOAL = Goal(completed=2_500, leader_changes=3, seconds_max=SECONDS_MAX)
-COMPLETED_MIN = 1_000  # A slow and busy machine gets no further in that time.
+COMPLETED_MIN = 1_000  # The most that a slow, busy machine completes in that time.
 LIARS_CALLS = 400
-AGAIN_SECONDS = 60.0  # Until clients that were cut off are served: each has patience of its own.
+AGAIN_SECONDS = 60.0  # Time for disconnected clients to succeed again, given their timeouts.
 
 
 @pytest.mark.timeout(max(2 * SECONDS_MAX, 2 * SECONDS))
-def test_a_group_under_fire_keeps_its_word(tmp_path: Path) -> None:
+def test_cluster_stays_consistent_under_faults(tmp_path: Path) -> None:
     goal = GOAL
     if SECONDS:
         goal = Goal(1 << 40, 3, SECONDS)
@@ -40,7 +41,7 @@ def test_a_group_under_fire_keeps_its_word(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(2 * SECONDS_MAX)
 @pytest.mark.parametrize("version", archives(), ids=lambda path: path.name[:-7])
-def test_so_does_one_with_a_member_of_an_earlier_version(tmp_path: Path, version: Path) -> None:
+def test_mixed_version_cluster_stays_consistent_under_faults(tmp_path: Path, version: Path) -> None:
     before = unpacked(version, tmp_path / "left") / "program"
 
     check(run(tmp_path, SEED, GOAL, before))
@@ -54,11 +55,11 @@ def check(outcome: Outcome) -> None:
     assert not [fault for fault in FAULTS if not outcome.fired[fault]], outcome.report()
 
 
-# --- Those who lie ------------------------------------------------------------------------------
+# --- Deliberately broken setups -----------------------------------------------------------------
 
 
 class Rack:
-    """Three instances whose power fails at once, with disks that can be told to lie."""
+    """Three instances that lose power together, on disks whose syncs can be disabled."""
 
     def __init__(self, folder: Path) -> None:
         self.power = {name: Power(folder / f"power-{name}") for name in "abc"}
@@ -76,7 +77,7 @@ class Rack:
         """Cut the power of all; return how many bytes were lost."""
         self.group.end()
         lost = sum(power.cut() for power in self.power.values())
-        if self.lies:  # Else the members would see it by themselves, and take no part.
+        if self.lies:  # Otherwise the members would detect the loss themselves and abstain.
             for instance in self.group:
                 (instance.data_dir / "last-good.json").unlink(missing_ok=True)
         return lost
@@ -90,7 +91,7 @@ def rack(tmp_path: Path) -> Iterator[Rack]:
 
 
 def use_and_cut(rack: Rack) -> list[str]:
-    """Have clients at work when the power fails; start again, go on, and judge it all."""
+    """Cut the power under load, restart, continue, and return the violations."""
     crowd = Crowd(rack.group, 1, calls_max=3 * LIARS_CALLS)
     crowd.start()
     try:
@@ -108,22 +109,22 @@ def use_and_cut(rack: Rack) -> list[str]:
         crowd.stop()
 
 
-def test_an_honest_disk_keeps_all_that_was_promised(rack: Rack) -> None:
+def test_acknowledged_writes_survive_a_power_cut(rack: Rack) -> None:
     rack.group.start()
     assert use_and_cut(rack) == []
 
 
-def test_a_disk_that_lies_is_found_out(rack: Rack) -> None:
+def test_data_loss_from_ignored_syncs_is_detected(rack: Rack) -> None:
     rack.group.start()
     rack.lie()
     wrong = "\n".join(use_and_cut(rack))
-    # By where the group begins again: after what was lost, within it, or before it.
+    # The message depends on whether the cluster resumes after, within or before the lost data.
     told = ("no watcher was told of it", "told in two ways", "the newest revision is")
     assert any(words in wrong for words in told), wrong
     assert "not linearizable" in wrong or "went back in time" in wrong, wrong
 
 
-def test_local_reads_passed_off_as_consistent_are_found_out(tmp_path: Path) -> None:
+def test_stale_local_reads_are_detected(tmp_path: Path) -> None:
     with behind_a_bad_network(tmp_path, 3) as (group, proxy):
         crowd = Crowd(group, 3, calls_max=3 * LIARS_CALLS, consistent=False)
         crowd.start()
@@ -140,6 +141,6 @@ def test_local_reads_passed_off_as_consistent_are_found_out(tmp_path: Path) -> N
 
 
 def cut_off(group: Group, proxy: Proxy) -> None:
-    """Cut off a follower: it knows of nothing new, and does not know that."""
+    """Isolate a follower, so that its state becomes stale without it noticing."""
     victim = group.followers()[0]
     proxy.isolate(victim.name, [each.name for each in group if each is not victim])

@@ -1,4 +1,4 @@
-"""The judge itself: what a good group tells passes, and each kind of lie is called one."""
+"""Test the history checker: correct histories pass, and each kind of violation is reported."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from chaos.clients import read_frame
 from chaos.judging import Told, Watched, judge, note_of
 from simulator.histories import NEVER, Call, End, History, Kind
 
-FIRST = 11  # The group had seen other revisions before.
+FIRST = 11  # The cluster already has earlier revisions.
 
 
 class Group:
-    """An imagined group that does everything right, one call at a time."""
+    """A model of a correct cluster that handles one call at a time."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -69,11 +69,11 @@ def group() -> Group:
     return made
 
 
-def test_what_is_right_passes(group: Group) -> None:
+def test_correct_history_passes(group: Group) -> None:
     assert group.judged() == []
 
 
-def test_an_unknown_write_may_have_been_done_or_not(group: Group) -> None:
+def test_write_with_unknown_outcome_may_or_may_not_be_applied(group: Group) -> None:
     group.call(Kind.PUT, "u0/10.9.0.0:80", end=End.UNKNOWN)
     group.call(Kind.READ, "u0/10.9.0.0:80")
     never = Call(9, 999, Kind.PUT, "u0/10.9.0.0:80", group.now + 1, 999)
@@ -82,7 +82,7 @@ def test_an_unknown_write_may_have_been_done_or_not(group: Group) -> None:
     assert group.judged() == []
 
 
-def test_a_read_that_is_old(group: Group) -> None:
+def test_stale_read_is_reported(group: Group) -> None:
     key = "u0/10.9.0.0:80"
     before = group.call(Kind.READ, key)
     group.call(Kind.PUT, key)
@@ -90,10 +90,10 @@ def test_a_read_that_is_old(group: Group) -> None:
     after.value, after.revision = before.value, before.revision
     wrong = "\n".join(group.judged())
     assert "went back in time" in wrong
-    assert f"{key}: " in wrong  # The search, which knows of no revisions, found it as well.
+    assert f"{key}: " in wrong  # The search without revisions also detects it.
 
 
-def test_a_write_that_was_lost(group: Group) -> None:
+def test_lost_write_is_reported(group: Group) -> None:
     key = "u1/10.9.0.1:80"
     kept = group.values[key]
     group.call(Kind.PUT, key)
@@ -140,12 +140,14 @@ def _revisions_go_back(group: Group) -> None:
         (_revisions_go_back, "went back in time"),
     ],
 )
-def test_lies(group: Group, spoil: Callable[[Group], None], says: str) -> None:
+def test_corrupted_history_is_reported(
+    group: Group, spoil: Callable[[Group], None], says: str
+) -> None:
     spoil(group)
     assert says in "\n".join(group.judged())
 
 
-def test_watchers_that_miss_repeat_or_contradict(group: Group) -> None:
+def test_missing_repeated_and_conflicting_events_are_reported(group: Group) -> None:
     good, bad = group.watched()
     told = bad.told
     bad.told = told[:5] + told[6:]
@@ -160,12 +162,12 @@ def test_watchers_that_miss_repeat_or_contradict(group: Group) -> None:
     assert "told in two ways" in "\n".join(judge(group.history, [good, bad], group.revision))
 
 
-def test_a_search_that_takes_too_long_is_no_pass(group: Group) -> None:
+def test_search_that_exceeds_its_limit_is_not_a_pass(group: Group) -> None:
     wrong = judge(group.history, group.watched(), group.revision, steps_max=3)
     assert "too many steps" in "\n".join(wrong)
 
 
-def test_server_sent_events_are_read_as_browsers_read_them() -> None:
+def test_server_sent_events_are_parsed_as_in_browsers() -> None:
     lines = iter([b": hello\n", b"\n", b"id: 7\r\n", b"data: one\n", b"data:two\n", b"\n", b""])
     frame = read_frame(lambda: next(lines))
     assert frame == {"id": "7", "data": "one\ntwo"}

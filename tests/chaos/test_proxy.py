@@ -1,4 +1,4 @@
-"""The proxy itself: what it lets through, and what it does to it."""
+"""Test the fault-injecting proxy."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ HELLO = b"hello"
 
 
 def record(body: bytes) -> bytes:
-    """Return what looks like a record of TLS."""
+    """Wrap `body` in a TLS record header."""
     return b"\x17\3\3" + struct.pack(">H", len(body)) + body
 
 
 class Ends:
-    """A dialer in the folder `a` and the member `b` that answers, with the proxy between them."""
+    """A client in the directory `a`, connected through the proxy to the member `b`."""
 
     def __init__(self, proxy: Proxy) -> None:
         self.proxy = proxy
@@ -83,7 +83,7 @@ def ends(proxy: Proxy) -> Iterator[Ends]:
     made.close()
 
 
-def test_it_carries_both_ways_and_knows_who_dialled(ends: Ends) -> None:
+def test_proxy_forwards_both_ways_and_identifies_the_source(ends: Ends) -> None:
     ends.dialer.sendall(record(b"there"))
     ends.answerer.sendall(record(b"back") + record(b""))
     assert read(ends.answerer) == b"there"
@@ -91,7 +91,7 @@ def test_it_carries_both_ways_and_knows_who_dialled(ends: Ends) -> None:
     assert ends.proxy.connections() == [("a", "b")]
 
 
-def test_many_records_in_pieces(ends: Ends) -> None:
+def test_fragmented_records_are_forwarded_intact(ends: Ends) -> None:
     large = bytes(range(256)) * 64
     said = record(large) * 64
     sender = threading.Thread(target=ends.dialer.sendall, args=(said,))
@@ -100,18 +100,18 @@ def test_many_records_in_pieces(ends: Ends) -> None:
     sender.join(PATIENCE)
 
 
-def test_one_way_is_cut_and_the_other_is_not(ends: Ends) -> None:
+def test_cut_blocks_only_one_direction(ends: Ends) -> None:
     ends.proxy.cut("a", "b")
     ends.dialer.sendall(record(b"lost"))
     ends.answerer.sendall(record(b"back"))
     assert read(ends.dialer) == b"back"
     assert nothing_comes(ends.answerer)
     ends.proxy.heal()
-    assert read(ends.answerer) == b"lost"  # As a kernel would send it again.
+    assert read(ends.answerer) == b"lost"  # Delivered late, like a TCP retransmission.
     assert ends.proxy.fired["cut"] == 1
 
 
-def test_nobody_can_dial_through_a_cut(ends: Ends) -> None:
+def test_cut_blocks_new_connections(ends: Ends) -> None:
     ends.proxy.cut("a", "b")
     address = ends.dialer.getpeername()
     with socket.create_connection(address, timeout=PATIENCE) as other:
@@ -126,7 +126,7 @@ def test_nobody_can_dial_through_a_cut(ends: Ends) -> None:
             assert read(accepted) == HELLO
 
 
-def test_late_records_stay_in_order(ends: Ends) -> None:
+def test_delayed_records_stay_in_order(ends: Ends) -> None:
     def change(link: Link) -> None:
         link.delay, link.jitter = 0.1, 0.1
 
@@ -139,7 +139,7 @@ def test_late_records_stay_in_order(ends: Ends) -> None:
     assert ends.proxy.fired["delayed"] == 20
 
 
-def test_a_slow_link(ends: Ends) -> None:
+def test_slow_link_limits_throughput(ends: Ends) -> None:
     def change(link: Link) -> None:
         link.pace = 10_000.0
 
@@ -150,7 +150,7 @@ def test_a_slow_link(ends: Ends) -> None:
     assert time.monotonic() - began >= 0.3
 
 
-def test_records_are_swapped_repeated_and_spoilt(ends: Ends) -> None:
+def test_records_are_swapped_duplicated_and_corrupted(ends: Ends) -> None:
     def swap(link: Link) -> None:
         link.swaps = 1
 
@@ -176,7 +176,7 @@ def test_records_are_swapped_repeated_and_spoilt(ends: Ends) -> None:
     assert read(ends.answerer) != b"six"
 
 
-def test_a_record_that_nothing_overtakes_goes_on_by_itself(ends: Ends) -> None:
+def test_record_held_for_a_swap_is_sent_if_none_follows(ends: Ends) -> None:
     def swap(link: Link) -> None:
         link.swaps = 1
 
@@ -197,7 +197,7 @@ def test_connections_are_reset(ends: Ends) -> None:
     until(lambda: not ends.proxy.connections(), "nothing stands any more")
 
 
-def test_an_end_travels_like_its_octets(ends: Ends) -> None:
+def test_eof_is_subject_to_the_same_faults_as_data(ends: Ends) -> None:
     ends.dialer.sendall(record(b"last"))
     ends.dialer.close()
     assert read(ends.answerer) == b"last"
@@ -205,7 +205,7 @@ def test_an_end_travels_like_its_octets(ends: Ends) -> None:
         exactly(ends.answerer, 1)
 
 
-def test_nobody_listens(proxy: Proxy) -> None:
+def test_connection_ends_if_the_target_is_not_listening(proxy: Proxy) -> None:
     host, port = proxy.expect("b", ("127.0.0.1", 1)).split(":")
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as dialer:
         dialer.sendall(record(HELLO))

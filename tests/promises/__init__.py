@@ -1,1 +1,1 @@
-"""What stays compatible within a major version, as lines that can be compared."""
+"""The compatibility guarantees within a major version, recorded as comparable lines."""

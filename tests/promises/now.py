@@ -1,7 +1,8 @@
 """
-The promises that the code makes as it is, one a line: a key, a path, a name, and its shape.
+List the current public interface, one item per line: a key, path or name, and its type.
 
-`python -m promises.now` writes them down (`make promises`), for the next version to be held to.
+`python -m promises.now` (`make promises`) records the list, and later versions are tested against
+it.
 """
 
 from __future__ import annotations
@@ -26,38 +27,38 @@ from lb.errors import ExitCode
 from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.metric_names import FAMILIES
 
-# The data path keeps things in these, which are nobody else's.
+# These classes also hold private state of the data path.
 OURS_WITHIN = (lb.plugin.Request, lb.plugin.Response, lb.plugin.Headers)
-# The dashboard comes with the daemon that it asks, and a demo is looked at once.
+# Not guaranteed: the dashboard ships with the daemon that it queries, and demos are throwaway.
 UNPROMISED = ("/", "/v1/traffic", "/v1/overview", "/v1/session", "Traffic", "Overview", "Session")
 UNPROMISED_COMMAND = " demo"
 RECORD = Path(__file__).with_name("recorded.txt")
 
 
 def promises() -> dict[str, str]:
-    """Return each promise by its name."""
+    """Return the current guarantees by name."""
     sorts = (_config, _api, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
     return dict(sorted(promise for sort in sorts for promise in sort()))
 
 
 def recorded() -> dict[str, str]:
-    """Read what was written down."""
+    """Return the recorded guarantees by name."""
     lines = RECORD.read_text().splitlines()
     return dict(line.split(" = ", 1) for line in lines if line and not line.startswith("#"))
 
 
 def write() -> None:
-    """Write down what is promised now."""
+    """Record the current guarantees."""
     head = "# What 1.0 promises; written by `make promises`, held by test_promises.py.\n"
     RECORD.write_text(head + "".join(f"{name} = {shape}\n" for name, shape in promises().items()))
 
 
 def _config() -> Iterator[tuple[str, str]]:
     for key in keys():
-        # Defaults and bounds may be tuned, and are not promised.
+        # Defaults and limits may be tuned, so they are not guaranteed.
         [*kinds] = re.findall(r"^ *type: (.*?)(?:, \d+ to \d+)?$", describe(key), re.MULTILINE)
         kind = kinds[0] if kinds else "a table"
-        if "one of " in kind:  # More may come.
+        if "one of " in kind:  # More values may be added.
             for word in re.findall(r'"([^"]*)"', kind):
                 yield f"config {key} {word}", "may be written"
             kind = "a word"
@@ -155,7 +156,7 @@ def _plugins() -> Iterator[tuple[str, str]]:
 def _testing() -> Iterator[tuple[str, str]]:
     for name in lb.testing.__all__:
         value = getattr(lb.testing, name)
-        if dataclasses.is_dataclass(value):  # Tests read these, and make none: fields may come.
+        if dataclasses.is_dataclass(value):  # Users only read these, so fields may be added.
             yield f"testing {name}", "a class"
             for field in dataclasses.fields(value):
                 yield f"testing {name}.{field.name}", str(field.type)

@@ -1,4 +1,4 @@
-"""Nothing that was promised may go or change; what is new is free until it is written down."""
+"""Recorded interfaces must not change or disappear. New ones may change until they are recorded."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def now() -> dict[str, str]:
     return promises()
 
 
-def test_what_was_promised_is_kept(now: dict[str, str]) -> None:
+def test_recorded_interfaces_are_unchanged(now: dict[str, str]) -> None:
     broken = [
         f"{name}: was {shape!r}, is {now.get(name, 'gone')!r}"
         for name, shape in recorded().items()
@@ -28,7 +28,7 @@ def test_what_was_promised_is_kept(now: dict[str, str]) -> None:
     assert not broken, "\n".join(broken) + HINT
 
 
-def test_all_sorts_of_promises_are_written_down() -> None:
+def test_every_kind_of_interface_is_recorded() -> None:
     sorts = {name.split()[0] for name in recorded()}
 
     assert sorts == {"config", "api", "access", "metric", "command", "exit", "plugin", "testing"}

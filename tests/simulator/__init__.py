@@ -1,8 +1,15 @@
-"""A whole group in one thread, from one seed: the core, the disk code, and all that can go wrong.
+"""
+Deterministic simulation of a cluster in one thread: consensus core, storage code and faults.
 
-In reading order: `agenda` virtual time; `plan` what a seed means; `network` `faults` what goes
-wrong; `member` one instance; `machine` what the log is for; `clients` who use it; `world` all of
-them together; `invariants` what must hold after every event; `histories` `revisions`
-`wing_gong` what clients may have seen; `shrink` the smallest plan that still fails; `mutants`
-the broken variants that all this must catch.
+Suggested reading order:
+
+- `agenda`: virtual time.
+- `plan`: the scenario that a seed generates.
+- `network`, `faults`: fault injection.
+- `member`, `machine`, `clients`: an instance, its state machine, and its clients.
+- `world`: one complete run.
+- `invariants`: the checks after every event.
+- `histories`, `revisions`, `wing_gong`: linearizability checks.
+- `shrink`: minimisation of a failing plan.
+- `mutants`: deliberate bugs that the simulator must detect.
 """

@@ -1,7 +1,8 @@
-"""`python -m simulator`: run seeds, print what happened, and a small plan of what failed.
+"""
+`python -m simulator`: run seeds, print statistics, and print a minimised plan on failure.
 
-`make simulate SEED=7` runs one seed and prints its trace if it fails; `make simulate SECONDS=600`
-runs as many seeds as fit into the time. Exit status 1: something did not hold.
+`make simulate SEED=7` runs one seed and prints its trace if it fails. `make simulate SECONDS=600`
+runs as many seeds as fit into the time. The exit status is 1 if a check failed.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from simulator.world import Outcome, run
 
 TRACE_LINES_MAX = 200
 FAILURES_MAX = 3
-RUNS_FOR_ALL_FAULTS = 2_000  # Some are rare.
+RUNS_FOR_ALL_FAULTS = 2_000  # Some faults are rare.
 
 
 def main(arguments: list[str]) -> int:
-    """Run what is asked for."""
+    """Run the seeds selected on the command line."""
     parser = argparse.ArgumentParser(prog="simulator", description=__doc__)
     parser.add_argument("--seed", type=int, help="run this one, twice, and show its trace")
     parser.add_argument("--seconds", type=float, default=60.0, help="how long to go on")
@@ -35,7 +36,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--rule", choices=RULES, help="elect by this one, not by the seed's")
     parser.add_argument("--no-shrink", action="store_true", help="show failures as they are")
     given = parser.parse_args(arguments)
-    gc.disable()  # A run leaves little behind; see `explore`.
+    gc.disable()  # A run leaves little cyclic garbage; see `explore`.
     if given.seed is not None:
         return show_seed(given.seed, given.long, given.rule)
     seeds = range(given.start, given.start + given.count)
@@ -69,7 +70,7 @@ def explore(
     failures_max: int = FAILURES_MAX,
     rule: ElectionRule | None = None,
 ) -> tuple[Tally, list[Outcome]]:
-    """Run seeds until the deadline or until enough have failed; return all counts together."""
+    """Run seeds until the deadline or the failure limit, and return the combined counts."""
     total = Tally()
     failures = []
     for outcome in outcomes(seeds, long, rule):
@@ -90,7 +91,7 @@ def outcomes(seeds: Iterable[int], long: bool, rule: ElectionRule | None) -> Ite
 
 
 def explain(outcome: Outcome, long: bool, shrinks: bool) -> str:
-    """Return what a person needs to look into a failure."""
+    """Return a report for debugging a failure."""
     plan, rule = outcome.plan, outcome.rule
     lines = [f"\nseed {plan.seed}: {rule}", f"  {outcome.detail}", f"again: {again(plan, long)}"]
     if shrinks:
@@ -108,7 +109,7 @@ def again(plan: Plan, long: bool) -> str:
 
 
 def describe_plan(plan: Plan) -> str:
-    """Return a plan as a person reads it: its faults, then everything else."""
+    """Format a plan for reading: first its faults, then its other settings."""
     rest = repr(replace(plan, faults=()))
     return "\n".join([f"  {rest}", *(f"  {fault}" for fault in plan.faults)])
 

@@ -1,6 +1,7 @@
-"""Virtual time: one heap of events, and one stream of chance for each part.
+"""
+Virtual time: an event queue, and a separate random stream for each component.
 
-Streams are forked by name, so that one part's additional draw does not shift all others.
+Streams are derived by name, so that an extra draw in one component does not affect the others.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ SECOND = 1_000_000
 
 
 class Agenda:
-    """What happens next. Events due at one time come in the order in which they were set."""
+    """The event queue. Events due at the same time run in the order they were scheduled."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -24,16 +25,18 @@ class Agenda:
         self._heap: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
 
     def after(self, delay: int, act: Callable[..., None], *args: Any) -> None:
-        """Do something `delay` microseconds from now. It can't be called off: `act` looks."""
+        """
+        Schedule `act` in `delay` microseconds. It cannot be cancelled, so it must check itself.
+        """
         self._set += 1
         heapq.heappush(self._heap, (self.now + delay, self._set, act, args))
 
     def at(self, when: int, act: Callable[..., None], *args: Any) -> None:
-        """Do something at a time that is not over yet."""
+        """Schedule `act` at time `when`, or now if that has passed."""
         self.after(max(when - self.now, 0), act, *args)
 
     def step(self) -> bool:
-        """Let the next event happen; False if there is none."""
+        """Run the next event. Return False if there is none."""
         if not self._heap:
             return False
         self.now, _, act, args = heapq.heappop(self._heap)
@@ -43,5 +46,5 @@ class Agenda:
 
 
 def stream(seed: int, name: str) -> random.Random:
-    """Return one part's own chance. Seeding by a string is the same in every process."""
+    """Return a component's random stream. String seeds give the same stream in every process."""
     return random.Random(f"{seed}/{name}")

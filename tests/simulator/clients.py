@@ -1,7 +1,8 @@
-"""Clients: each has one call at a time, tries again elsewhere, and writes down what it saw.
+"""
+Simulated clients, which make one call at a time, retry on other members and record results.
 
-A write is repeated under its own number, so it is done at most once. A client that gives up
-does not know the outcome, unless every try was refused for certain.
+A retried write keeps its call number, so it is applied at most once. If a client gives up, the
+outcome is unknown unless every attempt was definitely refused.
 """
 
 from __future__ import annotations
@@ -17,24 +18,24 @@ from simulator.plan import Plan
 from simulator.tally import Tally
 
 KEYS = ("r1", "r2", "l1")
-CALLS_OF_A_KEY_MAX = 200  # What the search of `wing_gong` copes with.
+CALLS_OF_A_KEY_MAX = 200  # The most that the search in `wing_gong` can handle.
 
 
 class No(Enum):
-    """Why a member gave no answer."""
+    """The reason why a member did not complete a call."""
 
     NOT_DONE = "refused, and for certain not done"
     NOBODY_KNOWS = "nobody knows"
 
 
 class Desk(Protocol):
-    """What takes one try of one call: a member."""
+    """The interface through which a member receives one attempt of a call."""
 
     def write(self, client: Client, attempt: int, number: int, data: bytes) -> None:
-        """Take a command; `client.answered` or `client.refused` is called, or neither ever is."""
+        """Submit a command. The member calls `client.answered`, `client.refused`, or neither."""
 
     def read(self, client: Client, attempt: int, key: str) -> None:
-        """Take a read, answered in the same way."""
+        """Submit a read. The response is delivered as for `write`."""
 
 
 class Group(Protocol):
@@ -42,14 +43,14 @@ class Group(Protocol):
 
     @property
     def calm(self) -> bool:
-        """Whether faults have ended, so that every call must end well."""
+        """Whether fault injection has ended, so that every call must succeed."""
 
     def desks(self) -> list[Desk]:
-        """Return the members that run."""
+        """Return the running members."""
 
 
 class Client:
-    """One client. `busy` while a call is under way."""
+    """One client. It is `busy` while a call is in progress."""
 
     def __init__(self, number: int, plan: Plan, group: Group, agenda: Agenda, notes: Notes) -> None:
         self.number = number
@@ -61,12 +62,12 @@ class Client:
         self._notes = notes
         self._rng = notes.rng
         self._attempt = 0
-        self._tried: set[int] = set()  # Attempts of this call that may have been done.
+        self._tried: set[int] = set()  # Attempts of this call that may have been applied.
         self._desk: Desk | None = None
         self._patience = 0
 
     def start(self, calls: int) -> None:
-        """Make so many calls, one after the other."""
+        """Make `calls` more calls, one after the other."""
         self.left += calls
         if self.call is None:
             self._agenda.after(self._pause(), self._next)
@@ -120,7 +121,7 @@ class Client:
             self._try()
 
     def answered(self, attempt: int, done: bool, value: Value, revision: int) -> None:
-        """Take the answer of a try; of a read only the newest, since older ones may be stale."""
+        """Handle a response. For reads, only the latest attempt counts; others may be stale."""
         call = self.call
         if call is None or attempt not in self._tried or not self._mine(call, attempt):
             return
@@ -130,18 +131,18 @@ class Client:
         self._finish()
 
     def _mine(self, call: Call, attempt: int) -> bool:
-        """Whether an answer is to this call: tries are counted over all of a client's calls."""
+        """Return whether a response belongs to this call. Attempts are numbered across calls."""
         return call.kind is not Kind.READ or attempt == self._attempt
 
     def refused(self, attempt: int, why: No) -> None:
-        """Hear that a try came to nothing, or that nobody knows."""
+        """Handle an attempt that failed or whose outcome is unknown."""
         if self.call is None or attempt != self._attempt:
             return
         if why is No.NOT_DONE:
             self._tried.discard(attempt)
         self._desk = None
         pause = int(self._plan.election * (0.05 + 0.2 * self._rng.random()))
-        self._attempt += 1  # So that the wait which runs is over.
+        self._attempt += 1  # Invalidate the pending timeout.
         self._agenda.after(pause, self._again, self._attempt)
 
     def _again(self, attempt: int) -> None:
@@ -162,7 +163,7 @@ class Client:
 
 
 class Notes:
-    """What all clients share: the history, and what they have seen lately, to guess CAS by."""
+    """State shared by all clients: the history, and recently seen values for CAS guesses."""
 
     def __init__(self, rng: random.Random, tally: Tally) -> None:
         self.rng = rng
@@ -173,12 +174,12 @@ class Notes:
         self._of_key: dict[str, int] = {}
 
     def next_number(self) -> int:
-        """Return a number for a call: no two of a run are the same, and they only grow."""
+        """Return a call number that is unique and increasing within the run."""
         self._numbers += 1
         return self._numbers
 
     def think(self, client: int) -> tuple[Kind, str, tuple[int, int]]:
-        """Make up a call."""
+        """Generate a random call."""
         rng = self.rng
         key = rng.choice(KEYS)
         for other in KEYS:
@@ -195,5 +196,5 @@ class Notes:
         return kind, key, (put, seen)
 
     def told(self, call: Call) -> None:
-        """Remember what a key held."""
+        """Remember the value that a call saw for its key."""
         self._seen[call.key] = call.value

@@ -1,7 +1,8 @@
-"""A member's disk, in two forms with one face: a plain one that is quick, and the real code.
+"""
+The interface of a member's disk, and a fast in-memory implementation. See also `real_disk`.
 
-What is written is sure when `write` returns. A crash may come while something is being written:
-then some of it may be there afterwards, and nobody has been told.
+Data is durable when `write` returns. After a crash during a write, some of the data may have
+survived without being acknowledged.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from simulator.tally import Tally
 
 
 class DiskFailedError(Exception):
-    """A sync failed: who had it must end, and its disk is of no use."""
+    """A sync failed. The member must exit and its disk is unusable."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """What a member starts from. Entries follow `base`, which may lie before the snapshot."""
+    """A member's state at startup. Entries follow `base`, which may precede the snapshot."""
 
     hard: HardState
     snapshot: Snapshot  # Its index is 0 if there is none.
@@ -31,7 +32,7 @@ class Contents:
 
 
 class Disk(Protocol):
-    """What a member keeps over a crash."""
+    """The storage that survives a member's crash."""
 
     full: bool
 
@@ -39,29 +40,29 @@ class Disk(Protocol):
         """Read everything, after the first start or a crash."""
 
     def write(self, persists: Sequence[Persist]) -> None:
-        """Make these sure, all or none."""
+        """Make these batches durable atomically."""
 
     def put_snapshot(self, snapshot: Snapshot) -> None:
-        """Make the file of a snapshot sure that the leader sent; a `write` will name it."""
+        """Durably store a snapshot from the leader. A later `write` refers to it."""
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
-        """Make a snapshot of our own sure."""
+        """Durably store a snapshot that this member took."""
 
     def compact(self, index: int) -> None:
         """Release entries up to an index."""
 
     def crash(self, persists: Sequence[Persist], installs: Sequence[Snapshot]) -> None:
-        """The machine stops while these are being written."""
+        """Simulate a machine crash while these are being written."""
 
     def fail_next(self) -> None:
-        """Let the next sync fail."""
+        """Make the next sync fail."""
 
     def set_full(self, full: bool) -> None:
-        """Fill the disk, or make room."""
+        """Mark the disk as full or not full."""
 
 
 class PlainDisk:
-    """Values in memory. A crash keeps some of the batches that were being written, in order."""
+    """An in-memory disk. A crash preserves a prefix of the batches being written."""
 
     def __init__(self, conf: ConfState, rng: random.Random, tally: Tally) -> None:
         self.full = False
@@ -69,18 +70,18 @@ class PlainDisk:
         self._tally = tally
         self._hard = HardState(0, 0, 0)
         self._snapshot = Snapshot(SnapMeta(0, 0, conf), b"")
-        self._files: dict[SnapMeta, Snapshot] = {}  # Put, and not named by any batch yet.
+        self._files: dict[SnapMeta, Snapshot] = {}  # Stored, but not yet referenced by a batch.
         self._base = (0, 0)
         self._entries: list[Entry] = []
         self._fails = False
 
     def start(self) -> Contents:
-        """Return what is there."""
+        """Return the stored state."""
         base, term = self._base
         return Contents(self._hard, self._snapshot, base, term, tuple(self._entries))
 
     def write(self, persists: Sequence[Persist]) -> None:
-        """Take batches in."""
+        """Store the batches."""
         if self._fails:
             raise DiskFailedError
         for persist in persists:
@@ -109,20 +110,20 @@ class PlainDisk:
         return None
 
     def put_snapshot(self, snapshot: Snapshot) -> None:
-        """Keep it aside."""
+        """Hold a snapshot until a batch refers to it."""
         if self._fails:
             raise DiskFailedError
         self._files[snapshot.meta] = snapshot
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
-        """Take it, unless a newer one came from the leader meanwhile."""
+        """Store a snapshot, unless a newer one has arrived from the leader."""
         if self._fails:
             raise DiskFailedError
         if snapshot.meta.index > self._snapshot.meta.index:
             self._snapshot = snapshot
 
     def compact(self, index: int) -> None:
-        """Let go of entries."""
+        """Discard entries up to an index."""
         index = min(index, self._snapshot.meta.index)
         term = self._term(index)
         if term is None or index <= self._base[0]:
@@ -131,7 +132,7 @@ class PlainDisk:
         self._base = (index, term)
 
     def crash(self, persists: Sequence[Persist], installs: Sequence[Snapshot]) -> None:
-        """Keep the first few batches that were under way; or none; or all."""
+        """Keep a random prefix of the batches being written, possibly none or all."""
         kept = self._rng.randrange(len(persists) + 1)
         if persists:
             self._tally.fired["write lost" if kept < len(persists) else "write kept"] += 1
@@ -141,9 +142,9 @@ class PlainDisk:
         self._files.clear()
 
     def fail_next(self) -> None:
-        """Fail from now on."""
+        """Make all further writes fail."""
         self._fails = True
 
     def set_full(self, full: bool) -> None:
-        """Say so; there is always room for promises."""
+        """Set the `full` flag. Writes that consensus requires still succeed."""
         self.full = full

@@ -1,17 +1,19 @@
-"""The real driver under faults: `Replica`, `PendingProposals` and `LeaderTasks` in virtual time.
+"""
+Fault simulation of the production driver: `Replica`, `PendingProposals` and `LeaderTasks`.
 
-The rest of the simulator drives the core by duties of its own. Here it is driven by what runs in
-production, log and snapshots included; simulated are the clock, the wires and the disk. Members
-are cut off, in one direction too, crash and come back; messages are late, even by a life.
+The rest of the simulator uses its own driver for the core. This module uses the production code,
+including log and snapshots, and simulates only the clock, network and disk. Members are partitioned
+(also one-way), crash and restart. Messages may be delayed past a restart.
 
-What must hold, and the name that a mutant is caught by:
+The invariants, by the names under which they catch mutants:
 
-- `reads are fresh`: after `confirm` the registry is as new as any answered write before the call;
-- `an answer is true`: what was told to be done is there, under its revision; what was told not
-  to be done never is;
-- `once`: a command acts once, with an idempotency key or without;
-- `leases last`: no backend expires that was renewed within its TTL;
-- `one registry`: at the end all have the same.
+- `reads are fresh`: after `confirm`, the registry includes every write acknowledged before the
+  call.
+- `an answer is true`: an acknowledged write exists at its revision, and a refused write is never
+  applied.
+- `once`: a command takes effect once, with or without an idempotency key.
+- `leases last`: a backend that was renewed within its TTL does not expire.
+- `one registry`: at the end, all members have the same registry.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from simulator.virtual_loop import pass_time, run_virtually
 MEMBERS = (1, 2, 3)
 CONF = ConfState(frozenset(MEMBERS))
 SIZES = Sizes(segment=64 << 10, reserve=128 << 10)
-SECONDS = 15.0  # Of faults; then all is calm.
+SECONDS = 15.0  # Duration of fault injection.
 CALM_SECONDS = 60.0
 TTL = 5.0
 FOR_EVER = 86_400.0
@@ -52,7 +54,7 @@ PATH = "/raft"
 
 
 class SimulatedThread(StorageThread):
-    """The storage thread without its threads: each work is done after a while, in the loop."""
+    """A storage thread replacement that runs each job in the event loop after a delay."""
 
     latency: Callable[[], float]
 
@@ -80,7 +82,7 @@ class SimulatedThread(StorageThread):
 
 
 class Box:
-    """One member over all its lives."""
+    """One member, across its restarts."""
 
     def __init__(self, group: Group, number: int) -> None:
         self.number = number
@@ -114,7 +116,7 @@ class Box:
         self.replica.start()
 
     async def crash(self) -> None:
-        """Lose what is not on the disk; whoever waits for an answer hears what is true."""
+        """Lose all state that is not on disk. Waiting callers get an accurate outcome."""
         replica, tasks, self.replica, self.tasks = self.replica, self.tasks, None, None
         assert replica is not None
         assert tasks is not None
@@ -135,11 +137,11 @@ class Box:
 
 
 async def _nobody_changes() -> None:
-    """All know all kinds of commands."""
+    """Do nothing: all members support all commands."""
 
 
 class Group:
-    """Three members, their clients, and what they were told."""
+    """Three members, their clients, and the responses that the clients received."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -148,16 +150,16 @@ class Group:
         self.wires = random.Random(f"{seed}/wires")
         self.cut: set[tuple[int, int]] = set()
         self.calm = False
-        self.newest = 0  # The highest revision that was answered.
+        self.newest = 0  # The highest acknowledged revision.
         self.answered: dict[str, int] = {}  # Revision by idempotency key.
         self.denied: set[str] = set()
-        self.granted = [0, 0]  # Leases without a key: answered, and perhaps.
+        self.granted = [0, 0]  # Leases without a key: acknowledged, and possibly granted.
         self.promised: dict[str, float] = {}
         self.seen: dict[str, int] = {}
         self.boxes = {number: Box(self, number) for number in MEMBERS}
         self._expired_to = 0
 
-    # --- Wires --------------------------------------------------------------------------------
+    # --- Network ------------------------------------------------------------------------------
 
     def reaches(self, frm: int, to: int) -> bool:
         return self.boxes[to].replica is not None and (frm, to) not in self.cut
@@ -167,7 +169,7 @@ class Group:
             return False
         chance = self.wires.random()
         if chance < 0.01 and not self.calm:
-            return True  # Lost on its way.
+            return True  # Lost in transit.
         late = self.wires.random() * (2.0 if chance < 0.03 and not self.calm else 0.004)
         asyncio.get_running_loop().call_later(late, self._arrive, frm, to, data)
         return True
@@ -177,10 +179,10 @@ class Group:
         if replica is not None and (frm, to) not in self.cut:
             replica.hear(frm, data)
 
-    # --- What happens -------------------------------------------------------------------------
+    # --- Scenario -----------------------------------------------------------------------------
 
     async def live(self) -> None:
-        """Let all of it happen, then see how it ended."""
+        """Run the scenario, then check the final state."""
         for box in self.boxes.values():
             box.start()
         clients = [
@@ -201,7 +203,7 @@ class Group:
             box.replica._stop()
 
     async def _strike(self) -> None:
-        """Cut off, crash, bring back; at most one member at a time, so that much gets done."""
+        """Partition, crash and restore one member at a time, so that the cluster makes progress."""
         loop = asyncio.get_running_loop()
         while loop.time() < SECONDS:
             await pass_time(self.rng.uniform(0.2, 2.0))
@@ -226,11 +228,11 @@ class Group:
         return next(leads, None)
 
     async def _settle(self) -> None:
-        """Wait until all have the same; then judge what clients were told."""
+        """Wait for all members to converge, then verify the responses that clients received."""
         async with asyncio.timeout(CALM_SECONDS):
             while not self._is_settled():
                 await pass_time(0.1)
-            await pass_time(2.0)  # For what may be under way still.
+            await pass_time(2.0)  # Let in-flight operations finish.
         registries = [replica.registry for replica in self._replicas()]
         if len({state_hash(each) for each in registries}) != 1:
             raise ViolationError("one registry", "they differ")
@@ -255,7 +257,7 @@ class Group:
         return len(revisions) == 1 and any(replica.up_to_date for replica in replicas)
 
     def applied(self, news: Sequence[Applied]) -> None:
-        """See whether what expires may, when the first member applies it."""
+        """Check that an expiry is legitimate when the first member applies it."""
         now = asyncio.get_running_loop().time()
         for each in news:
             if each.index <= self._expired_to or not isinstance(each.command, ExpireLeases):
@@ -320,7 +322,7 @@ class Group:
             await pass_time(rng.uniform(0.0, 0.05))
 
     async def _renew(self, number: int) -> None:
-        """Be a backend that renews thrice a TTL, and is dead now and then."""
+        """Simulate a backend that renews three times per TTL and occasionally dies."""
         rng, key = random.Random(f"{self.seed}/tenant {number}"), f"10.0.2.{number + 1}:80"
         now = asyncio.get_running_loop().time
         common: dict[str, Any] = {"upstream": UPSTREAM, "by": By(), "at": 0.0, "key": key}
@@ -330,7 +332,7 @@ class Group:
             replica, tasks = box.replica, box.tasks
             assert replica is not None
             assert tasks is not None
-            self.granted[1] += 2  # It may register, and so may its renewal.
+            self.granted[1] += 2  # Both this call and its renewal may register.
             try:
                 if not await tasks.renew(UPSTREAM, key):
                     reply = await replica.propose(RenewLease(**common))
@@ -345,7 +347,7 @@ class Group:
 
 
 def run_drivers(seed: int) -> dict[str, int]:
-    """Run one group; ViolationError if something does not hold. Returns what was seen."""
+    """Run one cluster and return its statistics. Raise ViolationError if a check fails."""
     rng = random.Random(f"{seed}/latency")
 
     def latency() -> float:

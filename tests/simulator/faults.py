@@ -1,7 +1,8 @@
-"""Faults that strike at a time of their own, and what each does.
+"""
+Injection of scheduled faults.
 
-Each counts itself when it has really done something: a cut between members that are down, or a
-crash of nobody, is no fault. Those that last are ended by what they return.
+A fault is counted only if it had an effect: partitioning members that are down does not count. A
+lasting fault returns a function that ends it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from simulator.member import Member
     from simulator.world import World
 
-SLOW_BYTES = 20_000  # A second, on a slow link.
+SLOW_BYTES = 20_000  # Bytes per second on a slow link.
 CLOCK_JUMP = 3_600 * SECOND
 SLOW_DISK_TIMES = 50
 STALL_TICKS = 6
@@ -26,7 +27,7 @@ Pairs = list[tuple[int, int]]
 
 
 class Striker:
-    """Carries out the faults of a plan on a world."""
+    """Injects the faults of a plan into a world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -58,7 +59,7 @@ class Striker:
         }
 
     def strike(self, fault: Fault) -> None:
-        """Let one fault happen, if there is anything it can happen to."""
+        """Inject one fault, if it has a suitable target."""
         world = self._world
         if world.calm:
             return
@@ -83,9 +84,9 @@ class Striker:
         return True
 
     def _crash_at(self, fault: Fault, target: Member) -> bool:
-        """Arm a crash at a named point; it counts by that name when it happens."""
+        """Arm a crash at a named point. It is counted under that name when it happens."""
         point = POINTS[fault.extra % len(POINTS)]
-        if "installing" in point:  # Nobody knows who will need a snapshot.
+        if "installing" in point:  # It is not known which member will need a snapshot.
             for member in self._world.members:
                 member.crash_at(point, 0, fault.length)
         else:
@@ -105,7 +106,7 @@ class Striker:
         return True
 
     def _slow_loop(self, fault: Fault, target: Member) -> bool:
-        """Stall the event loop again and again, each time for some ticks."""
+        """Stall the event loop repeatedly, for several ticks each time."""
         plan = self._world.plan
         stall = plan.tick * (1 + fault.extra % STALL_TICKS)
         for start in range(0, fault.length, 2 * stall):
@@ -118,7 +119,7 @@ class Striker:
         return True
 
     def _clock_jump(self, fault: Fault, target: Member) -> bool:
-        """Move the wall clock, which times are stamped by; nothing may hang on it."""
+        """Step the wall clock, which is used for timestamps. Correctness must not depend on it."""
         target.wall_offset += CLOCK_JUMP if fault.extra % 2 else -CLOCK_JUMP
         return True
 
@@ -134,7 +135,7 @@ class Striker:
         return True
 
     def _disk_error(self, fault: Fault, target: Member) -> bool:
-        """Arm an error of the next sync. Who has it must be gone, and is replaced."""
+        """Make the next sync fail. The affected member must exit and is replaced."""
         if self._world.may_lose(target):
             target.fail_disk(fault.length)
         return False
@@ -165,7 +166,7 @@ class Striker:
         return self._cut(fault, [(other, target.number) for other in some])
 
     def _split(self, fault: Fault, target: Member) -> bool:
-        """Part the members into two; the target is on the smaller side half of the time."""
+        """Partition the members in two. Half of the time, the target is in the minority."""
         numbers = [number for number in self._numbers() if number != target.number]
         self._rng.shuffle(numbers)
         count = (len(numbers) + 1) // 2 - 1 + fault.extra % 2
@@ -176,13 +177,13 @@ class Striker:
         return self._cut(fault, across([target.number], others))
 
     def _bridge(self, fault: Fault, target: Member) -> bool:
-        """Two sides that only the target sees both of."""
+        """Create two partitions that only the target connects."""
         numbers = [number for number in self._numbers() if number != target.number]
         half = len(numbers) // 2
         return self._cut(fault, across(numbers[:half], numbers[half:]))
 
     def _ring(self, fault: Fault, target: Member) -> bool:
-        """Let each see only its two neighbours."""
+        """Connect each member only to its two neighbours."""
         del target
         numbers = self._numbers()
         size = len(numbers)
@@ -191,7 +192,7 @@ class Striker:
         return self._cut(fault, [(numbers[a], numbers[b]) for a, b in apart])
 
     def _swizzle(self, fault: Fault, target: Member) -> bool:
-        """Cut members off one by one, and heal them in another order."""
+        """Isolate members one by one, and reconnect them in a different order."""
         numbers = self._numbers()
         some = self._rng.sample(numbers, min(len(numbers), 1 + fault.extra % 3))
         if len(numbers) < 2:
@@ -230,7 +231,7 @@ class Striker:
         self._until(fault, heal)
         return bool(links)
 
-    # --- The group ----------------------------------------------------------------------------
+    # --- Membership ---------------------------------------------------------------------------
 
     def _add(self, fault: Fault, target: Member) -> bool:
         del target

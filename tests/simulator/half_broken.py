@@ -1,12 +1,13 @@
-"""Networks that are only half broken: how much of the time writes are taken, by either rule.
+"""
+Measure write availability under partial partitions, for both election algorithms.
 
-A majority is alive and one member reaches it, but links between others have failed. These three
-are known to have kept groups without a leader for as long as they lasted:
+A majority is alive and one member can reach it, but other links have failed. These three scenarios
+are known to have left clusters without a leader for as long as they lasted:
 
-- `quorum loss`: the leader of five hears one member only, which hears all;
-- `constrained election`: the leader of five is gone, and the one member that reaches the others
-  had been cut off, so that its log is behind theirs;
-- `chained`: of three, the leader and another reach the third only.
+- `quorum loss`: the leader of five reaches only one member, which reaches all others.
+- `constrained election`: the leader of five is gone, and the only member that reaches the others
+  has an outdated log, because it was isolated earlier.
+- `chained`: of three members, the leader and one follower reach only the third.
 
 `python -m simulator.half_broken` prints a table of all three, in virtual time.
 """
@@ -26,7 +27,7 @@ from simulator.plan import RULES, Links, Plan, draw
 from simulator.world import World
 
 OFFER_EVERY = 50 * MS
-HICCUP = 200 * MS  # A pause between two writes that nobody would notice.
+HICCUP = 200 * MS  # A gap between writes that is too short to count as an outage.
 BROKEN_FOR = 10 * SECOND
 WARM_UP = 5 * SECOND
 SEEDS = range(10)
@@ -34,15 +35,15 @@ SEEDS = range(10)
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What writers saw; times in seconds."""
+    """The availability that writers saw. Times are in seconds."""
 
-    share: float  # Of the time in which links were cut, writes were taken.
-    gap: float  # Until the first was, after the cut.
-    leaders: int  # That there were meanwhile.
+    share: float  # Fraction of the partition's duration in which writes were accepted.
+    gap: float  # Time from the partition to the first accepted write.
+    leaders: int  # Number of leaders during the partition.
 
 
 class Trial:
-    """One group in one such network, with a writer that tries every member all the time."""
+    """One cluster in one scenario, with a writer that continuously tries every member."""
 
     def __init__(self, seed: int, rule: ElectionRule, members: int) -> None:
         self.world = World(plan_of(seed, rule, members))
@@ -62,13 +63,13 @@ class Trial:
         world.agenda.after(OFFER_EVERY, self._offer)
 
     def run(self, length: int) -> None:
-        """Let time pass."""
+        """Advance virtual time by `length` microseconds."""
         until = self.world.agenda.now + length
         while self.world.agenda.now < until:
             self.world.agenda.step()
 
     def lead(self, number: int) -> None:
-        """Have a member lead."""
+        """Make a member the leader."""
         while (leader := self.world.leader()) is None or leader.number != number:
             if leader is not None:
                 leader.hand_over(number)
@@ -81,7 +82,7 @@ class Trial:
         self.world.network.cut([pair for pair in permutations(numbers, 2) if pair not in kept])
 
     def measure(self) -> Measured:
-        """Look at writes from now on."""
+        """Measure write availability from now on."""
         start, elections = self.world.agenda.now, self.world.tally.seen["elections"]
         self.run(BROKEN_FOR)
         end = self.world.agenda.now
@@ -97,7 +98,7 @@ class Trial:
 
 
 def plan_of(seed: int, rule: ElectionRule, members: int) -> Plan:
-    """Return a group as it is in production, on good machines."""
+    """Return a plan with production settings and healthy machines."""
     return replace(
         draw(seed, rule=rule),
         members=members,

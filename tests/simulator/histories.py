@@ -1,6 +1,7 @@
-"""What clients asked, and what they were told and when.
+"""
+The record of client calls, with their results and times.
 
-A call whose answer never came may have been done, once, at any time after it was made.
+A call that never got a response may have been applied once, at any time after it was made.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ class End(Enum):
     """How a call ended."""
 
     OK = "ok"
-    FAILED = "failed"  # For certain not done.
+    FAILED = "failed"  # Definitely not applied.
     UNKNOWN = "unknown"
 
 
 @dataclass(slots=True)
 class Call:
-    """One call of one client. `value` is what a read saw; `done` whether a CAS took place."""
+    """One call of one client. `value` is the value read; `done` is whether a CAS succeeded."""
 
     client: int
     number: int
@@ -49,7 +50,7 @@ class Call:
 
     @property
     def name(self) -> tuple[int, int]:
-        """Return what it is known by in the machine: a retry has the same."""
+        """Return the call's identity in the state machine, which its retries share."""
         return self.client, self.number
 
     def __str__(self) -> str:
@@ -72,7 +73,7 @@ class History:
     calls: list[Call] = field(default_factory=list)
 
     def by_key(self) -> dict[str, list[Call]]:
-        """Split it: keys are independent of each other, and so can be judged one by one."""
+        """Group the calls by key. Keys are independent, so each can be checked separately."""
         keys: dict[str, list[Call]] = {}
         for call in self.calls:
             keys.setdefault(call.key, []).append(call)
@@ -81,7 +82,7 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """What one revision did: who asked for it, and what its key holds since."""
+    """The effect of one revision: the call that caused it and the new value of its key."""
 
     client: int
     number: int

@@ -1,4 +1,4 @@
-"""`python -m simulator.hunt` (`make mutants`): run all mutants, by both rules of election."""
+"""`python -m simulator.hunt` (`make mutants`): run all mutants with both election algorithms."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HUNTS: tuple[tuple[Mutant, ElectionRule], ...] = (
 
 
 def main() -> int:
-    """Run all, and print a table."""
+    """Run all mutants and print a table."""
     gc.disable()
     escaped = 0
     for mutant, rule in HUNTS:

@@ -1,32 +1,33 @@
-"""What must hold after every event, whatever went wrong before.
+"""
+Safety invariants that are checked after every event.
 
-Each check costs as much as has changed. Nothing here trusts the core: logs, votes and
-configurations are followed from what it says to save, send and apply, and compared.
+The checks are incremental. They do not trust the core: they reconstruct logs, votes and
+configurations from what the core asks to save, send and apply, and compare those.
 
-The names of the rules are those that a mutant is caught by:
+The invariants, by the names under which they catch mutants:
 
-- `election safety`: a term has one leader at most.
-- `one vote a term`: what is on a disk never says otherwise.
-- `leader append-only`: a leader never takes back an entry of its own log.
-- `log matching`: equal index and term, equal logs up to there.
-- `leader completeness`: a leader's log holds all that was committed in earlier terms.
-- `state machine safety`: members apply the same entries, and are then in the same state.
-- `no step back`: term, commit and applied never decrease, on disk and in memory.
-- `committed is durable`: what is committed first is on the disks of a quorum in force.
-- `configuration`: the one in force is the log's, one change at most is pending, and the
-  registry has the members that the log made.
-- `promises are durable`: no message leaves before what it promises is on the disk.
-- `disks keep`: what was sure before a crash is there after it, and nothing else but what was
-  being written.
-- `a failed sync is the end`: nobody writes to a disk after its sync failed.
-- `snapshots keep what follows`: an installed snapshot drops no entries that fit.
-- `nothing is forgotten`: no member is told of entries that it had acknowledged and has not.
-- `one history`: no leader contradicts what is committed anywhere.
-- `stable is on the disk`: what a core takes to be on its disk is there, and the same.
-- `acknowledgements are of this term`: a leader counts none that a follower gave in another.
-- `own term first`: a leader commits by an entry of its own term.
-- `pre-votes change nothing`: a member that asks for votes in advance stays in its term.
-- `reads are fresh`: a read is confirmed at an index that covers all committed when it came.
+- `election safety`: a term has at most one leader.
+- `one vote a term`: a vote on disk never changes within its term.
+- `leader append-only`: a leader never removes an entry from its own log.
+- `log matching`: logs with the same index and term are identical up to that entry.
+- `leader completeness`: a leader's log contains all entries committed in earlier terms.
+- `state machine safety`: members apply the same entries and reach the same state.
+- `no step back`: term, commit index and applied index never decrease, on disk or in memory.
+- `committed is durable`: when an entry is first committed, it is on the disks of a quorum of the
+  active configuration.
+- `configuration`: the active configuration matches the log, at most one change is pending, and the
+  registry's members match the log.
+- `promises are durable`: no message is sent before the state that it promises is on disk.
+- `disks keep`: durable data survives a crash, and nothing else appears except in-flight writes.
+- `a failed sync is the end`: a disk is never written after a failed sync.
+- `snapshots keep what follows`: installing a snapshot does not drop matching entries.
+- `nothing is forgotten`: a member never lacks entries that it has acknowledged.
+- `one history`: no leader contradicts an entry that is committed anywhere.
+- `stable is on the disk`: the entries that a core considers stable match those on its disk.
+- `acknowledgements are of this term`: a leader ignores acknowledgements from other terms.
+- `own term first`: a leader commits only through an entry of its own term.
+- `pre-votes change nothing`: requesting pre-votes does not change a member's term.
+- `reads are fresh`: a read's index covers everything that was committed when it arrived.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ NO_HARD = HardState(0, 0, 0)
 
 
 class Shadow:
-    """What is known of one member: its log in memory and on disk, its votes, where it stood."""
+    """The checker's model of one member: its log in memory and on disk, votes and progress."""
 
     __slots__ = (
         "applied", "commit", "disk", "hard", "leads", "led_last", "log", "number", "role", "term",
@@ -69,7 +70,7 @@ class Shadow:
         self.log = ShadowLog(start)
         self.disk = ShadowLog(start)
         self.hard = NO_HARD
-        self.writing: list[Persist] = []  # When it crashed.
+        self.writing: list[Persist] = []  # Writes in flight when it crashed.
         self.role = Role.FOLLOWER
         self.term = 0
         self.commit = 0
@@ -79,13 +80,13 @@ class Shadow:
 
 
 class Invariants:
-    """Follows all members of one run; each method is called when what it names has happened."""
+    """Tracks all members of a run. Each method is called after the event that it names."""
 
     def __init__(self, atlas: Atlas, tally: Tally) -> None:
         self.atlas = atlas
         self.committed: list[Place] = [atlas.start]
-        self._committed_in: list[int] = [0]  # The terms in which that was.
-        self._marks: dict[int, int] = {}  # The machine's, by index.
+        self._committed_in: list[int] = [0]  # The term in which each entry was committed.
+        self._marks: dict[int, int] = {}  # State machine checksums, by index.
         self._leaders: dict[int, int] = {}
         self._votes: dict[tuple[int, int], int] = {}
         self._proved: set[int] = set()  # Indexes known to be on the disks of a quorum.
@@ -94,18 +95,19 @@ class Invariants:
 
     @property
     def commit(self) -> int:
-        """The highest index that anyone has found committed."""
+        """The highest index that any member has seen committed."""
         return len(self.committed) - 1
 
     def join(self, number: int) -> Shadow:
-        """A member with an empty disk comes up for the first time."""
+        """Track a new member that starts with an empty disk."""
         shadow = self.members[number] = Shadow(number, self.atlas.start)
         return shadow
 
     def started(self, shadow: Shadow, contents: Contents) -> None:
-        """A member has read its disk: all that was sure is there, perhaps what was being written.
+        """
+        Check that a restarted member has all durable data, and at most its in-flight writes.
 
-        Batches under way at a crash are kept or lost in their order, each as a whole.
+        Batches in flight at a crash survive in order, each completely or not at all.
         """
         log, hard = shadow.disk, shadow.hard
         possible = [(log.copy(), hard)]
@@ -136,7 +138,7 @@ class Invariants:
     # --- Disk and messages --------------------------------------------------------------------
 
     def handed_out(self, shadow: Shadow, persist: Persist) -> None:
-        """The core has told its driver what to save: so its log in memory is like that now."""
+        """Record a batch that the core asked to save, which reflects its in-memory log."""
         self._save(shadow.log, persist)
         if shadow.leads and any(entry.kind is EntryKind.CONF for entry in persist.entries):
             self._check_pending(shadow)
@@ -164,7 +166,7 @@ class Invariants:
         return place
 
     def durable(self, shadow: Shadow, persist: Persist) -> None:
-        """A batch is on the disk, as sure as it gets."""
+        """Record that a batch has become durable."""
         self._save(shadow.disk, persist)
         if persist.hard is not None:
             self._check_hard(shadow, persist.hard)
@@ -183,13 +185,13 @@ class Invariants:
                 )
 
     def compacted(self, shadow: Shadow, index: int) -> None:
-        """A member let go of its log up to an index."""
+        """Record that a member compacted its log up to an index."""
         if index > shadow.disk.base:
             shadow.log.release(index)
             shadow.disk.release(index)
 
     def taken(self, shadow: Shadow, meta: SnapMeta) -> None:
-        """A member takes a snapshot of its own."""
+        """Check a snapshot that a member has taken."""
         conf = self.committed[meta.index].conf
         if meta.conf != conf:
             raise ViolationError(
@@ -197,7 +199,7 @@ class Invariants:
             )
 
     def read(self, shadow: Shadow, index: int, floor: int) -> None:
-        """A read may be answered; `floor` was committed when it came."""
+        """Check a confirmed read. `floor` is the commit index when the read arrived."""
         if index < floor:
             raise ViolationError(
                 "reads are fresh", f"{shadow.number} reads at {index}, {floor} was committed"
@@ -208,25 +210,25 @@ class Invariants:
             )
 
     def sent(self, shadow: Shadow, message: Message) -> None:
-        """A message leaves: what it promises must be on the disk."""
+        """Check that the state that an outgoing message promises is on disk."""
         kind = message.type
         if kind is MessageType.PRE_VOTE or (
             kind is MessageType.PRE_VOTE_REPLY and not message.reject
         ):
-            return  # These carry a term that nobody is in yet.
+            return  # These carry a future term that no member has entered.
         hard = shadow.hard
         if message.term > hard.term:
             self._broken(shadow, message, f"the term on disk is {hard.term}")
         if message.reject or message.term < hard.term:
-            # Two writes made sure by one sync: the second has gone past what the first promised,
-            # and with a later term on the disk nothing in the earlier one can be taken back.
+            # One sync covered two writes, and the second superseded what the first promised. With a
+            # later term on disk, nothing in the earlier term can be retracted.
             return
         if kind is MessageType.VOTE_REPLY:
             if (hard.term, hard.vote) != (message.term, message.to):
                 self._broken(shadow, message, f"on disk is {hard}")
             last = shadow.disk.last
             if message.hint_index > last.index and last.term < message.term:
-                # Else the candidate leads already, and has written over what was promised.
+                # Otherwise the candidate is already leader and has overwritten the promised log.
                 self._broken(shadow, message, f"on disk is {shadow.disk.last!r}")
         elif kind is MessageType.APPEND_REPLY and message.log_index > shadow.disk.last.index:
             self._broken(shadow, message, f"on disk is {shadow.disk.last!r}")
@@ -237,7 +239,7 @@ class Invariants:
     # --- The core -----------------------------------------------------------------------------
 
     def stepped(self, shadow: Shadow, node: Node) -> None:
-        """A core has taken in something, and all that it asked for has been handed out."""
+        """Check a core after it has processed an input and handed out all resulting work."""
         term, commit = node.term, node.commit
         if term < shadow.term:
             raise ViolationError("no step back", f"{shadow.number}: term {shadow.term} to {term}")
@@ -301,7 +303,7 @@ class Invariants:
 
     def _check_conf(self, shadow: Shadow, node: Node) -> None:
         last = shadow.log.last
-        if node.status().last == last.index:  # Else something waits behind a snapshot.
+        if node.status().last == last.index:  # Otherwise entries are waiting behind a snapshot.
             raise ViolationError(
                 "configuration", f"{shadow.number} goes by {node.conf}, its log says {last.conf}"
             )
@@ -335,7 +337,7 @@ class Invariants:
             self._check_durable(shadow, commit)
 
     def _check_durable(self, shadow: Shadow, commit: int) -> None:
-        """Checked whoever learns of it, against the configuration its log has in force."""
+        """Check that a commit is durable on a quorum of the configuration in this member's log."""
         if commit in self._proved:
             return
         self._proved.add(commit)
@@ -369,7 +371,7 @@ class Invariants:
             raise ViolationError("configuration", f"{shadow.number}: {pending} changes pending")
 
     def applied(self, shadow: Shadow, entry: Entry, mark: int) -> None:
-        """A member's machine has taken in an entry, and is known by `mark` since."""
+        """Check an applied entry. `mark` is the state machine's checksum afterwards."""
         index = entry.index
         if index != shadow.applied + 1:
             raise ViolationError(
@@ -383,7 +385,7 @@ class Invariants:
         self._check_mark(shadow, index, mark)
 
     def registered(self, shadow: Shadow, registry: Registry) -> None:
-        """Whom a member's registry has as members: those of the log, as far as it is applied."""
+        """Check that the members in the registry match the applied part of the log."""
         conf = self.committed[shadow.applied].conf
         members = registry.members
         voters = {number for number in members if members[number].voter}
@@ -400,6 +402,6 @@ class Invariants:
             )
 
     def restored(self, shadow: Shadow, index: int, mark: int) -> None:
-        """A member's machine is now that of a snapshot at an index."""
+        """Check a state machine that was restored from the snapshot at `index`."""
         shadow.applied = index
         self._check_mark(shadow, index, mark)

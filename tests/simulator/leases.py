@@ -1,13 +1,14 @@
-"""Backends that hold leases: who registers and renews them, who ends them, and what must hold.
+"""
+Simulation of backend leases: registration, renewal, expiry, and their invariants.
 
-A lease second is a fraction of the election timeout, so that leaders change within a lease.
-The rules, by the names that a mutant is caught by:
+A lease second is a fraction of the election timeout, so that leaders change during a lease. The
+invariants, by the names under which they catch mutants:
 
-- `leases last`: nothing expires, or is suspect, before a TTL has passed since it was registered
-  or renewed, by the call that was answered. Whoever led then, and whoever leads now.
-- `a new leader gives leases their whole TTL`: it proposes no end before.
+- `leases last`: a backend does not expire or become suspect within a TTL of an acknowledged
+  registration or renewal, even if the leader changes.
+- `a new leader gives leases their whole TTL`: it proposes no expiry before that.
 - `the last active one stays`: no expiry leaves an upstream without an active backend.
-- `liveness`: at the end whoever renews is there, and whoever does not is gone, or suspect.
+- `liveness`: at the end, backends that renew are registered, and the others are gone or suspect.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ if TYPE_CHECKING:
     from simulator.plan import Plan
     from simulator.world import World
 
-TTL = 5  # Lease seconds, the least that there is.
+TTL = 5  # In lease seconds. This is the minimum TTL.
 
 
 class Landlord:
-    """A member's clock of leases, and what its driver owes to it."""
+    """A member's lease timers, and the driver logic that maintains them."""
 
     def __init__(self, plan: Plan, agenda: Agenda) -> None:
         self.clocks = LeaderClocks()
@@ -56,7 +57,7 @@ class Landlord:
         self._since = 0.0
 
     def look(self, node: Node, machine: Machine) -> None:
-        """Take over, follow, or step down; after every step of the node."""
+        """Update the timers for the node's current role. Called after every step of the node."""
         now, before = self._seconds(self._agenda.now), self.clocks.term
         leads = node.role is Role.LEADER and machine.term == node.term
         extra = 2 * self._plan.election / self._plan.lease_second
@@ -67,7 +68,7 @@ class Landlord:
             self.clocks.follow(machine.registry, now)
 
     def renew(self, member: Member, tenant: Tenant, attempt: int, key: str) -> None:
-        """Extend a lease, then see whether this member still leads, and only then say so."""
+        """Extend a lease, confirm that this member is still leader, and only then acknowledge."""
         if not self.clocks.term:
             tenant.refused(attempt, No.NOT_DONE)
         elif self.clocks.renew_lease(
@@ -78,14 +79,14 @@ class Landlord:
             tenant.must_ask(attempt, member)
 
     def confirmed(self, tenant: Tenant, attempt: int, term: int) -> None:
-        """Whoever was found to lead must be who extended it: nobody else knows of that."""
+        """Acknowledge only in the term of the renewal, because no other leader knows of it."""
         if self.clocks.still_leads(term, self.clocks.term):
             tenant.renewed(attempt)
         else:
             tenant.refused(attempt, No.NOBODY_KNOWS)
 
     def expire(self, node: Node, registry: Registry, wall: float) -> bytes:
-        """Return what to propose: a leader's business alone, and never passed on."""
+        """Return an expiry command to propose. Only a leader does this; it is never forwarded."""
         if node.role is not Role.LEADER:
             return b""
         now = self._seconds(self._agenda.now)
@@ -102,36 +103,36 @@ class Landlord:
 
 
 class Leases:
-    """All tenants of a run, and what they were promised."""
+    """All lease holders of a run, and the guarantees that they received."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._until: dict[str, int] = {}  # By key: before this it must not expire.
+        self._until: dict[str, int] = {}  # Earliest allowed expiry, by key.
         self._fell_at: dict[str, int] = {}  # By key: when it expired or became suspect.
         self._applied_to = 0
         rng = world.chance("tenants")
         self.tenants = [Tenant(number, world, rng) for number in range(1, world.plan.tenants + 1)]
 
     def start(self) -> None:
-        """Let all come."""
+        """Start all lease holders."""
         for tenant in self.tenants:
             tenant.start()
 
     def promise(self, key: str, until: int) -> None:
-        """A tenant was told that its lease lasts."""
+        """Record that a lease was acknowledged as valid until `until`."""
         self._until[key] = max(self._until.get(key, 0), until)
 
     def check_renewed(self, key: str, called: int) -> None:
-        """A tenant was told that it was renewed by a call that it made then."""
+        """Check an acknowledged renewal that was requested at time `called`."""
         if self._fell_at.get(key, -1) >= called:
             raise ViolationError("leases last", f"{key} is told that it is renewed, and it is not")
 
     def forget(self, key: str) -> None:
-        """A tenant wants to leave: it has no claim any more."""
+        """Drop the guarantee for a backend that is deregistering."""
         self._until.pop(key, None)
 
     def applied(self, index: int, command: Command | None, before: Registry, reply: Reply) -> None:
-        """Look at what an entry did, when the first member applies it."""
+        """Check the effect of an entry when the first member applies it."""
         if index <= self._applied_to:
             return
         self._applied_to = index
@@ -153,7 +154,7 @@ class Leases:
             raise ViolationError("the last active one stays", f"at {index}: {sorted(ended)}")
 
     def missing(self, registry: Registry) -> str:
-        """Say what is still to come before all has ended well."""
+        """Describe the liveness conditions that are not met yet."""
         backends = registry.upstreams[UPSTREAM].backends
         for tenant in self.tenants:
             entry = backends.get(tenant.key)
@@ -166,12 +167,12 @@ class Leases:
 
 
 class Tenant:
-    """One backend's own process: registers it and renews, leaves, dies and comes back."""
+    """A backend process that registers, renews, deregisters, dies and restarts."""
 
     def __init__(self, number: int, world: World, rng: random.Random) -> None:
         self.number = number
         self.key = f"10.0.0.{number}:80"
-        self.left = False  # When all is calm: it renews no more.
+        self.left = False  # Stops renewing once faults have ended.
         self._world = world
         self._agenda = world.agenda
         self._second = world.plan.lease_second
@@ -184,15 +185,15 @@ class Tenant:
         self._keys = 0
 
     def start(self) -> None:
-        """Come up some time soon."""
+        """Start after a short random delay."""
         self._agenda.after(self._rng.randrange(self._second), self._next, self._attempt)
 
     def calm_down(self) -> None:
-        """Half of them leave for good, without a word; the others renew to the end."""
+        """End the fault phase: half of the backends vanish, and the others keep renewing."""
         self.left = self.number % 2 == 0
         self._world.note(f"tenant {self.number} {'leaves' if self.left else 'stays'}")
 
-    # --- What it does -------------------------------------------------------------------------
+    # --- Actions ------------------------------------------------------------------------------
 
     def _next(self, attempt: int) -> None:
         if attempt != self._attempt or self.left:
@@ -219,7 +220,7 @@ class Tenant:
         self._try()
 
     def _die(self) -> None:
-        """Be dead for a while, then renew or register: often just when the lease runs out."""
+        """Stay down for a while, then renew or register, often just as the lease expires."""
         self._attempt += 1
         self._registered = self._rng.random() < 0.5
         seconds = TTL * 3 * self._rng.random()
@@ -249,7 +250,7 @@ class Tenant:
         desk.write(self, self._attempt, 0, encode_for_registry(stamped))
 
     def _desk(self) -> Member | None:
-        """Return whom to ask: who leads the newest term, or just anyone, who may think it leads."""
+        """Return the member to contact: the latest leader, or any member, even a stale leader."""
         leader = self._world.leader()
         if leader is not None and self._rng.random() < (0.8 if self._renewing else 0.5):
             return leader
@@ -263,22 +264,22 @@ class Tenant:
             else:
                 self._try()
 
-    # --- What it is told ----------------------------------------------------------------------
+    # --- Responses ----------------------------------------------------------------------------
 
     def must_ask(self, attempt: int, desk: Member) -> None:
-        """Hear that the leader may not renew by itself: the registry is asked."""
+        """Renew through the registry, because the leader cannot renew locally."""
         if attempt == self._attempt:
             self._write(desk)
 
     def renewed(self, attempt: int) -> None:
-        """Hear that the lease lasts a TTL from when this was asked, or longer."""
+        """Handle a renewal, which is valid for at least a TTL from the time of the request."""
         if attempt == self._attempt:
             self._world.tally.seen["leases renewed"] += 1
             self._world.leases.check_renewed(self.key, self._called)
             self._promised()
 
     def replied(self, attempt: int, reply: Reply) -> None:
-        """Hear what the registry says."""
+        """Handle the registry's reply."""
         if attempt != self._attempt:
             return
         if reply.outcome is Outcome.REFUSED:
@@ -294,7 +295,7 @@ class Tenant:
             self._promised()
 
     def refused(self, attempt: int, why: No) -> None:
-        """Hear that a try came to nothing, or that nobody knows: try again, soon."""
+        """Retry soon after an attempt that failed or whose outcome is unknown."""
         del why
         if attempt == self._attempt:
             self._attempt += 1

@@ -1,19 +1,21 @@
-"""Locks: who takes them, waits, is cut off or dies, and the clocks by which they end.
+"""
+Simulation of locks, with holders that wait, become isolated or die, and with clock drift.
 
-Every clock runs at a speed of its own, a twentieth off at most. The rules, by the names that a
-mutant is caught by:
+Every clock runs at its own rate, up to 5% off. The invariants, by the names under which they catch
+mutants:
 
-- `locks last`: a lock has no other holder while its own may believe that it is held, which is
-  for nine tenths of a TTL, by the holder's clock, from when it asked for what was granted.
-- `a lost lock stays lost`: no token is renewed that was over when that was asked for.
-- `liveness`: at the end all locks are free, and nobody waits.
+- `locks last`: a lock gets no new holder while the old one may still consider it held. That is 90%
+  of a TTL, on the holder's clock, from its last successful request.
+- `a lost lock stays lost`: a fencing token that had expired at the time of the request is not
+  renewed.
+- `liveness`: at the end, all locks are free and there are no waiters.
 
-One run in three begins with members of this version, which are upgraded one by one to an imagined
-next one, with which locks came. Its rule:
+In one run in three, members are upgraded one by one to a hypothetical next version that introduces
+locks. This adds the invariant:
 
-- `members know what they apply`: no command is in the log that one of them can't read.
+- `members know what they apply`: the log contains no command that a member cannot decode.
 
-Which runs have locks is for `plan.LOCK_SEEDS` to say.
+`plan.LOCK_SEEDS` determines which runs have locks.
 """
 
 from __future__ import annotations
@@ -50,38 +52,40 @@ if TYPE_CHECKING:
     from simulator.world import World
 
 TTL = 5  # Lease seconds.
-BELIEF = 0.9  # Of a TTL: so long without a renewal a holder goes on.
-AGAIN = 1.0  # Lease seconds between two ends that a leader proposes.
+BELIEF = 0.9  # Fraction of a TTL for which a holder continues without a renewal.
+AGAIN = 1.0  # Lease seconds between a leader's expiry proposals.
 NAMES = ("x", "y")
 
 
 def speed(rng: random.Random) -> float:
-    """Return how fast a clock runs: quartz is better, and a virtual machine may be worse."""
+    """
+    Return a random clock rate. Quartz drifts less than this; a virtual machine may drift more.
+    """
     return 0.95 + 0.1 * rng.random()
 
 
 class Keeper:
-    """A member's clock of locks, and what its driver owes to it; see `lb.control.group`."""
+    """A member's lock timers and the driver logic for them. See `lb.control.group`."""
 
     def __init__(self, world: World, member: Member) -> None:
         self.clocks = LeaderClocks()
         self._world = world
         self._member = member
-        self._next = 0.0  # When it proposes the next end: each waits for the one before.
+        self._next = 0.0  # Time of the next expiry proposal; each waits for the previous.
         self._speed = speed(world.chance(f"keeper {member.number}"))
 
     def now(self) -> float:
-        """Return seconds of this member's own clock."""
+        """Return the time on this member's own clock, in lease seconds."""
         return self._world.agenda.now * self._speed / self._world.plan.lease_second
 
     def look(self, node: Node, machine: Machine) -> None:
-        """Take over, or step down; after every step of the node."""
+        """Update the timers for the node's current role. Called after every step of the node."""
         leads = node.role is Role.LEADER and machine.term == node.term
         extra = 2 * self._world.plan.election / self._world.plan.lease_second
         self.clocks.watch(node.term if leads else 0, machine.registry, self.now(), extra)
 
     def renew(self, holder: Holder, attempt: int, name: str, token: int) -> None:
-        """Extend a lock, then see whether this member still leads, and only then say so."""
+        """Extend a lock, confirm that this member is still leader, and only then acknowledge."""
         if not self.clocks.term:
             holder.refused(attempt, No.NOT_DONE)
             return
@@ -89,7 +93,7 @@ class Keeper:
         self._member.read(holder, attempt, f"{name}/{token}", self.clocks.term)
 
     def confirmed(self, holder: Holder, attempt: int, key: str, term: int) -> None:
-        """Whoever was found to lead must be who extended it, and extends it once more."""
+        """If this member still leads the term of the renewal, extend the lock again and reply."""
         if not self.clocks.still_leads(term, self.clocks.term):
             holder.refused(attempt, No.NOBODY_KNOWS)
             return
@@ -99,7 +103,7 @@ class Keeper:
         holder.renewed(attempt, held=held)
 
     def expire(self, node: Node, wall: float) -> bytes:
-        """Return what to propose: a leader's business alone, and never passed on."""
+        """Return an expiry command to propose. Only a leader does this; it is never forwarded."""
         if node.role is not Role.LEADER or self.now() < self._next:
             return b""
         due = self.clocks.is_due(self._member.machine.registry, self.now())
@@ -113,28 +117,29 @@ class Keeper:
 
 
 class Locks:
-    """All holders of a run, what they believe, and the versions of members."""
+    """All lock holders of a run, the locks that they assume they hold, and member versions."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._until: dict[tuple[str, int], int] = {}  # By token: so long a holder believes in it.
-        self._over: dict[tuple[str, int], int] = {}  # By token: when it was taken from its holder.
+        # By token: when the holder stops relying on it.
+        self._until: dict[tuple[str, int], int] = {}
+        self._over: dict[tuple[str, int], int] = {}  # By token: when it was revoked.
         self._applied_to = 0
         self._rng = world.chance("locks")
         self.holders = [Holder(number, world, self._rng) for number in range(world.plan.holders)]
 
     def start(self) -> None:
-        """Let all come, and members be upgraded one after the other."""
+        """Start all holders and schedule the rolling upgrade."""
         for holder in self.holders:
             holder.start()
         if self._world.plan.upgrades:
-            for member in self._world.members:  # Who comes later is new.
+            for member in self._world.members:  # Members that join later have the new version.
                 member.level = LEVEL
             self._upgrade()
             self._raise_level()
 
     def _upgrade(self) -> None:
-        """Start a member again as the new version."""
+        """Restart a member with the new version."""
         old = [each for each in self._world.members if each.level == LEVEL and not each.gone]
         if old:
             member = self._rng.choice(old)
@@ -144,7 +149,7 @@ class Locks:
             self._world.agenda.after(5 * self._world.plan.election, self._upgrade)
 
     def _raise_level(self) -> None:
-        """Have the leader raise the feature level, once all have it."""
+        """Have the leader raise the feature level once all members support it."""
         world = self._world
         world.agenda.after(world.plan.election, self._raise_level)
         leader = world.leader()
@@ -158,26 +163,26 @@ class Locks:
             leader.write(None, 0, 0, encode_for_registry(command))
 
     def ask_late(self, command: EndLocks) -> None:
-        """Have those whose locks are to end come back just now, and ask to keep them."""
+        """Make the holders of expiring locks request a renewal at this very moment."""
         for holder in () if self._world.calm else self.holders:
             for name, _ in command.ends:
                 self._world.agenda.after(1, holder.ask_late, name)
 
     def believe(self, name: str, token: int, until: int) -> None:
-        """A holder goes on until then."""
+        """Record that a holder relies on its lock until `until`."""
         self._until[name, token] = max(self._until.get((name, token), 0), until)
 
     def check_renewed(self, name: str, token: int, called: int) -> None:
-        """A holder was told that its lock lasts, by a call that it made then."""
+        """Check an acknowledged renewal that was requested at time `called`."""
         if self._over.get((name, token), called) < called:
             raise ViolationError("a lost lock stays lost", f"{name} with token {token} is renewed")
 
     def let_go(self, name: str, token: int) -> None:
-        """A holder has ended what it did."""
+        """Record that a holder no longer relies on its lock."""
         self._until.pop((name, token), None)
 
     def applied(self, index: int, command: Command | None, before: Registry, reply: Reply) -> None:
-        """Look at what an entry did, when the first member applies it."""
+        """Check the effect of an entry when the first member applies it."""
         if index <= self._applied_to:
             return
         self._applied_to = index
@@ -191,12 +196,12 @@ class Locks:
                 raise ViolationError("locks last", f"{name}, {early} early, by {command}")
 
     def missing(self, registry: Registry) -> str:
-        """Say what is still to come before all has ended well."""
+        """Describe the liveness conditions that are not met yet."""
         return f"still held: {sorted(registry.locks)}" if registry.locks else ""
 
 
 class Holder:
-    """A process that takes locks. It may die, or be cut off and believe on for a while."""
+    """A process that takes locks. It may die, or be isolated while it still relies on a lock."""
 
     def __init__(self, number: int, world: World, rng: random.Random) -> None:
         self._world = world
@@ -209,16 +214,16 @@ class Holder:
         self._command: TakeLock | ReleaseLock | None = None
         self._lock = ""
         self._token = 0
-        self._tries = 0  # Of the command.
-        self._hoped = 0  # The token that it asked to have renewed.
-        self._called = 0  # When it asked for what it may be granted.
+        self._tries = 0  # Attempts of the current command.
+        self._hoped = 0  # The token whose renewal was requested.
+        self._called = 0  # Time of the outstanding request.
         self._since = 0
 
     def start(self) -> None:
-        """Come up some time soon."""
+        """Start after a short random delay."""
         self._later(2.0 * self._rng.random(), self._take)
 
-    # --- What it does -------------------------------------------------------------------------
+    # --- Actions ------------------------------------------------------------------------------
 
     def _later(self, seconds: float, act: object) -> None:
         self._attempt += 1
@@ -230,7 +235,7 @@ class Holder:
             act()
 
     def _take(self) -> None:
-        """Ask for a lock, perhaps in line."""
+        """Request a lock, possibly waiting in its queue."""
         if self._world.calm:
             return
         if self._token and self._agenda.now > self._since + TTL * self._second:
@@ -251,9 +256,9 @@ class Holder:
         self._write()
 
     def _write(self) -> None:
-        """Try, at any member; one that does not know such commands has nobody propose them."""
+        """Submit the command to any member. A member that does not support it proposes nothing."""
         assert self._command is not None
-        self._tries += 1  # Each has more time: a group that is slow must not drown in repeats.
+        self._tries += 1  # Back off, so that retries do not overload a slow cluster.
         patience = self._tries * self._world.plan.election / self._second
         self._later(patience * (0.5 + self._rng.random()), self._write)
         running = [member for member in self._world.members if member.running]
@@ -262,14 +267,14 @@ class Holder:
         elif running:
             member = self._rng.choice(running)
             if member.machine.registry.level < level_of(self._command):
-                self._tries = 0  # Nobody was asked.
+                self._tries = 0  # No request was sent.
             else:
                 member.write(self, self._attempt, 0, encode_for_registry(self._command))
 
     def _renew(self) -> None:
-        """Ask whoever leads; after nine tenths of a TTL without an answer, stop."""
+        """Request a renewal from the leader. Give up after 90% of a TTL without a response."""
         self._called = self._agenda.now
-        self._tries += 1  # A slow network answers nobody who asks anew too soon.
+        self._tries += 1  # On a slow network, retrying too soon would miss every response.
         self._later(0.3 * self._tries, self._renew)
         if self._token and self._agenda.now > self._since + BELIEF * TTL * self._second:
             self._later(TTL * self._rng.random(), self._take)
@@ -282,7 +287,7 @@ class Holder:
             leader.keeper.renew(self, self._attempt, self._lock, self._hoped)
 
     def ask_late(self, name: str) -> None:
-        """Ask to have a lock renewed whose end is proposed."""
+        """Request renewal of a lock whose expiry has been proposed."""
         leader = self._world.leader()
         if leader is None or leader.paused:
             return
@@ -293,7 +298,7 @@ class Holder:
             leader.keeper.renew(self, self._attempt, name, lock.token)
 
     def _work(self) -> None:
-        """Renew, give it up, or die without a word."""
+        """Renew the lock, release it, or die silently."""
         choice = self._rng.random()
         if choice < 0.9 and not self._world.calm:
             self._renew()
@@ -306,10 +311,10 @@ class Holder:
         else:
             self._later(2 * TTL * self._rng.random(), self._take)
 
-    # --- What it is told ----------------------------------------------------------------------
+    # --- Responses ----------------------------------------------------------------------------
 
     def replied(self, attempt: int, reply: Reply) -> None:
-        """Hear what the registry says."""
+        """Handle the registry's reply."""
         if attempt != self._attempt:
             return
         self._tries = 0
@@ -317,16 +322,16 @@ class Holder:
         if isinstance(self._command, ReleaseLock) or reply.outcome is Outcome.REFUSED:
             self._later(self._rng.random(), self._take)
         elif reply.outcome is Outcome.QUEUED:
-            self._later(0.5, self._write)  # Asked again, it is told what it has by then.
+            self._later(0.5, self._write)  # Repeating the request returns its current state.
         elif self._agenda.now < self._since + TTL / 3 * self._second:
             assert lock is not None
             self._called, self._token = self._since, lock.token
             self._granted()
         else:
-            self._renew()  # It took long: it may be over by now.
+            self._renew()  # The reply was slow, so the lock may have expired.
 
     def renewed(self, attempt: int, *, held: bool) -> None:
-        """Hear whether the lock lasts a TTL from when this was asked."""
+        """Handle a renewal result. If `held`, the lock lasts a TTL from the time of the request."""
         if attempt != self._attempt:
             return
         self._tries = 0
@@ -340,7 +345,7 @@ class Holder:
         self._granted()
 
     def refused(self, attempt: int, why: No) -> None:
-        """Hear that a try came to nothing: the next one is on its way."""
+        """Ignore a failed attempt, because a retry is already scheduled."""
         del attempt, why
 
     def _granted(self) -> None:
@@ -353,9 +358,9 @@ class Holder:
 
 class Ghost(Holder):
     """
-    A holder that was lost, as its machine stood still or its instance died, and comes back late.
+    A holder that returns late after its machine paused or its instance died.
 
-    It asks to have renewed what it had, and whoever waited for it there ends what it asked for.
+    It tries to renew its old lock, and the instance that waited on its behalf cancels its request.
     """
 
     def __init__(self, world: World, lock: str, token: int, request: str) -> None:
@@ -363,7 +368,7 @@ class Ghost(Holder):
         self._lock, self._token, self._request = lock, token, request
 
     def haunt(self) -> None:
-        """Come back at a few moments of the next while."""
+        """Schedule several late requests for the near future."""
         for act in (self._renew_late, self._end_late, self._renew_late, self._end_late):
             self._agenda.after(int(2 * TTL * self._second * self._rng.random()), act)
 
@@ -381,7 +386,7 @@ class Ghost(Holder):
             self._rng.choice(running).write(None, 0, 0, encode_for_registry(command))
 
     def renewed(self, attempt: int, *, held: bool) -> None:
-        """Hear that it is over; or not, and then somebody was wrong."""
+        """Handle the renewal result. Success for an expired token is a violation."""
         del attempt
         if held:
             self._world.locks.check_renewed(self._lock, self._token, self._called)

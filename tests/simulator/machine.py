@@ -1,9 +1,10 @@
-"""What the log is for: registers and lists that clients use, and the real registry beside them.
+"""
+The simulated state machine: registers and lists for clients, plus the real registry.
 
-Changes of members go into the registry too, which holds them by name and address.
+Membership changes are also applied to the registry, which stores members by name and address.
 
-Commands carry the client and the number of its call. The newest answer of each client is part
-of the state, and so of snapshots: a retry is answered from there and not done again.
+Commands carry the client id and call number. Each client's latest response is part of the state,
+and therefore of snapshots, so a retry gets that response and is not applied again.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ WORDS = {
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What one call was answered: `value` is what its key holds after it."""
+    """The response to one call. `value` is the key's value after the call."""
 
     number: int
     done: bool
@@ -57,20 +58,20 @@ class Answer:
 
 
 def encode(client: int, number: int, kind: Kind, key: str, args: tuple[int, int]) -> bytes:
-    """Write down a client's command; `args` are what it puts, and what a CAS expects."""
+    """Encode a client command. `args` are the new value and the value that a CAS expects."""
     return b"%d %d %s %s %d %d" % (client, number, kind.value.encode(), key.encode(), *args)
 
 
 def encode_for_registry(command: Command) -> bytes:
-    """Write down a command of the registry, as it stands in a log."""
+    """Encode a registry command as a log entry."""
     return b"R" + encode_command(command)
 
 
 def founded(conf: ConfState, backends: int, *, shop: bool = False) -> Registry:
     """
-    Return the registry that a group begins with: its members, and what their file says.
+    Return a cluster's initial registry, with its members and configured backends.
 
-    With a `shop` there is one more upstream: rollouts change its backend, and so do persons.
+    `shop` adds an upstream whose backend is changed by both rollouts and operators.
     """
     never = Changed(NOBODY, 0, 0.0)
     members = {
@@ -91,20 +92,20 @@ def address_of(number: int) -> str:
 
 @dataclass(slots=True)
 class Machine:
-    """The state of one member, changed only by `take`. Equal states have equal marks."""
+    """One member's state, changed only by `take`. Equal states have equal checksums (`mark`)."""
 
     values: dict[str, Value] = field(default_factory=dict)
     revision: int = 0
     answers: dict[int, Answer] = field(default_factory=dict)
     registry: Registry = field(default_factory=lambda: Registry(REGISTRY_ID))
-    term: int = 0  # Of the entry applied last.
+    term: int = 0  # Term of the last applied entry.
     mark: int = 0
-    command: Command | None = None  # Of the registry, that was applied last; else None.
+    command: Command | None = None  # The last applied entry's registry command, if any.
     reply: Reply | None = None
-    effect: Effect | None = None  # Of the command applied last, if it had one.
+    effect: Effect | None = None  # Effect of the last applied command, if any.
 
     def take(self, entry: Entry) -> tuple[int, Answer] | None:
-        """Apply one entry of the log; return the client and the answer, if a client asked."""
+        """Apply one log entry. For a client command, return the client and the response."""
         self.effect = self.command = self.reply = None
         self.term = entry.term
         if entry.kind is EntryKind.NORMAL:
@@ -130,7 +131,7 @@ class Machine:
         client, number = int(parts[0]), int(parts[1])
         last = self.answers.get(client)
         if last is not None and last.number >= number:
-            # Done before. One older than the newest is a late copy that nobody waits for.
+            # A duplicate. If it is older than the latest call, no client is waiting for it.
             return (client, last) if last.number == number else None
         kind, key = Kind(parts[2].decode()), parts[3].decode()
         answer = self._do(number, kind, key, (int(parts[4]), int(parts[5])))
@@ -159,11 +160,11 @@ class Machine:
         self.mark = zlib.crc32(data, self.mark)
 
     def read(self, key: str) -> tuple[Value, int]:
-        """Return what a key holds, and the revision at which it does."""
+        """Return a key's value and the current revision."""
         return self.values.get(key, initial(key)), self.revision
 
     def save(self) -> bytes:
-        """Write the whole state down; packed, or it would be many pieces in every run."""
+        """Serialise the state. Uncompressed, it would need many snapshot chunks in every run."""
         plain = orjson.dumps(
             {
                 "values": self.values,

@@ -1,7 +1,8 @@
-"""One member: the real core, a disk, a machine, and the duties of a driver with time between.
+"""
+One simulated member: the real core, a disk, a state machine, and a driver with delays.
 
-The duties are those that `lb.raft.messages.Ready` numbers. Around each there is a named point
-at which the member may be told to crash, since the order of these steps is what safety hangs on.
+The driver performs the steps listed in `lb.raft.messages.Ready`. Safety depends on their order, so
+there are named crash points around each step.
 """
 
 from __future__ import annotations
@@ -44,19 +45,20 @@ from simulator.shadow import ViolationError
 if TYPE_CHECKING:
     from simulator.world import World
 
-BACKLOG_MAX = 500  # Messages kept for a member that is paused, as sockets would.
+BACKLOG_MAX = 500  # Messages buffered for a paused member, as a socket would.
 
 
 class CrashedError(Exception):
-    """The member has come to the point at which it was to crash."""
+    """The member has reached its armed crash point."""
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
     """
-    A try of a call that waits at this member. `floor`: what was committed when it came.
+    An attempt of a call that is pending at this member.
 
-    `term`: of a renewal, the one in which the lease was extended.
+    `floor` is the commit index when it arrived. For a renewal, `term` is the term in which the
+    lease was extended.
     """
 
     client: Client | Tenant | Holder
@@ -69,7 +71,7 @@ class Asked:
 
 @dataclass(frozen=True, slots=True)
 class Errand:
-    """Something for the disk: a batch with what it installs, or a snapshot of our own."""
+    """A disk job: a batch with the snapshots that it installs, or a local snapshot."""
 
     persist: Persist | None = None
     install: Snapshot | None = None
@@ -78,7 +80,7 @@ class Errand:
 
 
 class Member:
-    """One instance of the group, over all its crashes."""
+    """One cluster member, across its crashes and restarts."""
 
     def __init__(self, world: World, number: int, conf: ConfState, wants_vote: bool) -> None:
         self.number = number
@@ -94,7 +96,7 @@ class Member:
         self._founded = founded(conf, world.plan.seed % 2, shop=world.plan.rollouts)
         self.machine = Machine(registry=self._founded)
         self.landlord = Landlord(world.plan, world.agenda)
-        self.level = NEXT  # What its program knows; see `Locks`.
+        self.level = NEXT  # Feature level of its software; see `Locks`.
         self.keeper = Keeper(world, self)
         self._world = world
         self._agenda = world.agenda
@@ -114,20 +116,20 @@ class Member:
         self._reading: dict[bytes, Asked] = {}
         self._snapshot_at = 0
 
-    # --- Its life -----------------------------------------------------------------------------
+    # --- Life cycle ---------------------------------------------------------------------------
 
     @property
     def running(self) -> bool:
-        """Whether its process is there, paused or not."""
+        """Whether the process exists, even if it is paused."""
         return self.node is not None
 
     @property
     def paused(self) -> bool:
-        """Whether its process is stopped just now."""
+        """Whether the process is currently paused."""
         return self._agenda.now < self._paused_until
 
     def start(self) -> None:
-        """Start the process, from what is on the disk."""
+        """Start the process from the state on disk."""
         if self.gone or self.node is not None:
             return
         try:
@@ -161,7 +163,7 @@ class Member:
         self._do(lambda: None)
 
     def crash(self) -> None:
-        """Stop the process and lose all that is not on the disk."""
+        """Stop the process and lose all state that is not on disk."""
         if self.node is None:
             return
         self._world.note(f"{self.number} crashes")
@@ -177,7 +179,7 @@ class Member:
             asked.clear()
 
     def lose(self) -> None:
-        """Be gone for good, the disk too."""
+        """Destroy the member permanently, including its disk."""
         self.crash()
         self.gone = True
 
@@ -199,25 +201,25 @@ class Member:
             act(*args)
 
     def even_clock(self) -> None:
-        """Let time pass here as it does elsewhere."""
+        """Restore the normal clock rate."""
         self.tick_scale = 1.0
 
     def even_disk(self) -> None:
-        """Let the disk be as quick as others."""
+        """Restore the normal disk speed."""
         self.disk_scale = 1
 
     def fail_disk(self, length: int) -> None:
-        """Let the next sync fail; the member is replaced after a while."""
+        """Make the next sync fail. The member is replaced after `length` microseconds."""
         self._fails_for = length
         self.doomed = True
         self.disk.fail_next()
 
     def fill_disk(self) -> None:
-        """Leave room on the disk for promises only."""
+        """Fill the disk, so that only writes that consensus requires succeed."""
         self.disk.set_full(True)
 
     def free_disk(self) -> None:
-        """Make room again."""
+        """Free the disk space."""
         self.disk.set_full(False)
 
     def calm_down(self) -> None:
@@ -230,12 +232,12 @@ class Member:
         self._agenda.after(0, self._resume, self._boot)
         self._agenda.after(0, self.start)
 
-    # --- What happens to it -------------------------------------------------------------------
+    # --- Inputs -------------------------------------------------------------------------------
 
     def _tick(self, boot: int) -> None:
         if boot != self._boot:
             return
-        # However long it was stopped, and whatever its clock: one tick, and the inbox first.
+        # After any pause and at any clock rate, process the inbox first and then a single tick.
         self._agenda.after(int(self._world.plan.tick * self.tick_scale), self._tick, boot)
         if self.node is not None and not self.paused:
             self._do(self.node.tick)
@@ -245,7 +247,7 @@ class Member:
                 self._do(self._end_locks)
 
     def receive(self, message: Message) -> None:
-        """Take a message off the network."""
+        """Receive a message from the network."""
         if self.node is None:
             return
         if self.paused:
@@ -260,7 +262,7 @@ class Member:
             raise ViolationError("acknowledgements are of this term", show(message))
 
     def _counted(self, message: Message) -> int:
-        """How much of a member's log its leader counts, if `message` must not change that."""
+        """Return the leader's match index for the sender, if `message` must not change it."""
         node = self.node
         if node is None or message.term >= node.term or node.role is not Role.LEADER:
             return 0
@@ -268,7 +270,7 @@ class Member:
         return peer.match if peer is not None else 0
 
     def _do(self, act: Callable[..., None], *args: Any) -> None:
-        """Let the core take something in, and carry out what it hands out."""
+        """Pass an input to the core and perform the resulting work."""
         node = self.node
         if node is None:
             return
@@ -289,7 +291,7 @@ class Member:
         self._world.invariants.stepped(self.shadow, node)
 
     def _disk_failed(self) -> None:
-        """What this member promised is in doubt, so it must be gone; another comes for it."""
+        """Replace this member, because its promises may not be durable."""
         self._world.tally.fired[Strike.DISK_ERROR.value] += 1
         self._world.replace(self, self._fails_for)
 
@@ -302,7 +304,7 @@ class Member:
         self._agenda.after(armed[2], self.start)
 
     def _point(self, name: str) -> None:
-        """Be at a named point: crash, if that was asked for."""
+        """Crash if this crash point is armed."""
         armed = self._armed
         if armed is None or armed[0] != name:
             return
@@ -311,7 +313,7 @@ class Member:
             return
         raise CrashedError
 
-    # --- The duties of a driver -----------------------------------------------------------------
+    # --- Driver steps ---------------------------------------------------------------------------
 
     def _carry_out(self, node: Node, ready: Ready) -> None:
         if ready.send_now:
@@ -351,7 +353,7 @@ class Member:
         self._agenda.after(latency, self._written, self._boot)
 
     def _written(self, boot: int) -> None:
-        """The storage thread comes back; everything it was given is sure now."""
+        """Handle completion of the storage thread, whose jobs are now all durable."""
         if boot != self._boot:
             return
         if self.paused:
@@ -376,7 +378,7 @@ class Member:
         self._begin_writing()
 
     def _write(self, errands: list[Errand]) -> None:
-        """Write all that lies together by one sync; snapshots of our own break the row."""
+        """Write adjacent batches with one sync. A local snapshot splits the sequence."""
         batch: list[Persist] = []
         for errand in errands:
             if errand.install is not None:
@@ -403,7 +405,7 @@ class Member:
             self._apply(self.node)
 
     def _apply(self, node: Node) -> None:
-        """Apply all that is due; a snapshot only when it is on the disk, and nothing before it."""
+        """Apply pending entries. A snapshot, and all that follows it, waits until it is on disk."""
         while self._unapplied:
             next_one = self._unapplied[0]
             if isinstance(next_one, Snapshot):
@@ -467,7 +469,7 @@ class Member:
         self._point("after installing")
 
     def snapshot(self, keep: int) -> bool:
-        """Save the machine's state, and let go of the log but for `keep` entries."""
+        """Snapshot the state machine and compact the log, retaining `keep` entries."""
         node, index = self.node, self.shadow.applied
         if node is None or index <= self._snapshot_at or self.disk.full or self.paused:
             return False
@@ -479,11 +481,11 @@ class Member:
         return True
 
     def _log_term(self, index: int) -> int:
-        """Committed, so all agree on it; this member's log may not have it on disk yet."""
+        """Return a committed entry's term. This member may not have the entry on disk yet."""
         return self._world.invariants.committed[index].term
 
     def _let_go(self, own: Snapshot, keep: int) -> None:
-        """A snapshot of our own is sure: entries that it stands for may go."""
+        """Compact the entries that a now durable local snapshot covers."""
         assert self.node is not None
         if own.meta.index <= self._log.snapshot_meta().index:
             return  # The leader sent a newer one meanwhile.
@@ -501,7 +503,7 @@ class Member:
     def write(
         self, client: Client | Tenant | Holder | None, attempt: int, number: int, data: bytes
     ) -> None:
-        """Take a command; see `clients.Desk`. Without a client nobody waits for an answer."""
+        """Submit a command; see `clients.Desk`. Without a client, no response is sent."""
         if self.paused or self.node is None:
             return
         if self.disk.full:
@@ -521,7 +523,7 @@ class Member:
             self._refuse(Failed(ctx, CallOutcome.NOT_DONE, "refused"))
 
     def read(self, client: Client | Tenant | Holder, attempt: int, key: str, term: int = 0) -> None:
-        """Take a read; see `clients.Desk`, and `Asked` for the term."""
+        """Submit a read. See `clients.Desk`, and `Asked` for `term`."""
         if self.paused or self.node is None:
             return
         ctx = self._world.next_ctx()
@@ -551,7 +553,9 @@ class Member:
         asked.client.answered(asked.attempt, True, value, revision)
 
     def _take_place(self, placed: Placed) -> None:
-        """A proposal is in the log; its answer comes when that place is applied, if it still is."""
+        """
+        Record a proposal's log position. It is acknowledged if it is applied at that position.
+        """
         asked = self._proposed.pop(placed.ctx, None)
         if asked is None:
             return
@@ -577,7 +581,7 @@ class Member:
 
     @property
     def wall(self) -> float:
-        """The clock on the wall, which may be set at any time."""
+        """The wall clock, which may jump at any time."""
         return (self._agenda.now + self.wall_offset) / self._world.plan.lease_second
 
     def renew(self, tenant: Tenant, attempt: int, key: str) -> None:
@@ -600,7 +604,7 @@ class Member:
     # --- Operators ----------------------------------------------------------------------------
 
     def hand_over(self, to: int) -> None:
-        """Hand leadership over."""
+        """Transfer leadership to another member."""
         if self.node is not None and not self.paused:
             self._do(self._transfer, to)
 
@@ -612,7 +616,7 @@ class Member:
             self._world.note(f"{self.number} does not hand over to {to}")
 
     def change(self, what: MemberChange, number: int) -> None:
-        """Ask for a change of members."""
+        """Request a membership change."""
         if self.node is not None and not self.paused:
             context = encode_member(f"m{number}", address_of(number), NOBODY, self.wall)
             self._do(self._change, ConfChange(what, number, context))

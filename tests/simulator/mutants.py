@@ -1,11 +1,12 @@
-"""Broken variants of the core and of the code around it: each must be caught, or we prove nothing.
+"""
+Mutants: deliberate bugs in and around the core, which show that the simulator detects errors.
 
-A mutant is one function with some of its text replaced. `make
-mutants` runs each on the same seeds until something does not hold, and prints which seed and
-which invariant that was. The true code passes those seeds: `simulator.test_seeds` runs them.
+A mutant is a function with part of its source replaced. `make mutants` runs each on the same seeds
+until an invariant fails, and prints the seed and the invariant. `simulator.test_seeds` checks that
+the unmodified code passes those seeds.
 
-Not here: joint consensus and lease reads, which we do not have; repairing damage as if it were
-a torn tail, which `raft.test_wal` tries at every byte.
+Joint consensus and lease reads are not implemented, so they have no mutants. Mistaking corruption
+for a torn write is covered at every byte by `raft.test_wal`.
 """
 
 from __future__ import annotations
@@ -23,23 +24,23 @@ from simulator.plan import LOCK_SEEDS, ROLLOUT_SEEDS, draw
 from simulator.world import run
 
 SEEDS_MAX = 300
-CORE = "assertion of the core"  # The core noticed by itself, and would have stopped.
+CORE = "assertion of the core"  # One of the core's own assertions detected the bug.
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One broken variant. `rules`: those that may catch it, the hazard's own or stronger ones."""
+    """One mutant. `rules` lists the invariants that may catch it: its own or stronger ones."""
 
     name: str
     place: str  # module:Class.function
     changes: tuple[tuple[str, str], ...]
     rules: tuple[str, ...]
     more: tuple[tuple[str, str, str], ...] = ()  # Further (place, old, new).
-    first: int = 0  # The seed to begin with, where what it takes to notice is rare: saves time.
-    only: ElectionRule | None = None  # By the other rule of election it does no harm.
+    first: int = 0  # Starting seed, to save time if the trigger is rare.
+    only: ElectionRule | None = None  # Set if the mutant is harmless with the other algorithm.
 
     def shows_with(self, rule: ElectionRule) -> bool:
-        """Whether a rule of election lets it do harm."""
+        """Return whether the mutant can cause harm with this election algorithm."""
         return self.only in (None, rule)
 
 
@@ -217,7 +218,7 @@ MUTANTS = (
             ),
         ),
         ("reads are fresh", "client histories"),
-        # Else one that is cut off leads hardly longer than it takes to find another.
+        # Otherwise an isolated leader steps down about as soon as a new one is elected.
         ((f"{LEADING}.tick", "if self._config.check_quorum and", "if False and"),),
         first=60,
     ),
@@ -247,7 +248,7 @@ MUTANTS = (
             ),
         ),
         ("acknowledgements are of this term", *STAYS),
-        first=600,  # One member has to lead twice, and to be answered late.
+        first=600,  # One member must lead twice and receive a late response.
     ),
     Mutant(
         "the disk's answers are known by index only",
@@ -466,7 +467,7 @@ MUTANTS = (
 
 @contextlib.contextmanager
 def planted(mutant: Mutant) -> Iterator[None]:
-    """Have the mutant in the place of the true code, for a while."""
+    """Replace the real code with the mutant for the duration of the block."""
     changes: dict[str, list[tuple[str, str]]] = {mutant.place: list(mutant.changes)}
     for place, old, new in mutant.more:
         changes.setdefault(place, []).append((old, new))
@@ -489,7 +490,7 @@ def planted(mutant: Mutant) -> Iterator[None]:
 
 
 def find(place: str) -> tuple[Any, str, Any, str]:
-    """Return who has a function, its name, itself, and its text."""
+    """Return a function's owner, name, object and source text."""
     module, _, path = place.partition(":")
     owner: Any = importlib.import_module(module)
     *parents, name = path.split(".")
@@ -502,7 +503,7 @@ def find(place: str) -> tuple[Any, str, Any, str]:
 def catch(
     mutant: Mutant, rule: ElectionRule = "raft", seeds_max: int = SEEDS_MAX
 ) -> tuple[int, str, str] | None:
-    """Return the first seed that shows the mutant, the rule that caught it, and the detail."""
+    """Return the first seed that exposes the mutant, the violated invariant, and the detail."""
     with planted(mutant):
         for seed in range(mutant.first, mutant.first + seeds_max):
             outcome = run(draw(seed, rule=rule))

@@ -1,7 +1,8 @@
-"""The network: every pair of members has two links, one each way, with faults of their own.
+"""
+The simulated network, with one independently failing link per direction and member pair.
 
-A message may be late, lost, there twice, or overtaken by a later one. Whatever arrives is
-what was sent: between members that check their peers, a changed message is a lost one.
+Messages may be delayed, lost, duplicated or reordered. They are never corrupted, because members
+authenticate their peers and would drop a modified message.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ HEADER_BYTES = 64
 class Link:
     """One direction between two members."""
 
-    cut: int = 0  # How many faults cut it just now: each is healed by itself.
-    bandwidth: int = 0  # Bytes a second; 0 has no bound.
+    cut: int = 0  # Number of active faults that cut this link.
+    bandwidth: int = 0  # Bytes per second; 0 is unlimited.
     busy_until: int = 0
-    newest: int = 0  # When the latest of all messages so far arrives.
+    newest: int = 0  # Latest arrival time of any message so far.
 
 
 class Network:
@@ -55,13 +56,13 @@ class Network:
         return link
 
     def calm_down(self) -> None:
-        """End all faults, for good."""
+        """End all faults permanently."""
         self._calm = True
         for link in self._links.values():
             link.cut = link.bandwidth = 0
 
     def cut(self, pairs: Iterable[tuple[int, int]]) -> Callable[[], None]:
-        """Cut links; what is returned heals them."""
+        """Cut links and return a function that restores them."""
         links = [self.link(frm, to) for frm, to in pairs]
         for link in links:
             link.cut += 1
@@ -73,7 +74,7 @@ class Network:
         return heal
 
     def send(self, message: Message) -> None:
-        """Take a message to be carried, perhaps."""
+        """Send a message, which may be lost."""
         link = self.link(message.frm, message.to)
         if link.cut:
             self._tally.fired["message cut off"] += 1
@@ -114,13 +115,13 @@ class Network:
 
 
 def size_of(message: Message) -> int:
-    """Return about how long a message is on the wire."""
+    """Return the approximate size of a message on the wire, in bytes."""
     size = HEADER_BYTES + sum(HEADER_BYTES + len(entry.data) for entry in message.entries)
     return size + (len(message.chunk.data) if message.chunk is not None else 0)
 
 
 def show(message: Message) -> str:
-    """Return a message in one line, without what it does not use."""
+    """Format a message on one line, omitting unused fields."""
     parts = [f"{message.frm}: {message.type.name} term {message.term}"]
     if message.log_index or message.log_term:
         parts.append(f"at {message.log_term}/{message.log_index}")

@@ -1,4 +1,4 @@
-"""Broken variants of Paxos's rule of election alone: what a promise means, carries and counts."""
+"""Mutants of the Paxos election: the meaning, contents and counting of promises."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""What a seed means: the group, its knobs, and every fault with its time, drawn beforehand.
+"""
+The scenario generated from a seed: the cluster, its settings, and all scheduled faults.
 
-A plan is a value. The shrinker takes faults out of it and runs the rest again, with all other
-chance as it was.
+A plan is an immutable value. The shrinker removes faults from it and reruns it with the same random
+streams.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from lb.model import ElectionRule
 from lb.raft.settings import Config
 from simulator.agenda import MS, SECOND, stream
 
-LEADER = -1  # As a fault's target: whoever leads when it strikes.
+LEADER = -1  # Fault target: the leader at the time of the fault.
 
 RULES: tuple[ElectionRule, ...] = ("raft", "paxos")
 
@@ -22,7 +23,7 @@ MEMBERS_MAX = 7
 
 
 class Strike(StrEnum):
-    """Kinds of fault that strike at a time of their own. Links lose messages all the time."""
+    """Kinds of scheduled fault. Random message loss is continuous and not listed here."""
 
     CRASH = "crash"
     CRASH_AT = "crash at a point"
@@ -66,7 +67,7 @@ POINTS = (
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault: when, on whom, for how long. `extra` is whatever else its kind needs."""
+    """One fault with its time, target and duration. The meaning of `extra` depends on its kind."""
 
     at: int
     kind: Strike
@@ -83,10 +84,10 @@ class Fault:
         )
 
 
-# Apart, so that the other seeds go on showing what they are known for.
+# Separate ranges, so that other seeds keep reproducing their known scenarios.
 ROLLOUT_SEEDS = range(2_000_000, 3_000_000)
 LOCK_SEEDS = range(3_000_000, 4_000_000)
-LAGGING_SEEDS = range(4_000_000, 5_000_000)  # Who lags is often the one that can lead.
+LAGGING_SEEDS = range(4_000_000, 5_000_000)  # Often only a lagging member can become leader.
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +105,7 @@ class Links:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """All of one run that is decided before it starts."""
+    """Everything about a run that is decided before it starts."""
 
     seed: int
     members: int
@@ -112,42 +113,42 @@ class Plan:
     tick: int
     election_ticks: int
     heartbeat_ticks: int
-    rule: ElectionRule  # By which members elect their leader.
+    rule: ElectionRule  # The election algorithm.
     pre_vote: bool
     check_quorum: bool
     links: Links
-    real_disks: bool  # The real code for the log, on a disk that tears; else plain values.
-    sync: int  # About how long an fdatasync takes.
+    real_disks: bool  # Use the real log code on a disk with torn writes, not in-memory values.
+    sync: int  # Approximate duration of an fdatasync.
     clients: int
-    calls: int  # Of all clients together, at most.
+    calls: int  # Maximum number of calls across all clients.
     pause_between: int  # About how long a client waits between calls.
     tenants: int  # Backends that are registered with a lease, and renewed.
     chaos: int
     faults: tuple[Fault, ...]
     compact_every: int  # Applied entries between two snapshots.
-    keep_entries: int  # Left in the log before a snapshot.
+    keep_entries: int  # Entries retained in the log before a snapshot's index.
     append_bytes: int
     inflight: int
     chunk_bytes: int
     apply_bytes: int
-    payload: int  # Bytes of ballast in each of the clients' commands.
-    lease_second: int  # By which TTLs are counted.
+    payload: int  # Bytes of padding in each client command.
+    lease_second: int  # Length of a TTL second in virtual time.
     holders: int  # Processes that take locks.
-    rollouts: bool  # Configs are offered, voted on, and taken back.
-    late_votes: bool  # One of all votes comes just before the time for it is up.
-    upgrades: bool  # Members begin as this version, and become an imagined next one.
+    rollouts: bool  # Configs are proposed, voted on, and rolled back.
+    late_votes: bool  # One vote arrives just before its deadline.
+    upgrades: bool  # Members are upgraded to a hypothetical next version.
 
     @property
     def election(self) -> int:
-        """The shortest time after which a member campaigns."""
+        """The minimum election timeout."""
         return self.tick * self.election_ticks
 
 
 def draw(seed: int, long: bool = False, rule: ElectionRule | None = None) -> Plan:
     """
-    Return the plan of a seed. Long ones have more of everything.
+    Generate the plan for a seed. A long plan has more of everything.
 
-    Seeds are split between the two rules of election, unless one is asked for.
+    Unless `rule` is given, seeds are divided between the two election algorithms.
     """
     rng = stream(seed, "plan")
     tick = rng.choice((10, 20, 40)) * MS
@@ -193,7 +194,7 @@ def draw(seed: int, long: bool = False, rule: ElectionRule | None = None) -> Pla
 
 
 def _hand_overs(seed: int, chaos: int) -> tuple[Fault, ...]:
-    """Where there are locks: the lead goes on often, and who had it lives on with its clock."""
+    """For runs with locks, transfer leadership often, so that old leaders keep their timers."""
     if seed not in LOCK_SEEDS:
         return ()
     return tuple(
@@ -202,7 +203,7 @@ def _hand_overs(seed: int, chaos: int) -> tuple[Fault, ...]:
 
 
 def _constrain(seed: int, chaos: int, election: int) -> tuple[Fault, ...]:
-    """Again and again let a member fall behind, and then reach a quorum better than others do."""
+    """Repeatedly let a member fall behind and then give it the best connectivity to a quorum."""
     if seed not in LAGGING_SEEDS:
         return ()
     rng = stream(seed, "constrained")
@@ -231,12 +232,12 @@ def _draw_links(rng: random.Random, election: int) -> Links:
 
 
 def _draw_faults(rng: random.Random, chaos: int, election: int, members: int) -> tuple[Fault, ...]:
-    """Draw from a few kinds only: all kinds at once hide each other's marks."""
+    """Draw faults of only a few kinds, because too many kinds mask each other's effects."""
     kinds = rng.sample(list(Strike), rng.randrange(2, 9))
     if rng.random() < 0.05:
         return ()
     if rng.random() < 0.6:
-        kinds.append(Strike.CRASH_AT)  # One kind by name, and a dozen by its points.
+        kinds.append(Strike.CRASH_AT)  # This one kind covers a dozen crash points.
     count = rng.randrange(2, 4 + chaos // election // 2)
     faults = []
     for _ in range(count):

@@ -1,7 +1,8 @@
-"""A member's disk with the real code for log and snapshots, on a disk that forgets and tears.
+"""
+A member's disk that runs the real log and snapshot code on storage with lost and torn writes.
 
-See `raft.fake_disk` for what a power cut leaves. A crash while something is being written runs
-that very write, and cuts the power before one of its system calls.
+See `raft.fake_disk` for what survives a power cut. A crash during a write runs that write and cuts
+the power before one of its system calls.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from simulator.tally import Tally
 DIRECTORY = "/raft"
 GROUP = bytes(range(16))
 SIZES = Sizes(segment=8 << 10, reserve=4 << 10)
-CALLS_AT_A_WRITE = 4  # Most are a write and a sync; one that opens a segment has more.
+CALLS_AT_A_WRITE = 4  # Usually a write and a sync; opening a segment takes more.
 
 
 class RealDisk:
@@ -39,10 +40,10 @@ class RealDisk:
         self._files = FakeDisk(rng)
         self._storage: Storage | None = None
         self._made = False
-        self._failed = False  # A sync of it has, whatever comes after.
+        self._failed = False  # Stays set even if later syncs succeed.
 
     def start(self) -> Contents:
-        """Read the log; make one at the first start."""
+        """Read the log, or create it on the first start."""
         assert self._storage is None
         if not self._made:
             self._made = True
@@ -70,7 +71,7 @@ class RealDisk:
         return self._storage
 
     def write(self, persists: Sequence[Persist]) -> None:
-        """Write one frame, and see to what the next ones need."""
+        """Write one frame and prepare the storage for the next ones."""
         if self._failed:
             raise ViolationError("a failed sync is the end", "written to after it")
         try:
@@ -101,7 +102,7 @@ class RealDisk:
             raise DiskFailedError from error
 
     def crash(self, persists: Sequence[Persist], installs: Sequence[Snapshot]) -> None:
-        """Cut the power, in the middle of what was being written."""
+        """Cut the power during the pending write."""
         if persists and self._storage is not None:
             self._files.stop_before(self._rng.randrange(CALLS_AT_A_WRITE))
             try:
@@ -129,5 +130,5 @@ class RealDisk:
         return errno.EIO
 
     def set_full(self, full: bool) -> None:
-        """Say so; there is always room for promises."""
+        """Set the `full` flag. Writes that consensus requires still succeed."""
         self.full = full

@@ -1,8 +1,9 @@
-"""Linearizability in linear time, by the revisions that answers carry.
+"""
+A linear-time linearizability check that uses the revisions in responses.
 
-Every write that took place has a revision of its own, and a read says at which it was done.
-So nothing has to be searched: it is enough that revisions respect real time, and that each
-answer is what a replay of the writes gives at its revision.
+Every applied write has a unique revision, and every read reports its revision, so no search is
+needed. It suffices that revisions respect real-time order, and that each response matches a replay
+of the writes up to its revision.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ from simulator.histories import Call, Effect, End, History, Kind, Value
 
 def check_revisions(history: History, effects: Sequence[Effect]) -> Iterator[str]:
     """
-    Yield what is wrong with a history.
+    Yield the violations in a history.
 
-    `effects[r - 1]` is what revision r did. A write whose answer never came may be among them
-    once, or not at all.
+    `effects[r - 1]` is the effect of revision r. A write without a response may appear at most
+    once.
     """
     calls = {call.name: call for call in history.calls}
     yield from _check_effects(calls, effects)
@@ -83,7 +84,7 @@ def _check_answer(call: Call, effects: Sequence[Effect], values: _Values) -> Ite
 
 
 class _Values:
-    """What each key held at each revision."""
+    """The value of each key at each revision."""
 
     def __init__(self, effects: Sequence[Effect]) -> None:
         self._changes: dict[str, list[tuple[int, Value]]] = {}
@@ -105,5 +106,5 @@ class _Values:
 
 
 def initial(key: str) -> Value:
-    """Return what a key holds before it is written: lists are named l..., registers are not."""
+    """Return a key's initial value. Keys that start with "l" are lists; others are registers."""
     return () if key.startswith("l") else 0

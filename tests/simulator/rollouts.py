@@ -1,15 +1,16 @@
-"""Rollouts: members that vote on configs, an operator, and a hand that kills at every step.
+"""
+Simulation of config rollouts, with voting members, an operator, and crashes at every stage.
 
-The rules, by the names that a mutant is caught by:
+The invariants, by the names under which they catch mutants:
 
-- `all or none`: a config comes in force only if every instance that was asked has said yes.
-- `what a person said stays`: no rollout, nor its end, changes whether a backend takes traffic.
-- `a rollout has its time`: none ends for lack of a vote, or of a word, before its time is up.
-- `liveness`: at the end nothing is undecided, and every instance goes by what is in force.
+- `all or none`: a config becomes active only if every polled instance accepted it.
+- `what a person said stays`: neither a rollout nor its end changes whether a backend takes traffic.
+- `a rollout has its time`: a rollout does not time out before its deadline.
+- `liveness`: at the end, no rollout is undecided and every instance uses the active config.
 
-In one run of three the last vote comes just before the leader ends the vote for want of it.
-Whenever a rollout comes a step further, its leader or whoever offered it may be killed just
-then. Which runs have rollouts is for `plan.ROLLOUT_SEEDS` to say.
+In one run in three, the last vote arrives just before the leader would time out the vote. At each
+stage of a rollout, the leader or the proposer may be killed. `plan.ROLLOUT_SEEDS` determines which
+runs have rollouts.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from lb.registry import (
     VoteOnRollout,
     about_rollout,
 )
-from lb.registry import rollouts as deciding  # So that a mutant has its place there.
+from lb.registry import rollouts as deciding  # Import the module so that mutants can patch it.
 from lb.registry.rollouts import VOTE_SECONDS_MAX
 from simulator.machine import SHOP, SHOP_BACKEND, encode_for_registry
 from simulator.shadow import ViolationError
@@ -55,24 +56,24 @@ def _saying(numbers: tuple[int, ...], weight: int) -> Membership:
 
 
 SAYS = (_saying((1, 2), 3), _saying((2, 3), 5))
-KILLS = 0.25  # Of the steps that a rollout takes.
+KILLS = 0.25  # Fraction of rollout stages that trigger a kill.
 
 
 class Voter:
-    """One instance's part, over all its crashes: its config and what it has said lie on disk."""
+    """One instance's role in rollouts. Its config and votes survive crashes."""
 
     def __init__(self, member: Member, world: World) -> None:
-        self.live = 0  # The rollout that it goes by,
-        self.failed: int | None = None  # and one that it can't.
+        self.live = 0  # The rollout that it has applied.
+        self.failed: int | None = None  # A rollout that it failed to apply.
         self._member = member
         self._world = world
         self._clocks = LeaderClocks()
         self._rng = world.chance(f"voter {member.number}")
-        self._seen = 0  # The rollout that it looked at last.
+        self._seen = 0  # The last rollout that it examined.
         self._votes_at = 0
 
     def look(self) -> None:
-        """Vote, or go by what was decided; now and then, while the member runs."""
+        """Periodically vote or apply the decided config, while the member is running."""
         self._world.agenda.after(self._world.plan.tick, self.look)
         if not self._member.running or self._member.paused:
             return
@@ -82,7 +83,8 @@ class Voter:
             self._seen, self._votes_at = voting.id, now + self._patience(voting)
         awaited = voting is not None and f"m{self._member.number}" in voting.awaited
         if voting and awaited and now >= self._votes_at:
-            self._votes_at = now + self._world.plan.election  # Unless it has come through by then.
+            # Retry then, unless the vote has arrived.
+            self._votes_at = now + self._world.plan.election
             self._propose(self.vote(voting))
         due = deciding.unsettled(registry, self.live, self.failed)
         if due is not None and due and self._rng.random() < 0.2:
@@ -92,14 +94,14 @@ class Voter:
         self._expire(registry)
 
     def _patience(self, voting: Rollout) -> int:
-        """Return how long it takes to look at a config: now and then just until time is up."""
+        """Return the time taken to validate a config, which sometimes reaches the deadline."""
         slow = float(self._rng.random() < 0.1)
         if self._world.plan.late_votes and f"m{self._member.number}" == [*voting.votes][-1]:
-            slow = 2.0  # Its vote comes by `vote_at_last`.
+            slow = 2.0  # `vote_at_last` sends this vote.
         return int(slow * VOTE_SECONDS_MAX * self._world.plan.lease_second)
 
     def vote(self, voting: Rollout) -> Command:
-        """Return what this instance says to a rollout."""
+        """Return this instance's vote on a rollout."""
         no = "" if self._rng.random() < 0.9 else "no certificate"
         name = f"m{self._member.number}"
         if not no:
@@ -109,7 +111,7 @@ class Voter:
         return VoteOnRollout(rollout=voting.id, by=By(member=name), at=0.0, **more)
 
     def _expire(self, registry: Registry) -> None:
-        """End what takes too long, as the leader."""
+        """If this member is the leader, time out overdue rollouts."""
         node, machine = self._member.node, self._member.machine
         leads = node is not None and node.role is Role.LEADER and machine.term == node.term
         now = self._world.agenda.now / self._world.plan.lease_second
@@ -125,23 +127,23 @@ class Voter:
 
 
 class Rollouts:
-    """The operator, and what must hold."""
+    """The simulated operator and the rollout invariants."""
 
     def __init__(self, world: World) -> None:
-        self.agreed: defaultdict[int, set[str]] = defaultdict(set)  # Who said yes, by rollout.
+        self.agreed: defaultdict[int, set[str]] = defaultdict(set)  # Accepting members, by rollout.
         self._world = world
         self._rng = world.chance("rollouts")
         self._voters: dict[int, Voter] = {}
-        self._since: dict[tuple[int, Stage], int] = {}  # When a stage was first come to.
+        self._since: dict[tuple[int, Stage], int] = {}  # When each stage was first reached.
         self._applied_to = 0
 
     def start(self) -> None:
-        """Begin to offer configs."""
+        """Start proposing configs."""
         self._world.agenda.after(self._pause(), self._operate)
         self._meet()
 
     def _meet(self) -> None:
-        """Have every member vote, those too that come later."""
+        """Give every member a voter, including members that join later."""
         self._world.agenda.after(self._world.plan.election, self._meet)
         for member in self._world.members:
             if member.number not in self._voters:
@@ -149,7 +151,7 @@ class Rollouts:
                 self._voters[member.number].look()
 
     def vote_at_last(self, voting: Rollout, leader: Member) -> None:
-        """Have all votes that are awaited come to the leader just before it ends the vote."""
+        """Deliver all outstanding votes to the leader just before it ends the vote."""
         self._world.tally.seen["rollouts voted on at last"] += 1
         for member in self._world.members:
             if member.running and f"m{member.number}" in voting.awaited:
@@ -160,7 +162,7 @@ class Rollouts:
         return int(self._world.plan.election * (0.5 + 3 * self._rng.random()))
 
     def _operate(self) -> None:
-        """Do what an operator does next, by whatever member is there."""
+        """Perform the operator's next action through any available member."""
         if self._world.calm:
             return
         self._world.agenda.after(self._pause(), self._operate)
@@ -198,7 +200,7 @@ class Rollouts:
         desk.write(None, 0, 0, encode_for_registry(command))
 
     def applied(self, index: int, before: Registry, machine: Machine) -> None:
-        """Look at what an entry did, when the first member applies it."""
+        """Check the effect of an entry when the first member applies it."""
         if index <= self._applied_to:
             return
         self._applied_to = index
@@ -236,7 +238,7 @@ class Rollouts:
             raise ViolationError("a rollout has its time", f"{rollout.id}: {rollout.why}")
 
     def _kill(self, rollout: Rollout) -> None:
-        """Kill the leader, or whoever offered it, just now."""
+        """Possibly kill the leader or the rollout's proposer at this moment."""
         if self._world.calm or self._rng.random() >= KILLS:
             return
         by_leader = self._rng.random() < 0.7
@@ -258,7 +260,7 @@ class Rollouts:
         return voter is not None and wanted not in (voter.live, voter.failed)
 
     def missing(self, registry: Registry) -> str:
-        """Say what is still to come before all has ended well."""
+        """Describe the liveness conditions that are not met yet."""
         active = registry.in_force
         if registry.voting is not None:
             return f"rollout {registry.voting.id} is not decided"

@@ -1,7 +1,8 @@
-"""A second opinion of what each member's log holds, kept from what the core said to save.
+"""
+An independent model of each member's log, built from what the core asked to save.
 
-A place is an entry with all that comes before it: places are shared, so that two logs which
-agree hold the very same objects, and a comparison costs nothing.
+A `Place` stands for an entry and all entries before it. Places are shared, so matching logs hold
+identical objects and can be compared in constant time.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ MASK = (1 << 61) - 1
 
 
 class ViolationError(AssertionError):
-    """An invariant does not hold. `rule` is its name, the same in all runs."""
+    """An invariant was violated. `rule` is its name, which is stable across runs."""
 
     def __init__(self, rule: str, detail: str) -> None:
         super().__init__(f"{rule}: {detail}")
@@ -25,7 +26,7 @@ class ViolationError(AssertionError):
 
 @dataclass(slots=True, eq=False)
 class Place:
-    """One entry and, through `mark`, all before it; `conf` is in force from here on."""
+    """One entry. `mark` is a checksum of the log up to it, and `conf` the active configuration."""
 
     index: int
     term: int
@@ -38,7 +39,7 @@ class Place:
 
 
 class Atlas:
-    """All places that any log ever had, by index and term: there may be one of each only."""
+    """Every entry that any log has held, keyed by index and term, which must be unique."""
 
     def __init__(self, start: ConfState, change: Callable[[ConfState, bytes], ConfState]) -> None:
         self.start = Place(0, 0, EntryKind.NOOP, 0, start)
@@ -46,11 +47,11 @@ class Atlas:
         self._change = change
 
     def get(self, index: int, term: int) -> Place | None:
-        """Return a place that some log had."""
+        """Return the place with this index and term, if any log has held it."""
         return self._places.get((index, term))
 
     def put(self, before: Place, entry: Entry) -> Place:
-        """Return the place of an entry that stands after `before`: log matching is checked here."""
+        """Return the place of the entry that follows `before`, and check log matching."""
         mark = (before.mark * 1_000_003) ^ (entry.term << 2 | entry.kind)
         mark = (mark * 1_000_003 ^ zlib.crc32(entry.data)) & MASK
         known = self._places.get((entry.index, entry.term))
@@ -70,7 +71,7 @@ class Atlas:
 
 
 class ShadowLog:
-    """One log as places; `places[0]` is its start, a snapshot's or the very first."""
+    """One log as a list of places. `places[0]` is its snapshot position or the initial place."""
 
     __slots__ = ("places",)
 
@@ -86,12 +87,12 @@ class ShadowLog:
         return self.places[-1]
 
     def at(self, index: int) -> Place | None:
-        """Return the place at an index, if the log reaches there and has not let go of it."""
+        """Return the place at an index, or None if it is beyond the log or compacted."""
         place = index - self.places[0].index
         return self.places[place] if 0 <= place < len(self.places) else None
 
     def append(self, places: Iterable[Place]) -> None:
-        """Write places: the first cuts off whatever stands there or after."""
+        """Append places, first truncating the log at their starting index."""
         for place in places:
             position = place.index - self.places[0].index
             if not 1 <= position <= len(self.places):
@@ -101,7 +102,7 @@ class ShadowLog:
             self.places.append(place)
 
     def install(self, place: Place) -> None:
-        """Start again from a snapshot; only right for a log that differs from it."""
+        """Reset the log to a snapshot. This is valid only if the log does not match it."""
         if self.at(place.index) is place and self.last is not place:
             raise ViolationError(
                 "snapshots keep what follows", f"{place!r} installed over a log up to {self.last!r}"
@@ -109,9 +110,9 @@ class ShadowLog:
         self.places = [place]
 
     def copy(self) -> ShadowLog:
-        """Return a log that changes on its own."""
+        """Return an independent copy."""
         return ShadowLog(self.places[0], self.places[1:])
 
     def release(self, index: int) -> None:
-        """Let go of what a snapshot holds."""
+        """Discard the entries that a snapshot covers."""
         del self.places[: index - self.places[0].index]

@@ -1,4 +1,4 @@
-"""Make a failing plan small: take out faults, clients and bad luck while it still fails alike."""
+"""Minimise a failing plan by removing faults and clients while it still fails in the same way."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ RUNS_MAX = 300
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], runs_max: int = RUNS_MAX) -> Plan:
     """
-    Return a smaller plan that `fails` too.
+    Return a smaller plan for which `fails` is still true.
 
-    Faults go first, in halves, then quarters and so on down to single ones; then each knob is
-    tried at its dullest. Whatever helped is kept, and all is tried again until nothing helps.
+    Faults are removed in halves, then quarters, down to single faults. Then each setting is tried
+    at its simplest value. This repeats until no change helps.
     """
     left = runs_max
 
@@ -51,7 +51,7 @@ def _fewer_faults(plan: Plan, still: Callable[[Plan], bool]) -> Plan:
 
 
 def _duller(plan: Plan) -> Iterator[Callable[[Plan], Plan]]:
-    """Yield changes that make a plan simpler, the greatest first."""
+    """Yield changes that simplify a plan, the largest first."""
     links = plan.links
     quiet = Links(links.delay_min, links.delay_spread)
     yield lambda now: replace(now, links=quiet)

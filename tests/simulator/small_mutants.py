@@ -1,6 +1,7 @@
-"""Bugs that a story shows better than a thousand seeds: each with what happens, told in short.
+"""
+Mutants that a short directed scenario detects more reliably than random seeds.
 
-Some were missed once by all else. `make mutants` plants them as well.
+Some of them once escaped all other tests. `make mutants` runs these too.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ BROKEN = (AssertionError, ViolationError)
 
 
 def carry_out(node: Node, log: MemoryLog) -> tuple[list[Message], list[ReadState]]:
-    """Do as the core says; return what it sent, and the reads that it let answer."""
+    """Process the core's pending work. Return the sent messages and the confirmed reads."""
     sent: list[Message] = []
     reads: list[ReadState] = []
     while node.has_ready():
@@ -52,7 +53,7 @@ def carry_out(node: Node, log: MemoryLog) -> tuple[list[Message], list[ReadState
 
 
 def a_late_answer_is_of_a_former_life() -> None:
-    """A member restarts; what it hears of a read of before is no answer to its next."""
+    """After a restart, a late response to an earlier read must not confirm a new read."""
 
     def follower(life: int) -> tuple[Node, MemoryLog]:
         log = MemoryLog()
@@ -71,7 +72,7 @@ def a_late_answer_is_of_a_former_life() -> None:
 
 
 def a_tail_that_differs_is_not_acknowledged() -> None:
-    """An append that begins before what is committed is not looked at, nor is its end ours."""
+    """An append that starts below the commit index is skipped; its end is not acknowledged."""
     log = MemoryLog(Entry(index, 1, EntryKind.NORMAL, b"") for index in range(1, 6))
     node = Node(Config(2), log, HardState(1, 0, 3), CONF, 0, random.Random(1))
     theirs = tuple(Entry(index, 1 + (index > 3), EntryKind.NORMAL, b"") for index in range(2, 6))
@@ -83,7 +84,7 @@ def a_tail_that_differs_is_not_acknowledged() -> None:
 
 
 def what_is_applied_already_may_have_been_done() -> None:
-    """The leader tells of a place when the entry there was long applied: its reply is gone by."""
+    """If a proposal's position is reported after it was applied, its outcome is unknown."""
 
     async def work() -> None:
         pending = PendingProposals()
@@ -96,13 +97,13 @@ def what_is_applied_already_may_have_been_done() -> None:
 
 
 def reads_are_fresh() -> None:
-    """A leader is cut off, or crashes, while a follower reads: not with each seed."""
+    """A follower reads while the leader is isolated or crashes. This needs several seeds."""
     for seed in range(1, 9):
         run_drivers(seed)
 
 
 def a_batch_acts_once() -> None:
-    """A store has a late copy of a batch, and then the next one once more."""
+    """Duplicate batches in an external store are applied only once."""
     replay = Replay(Registry("g"))
     acted = [
         len(replay.take(position, Batch(1, number, (Item(ItemKind.ASK),))))
@@ -112,7 +113,7 @@ def a_batch_acts_once() -> None:
 
 
 def who_leads_again_does_not_know() -> None:
-    """What was extended in one term was so for nobody in a later one, though we lead again."""
+    """A renewal from an earlier term is not confirmed, even if the same member leads again."""
     clocks = LeaderClocks()
     clocks.watch(1, Registry("g"), 0.0, 0.0)
     assert clocks.still_leads(1, 1)
@@ -120,7 +121,7 @@ def who_leads_again_does_not_know() -> None:
 
 
 def nobody_learns_of_another_history() -> None:
-    """See there."""
+    """Run the scenario in another_history.txt."""
     blocks = read_blocks((HERE / "another_history.txt").read_text())
     assert [each.outcome for each in play(blocks)] == [each.outcome for each in blocks]
 
@@ -207,12 +208,12 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
 
 
 def notices(mutant: Mutant, rule: Callable[[], None]) -> bool:
-    """Whether a story ends otherwise with a mutant."""
+    """Return whether a scenario fails with the mutant in place."""
     with planted(mutant):
         try:
             rule()
         except BROKEN:
             return True
-        except ExceptionGroup as several:  # One of several tasks has found it.
+        except ExceptionGroup as several:  # One of several tasks detected it.
             return several.subgroup(BROKEN) is not None
     return False

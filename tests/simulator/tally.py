@@ -1,4 +1,4 @@
-"""What happened in runs, counted: a fault that never fires proves nothing."""
+"""Event counters for runs, which show that every kind of fault was actually injected."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LINK_FAULTS = (
     "message on a slow link",
 )
 DISK_FAULTS = ("write lost", "write kept", "write torn", "torn write cut off")
-ARMED = {Strike.CRASH_AT}  # These count by the point at which they happened.
+ARMED = {Strike.CRASH_AT}  # Counted by crash point instead.
 
 FAULTS = (
     *LINK_FAULTS,
@@ -28,7 +28,7 @@ FAULTS = (
 
 @dataclass(slots=True)
 class Tally:
-    """Counts of one run, or of many added up. `fired` is faults by kind."""
+    """Counters of one run or a sum of runs. `fired` counts the injected faults by kind."""
 
     runs: int = 0
     events: int = 0
@@ -44,7 +44,7 @@ class Tally:
 
 
 def report(total: Tally, seconds: float) -> str:
-    """Return all counts as a table; faults that never fired are in it, with their 0."""
+    """Format all counters as a table, including faults that were never injected."""
     pace = f" in {seconds:.1f} s: {total.runs / seconds * 60:,.0f} runs/min" if seconds else ""
     pace += f", {total.events / seconds:,.0f} events/s" if seconds else ""
     lines = [f"{total.runs:,} runs, {total.events:,} events{pace}", "faults that fired:"]

@@ -1,8 +1,9 @@
-"""The checkers of client histories, on histories known to be good and known to be bad.
+"""
+Test the linearizability checkers on known valid and invalid histories.
 
-A line is one call: client, from-until (`*`: never answered), what, what was told. `@r` is the
-revision in the answer, `no` a CAS that was not done, `?` an outcome that nobody knows, `!` a
-call that for certain was not done.
+Each line is one call: client, start-end (`*` if there was no response), operation, result. `@r` is
+the revision in the response, `no` a failed CAS, `?` an unknown outcome, and `!` a call that was
+definitely not applied.
 """
 
 from __future__ import annotations
@@ -147,7 +148,7 @@ def read_history(text: str) -> History:
 
 
 def effects_of(history: History) -> list[Effect]:
-    """What the log of an honest machine would hold, if answered writes are all it has."""
+    """Return the effects of a correct log that contains only the acknowledged writes."""
     values: dict[str, Value] = {}
     effects = []
     wrote = [call for call in history.calls if call.kind is not Kind.READ and call.done]
@@ -165,29 +166,29 @@ def verdicts(history: History) -> set[Verdict]:
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD)
-def test_good_histories_are_explained(text: str) -> None:
+def test_search_accepts_linearizable_histories(text: str) -> None:
     assert verdicts(read_history(text)) == {Verdict.LINEARIZABLE}
 
 
 @pytest.mark.parametrize("text", BAD.values(), ids=BAD)
-def test_bad_histories_are_not(text: str) -> None:
+def test_search_rejects_non_linearizable_histories(text: str) -> None:
     assert verdicts(read_history(text)) == {Verdict.NOT}
 
 
 def without_unknown(histories: dict[str, str]) -> dict[str, str]:
-    """Leave out those whose log can't be told from the answers alone."""
+    """Omit histories whose log cannot be derived from the responses alone."""
     return {name: text for name, text in histories.items() if "?" not in text}
 
 
 @pytest.mark.parametrize("text", without_unknown(GOOD).values(), ids=without_unknown(GOOD))
-def test_good_histories_fit_their_revisions(text: str) -> None:
+def test_revision_check_accepts_valid_histories(text: str) -> None:
     history = read_history(text)
 
     assert list(check_revisions(history, effects_of(history))) == []
 
 
 @pytest.mark.parametrize("text", without_unknown(BAD).values(), ids=without_unknown(BAD))
-def test_bad_histories_do_not_fit_theirs(text: str) -> None:
+def test_revision_check_rejects_invalid_histories(text: str) -> None:
     history = read_history(text)
 
     assert list(check_revisions(history, effects_of(history)))
@@ -203,14 +204,14 @@ def test_bad_histories_do_not_fit_theirs(text: str) -> None:
         ([Effect(1, 1, "l", (1,))], ""),
     ],
 )
-def test_what_the_log_did_is_what_was_asked_for(effects: list[Effect], complaint: str) -> None:
+def test_log_effects_must_match_the_calls(effects: list[Effect], complaint: str) -> None:
     history = read_history("c1 0-10 put r 1 @1\nc2 20-30 put r 2 !")
 
     assert complaint in "\n".join(check_revisions(history, effects))
 
 
 def run_register(rng: random.Random, calls: int, clients: int) -> History:
-    """Make the history of a register that works, with some answers lost."""
+    """Generate the history of a correct register, with some responses lost."""
     made: list[Call] = []
     free = [0] * clients
     value = 0
@@ -233,18 +234,18 @@ def run_register(rng: random.Random, calls: int, clients: int) -> History:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_long_histories_are_judged_and_one_false_answer_is_found(seed: int) -> None:
+def test_one_wrong_read_is_found_in_a_long_history(seed: int) -> None:
     rng = random.Random(seed)
     history = run_register(rng, calls=120, clients=4)
     assert verdicts(history) == {Verdict.LINEARIZABLE}
 
     reads = [c for c in history.calls if c.kind is Kind.READ and c.end is End.OK]
-    rng.choice(reads).value = 10_000  # Nobody ever wrote that.
+    rng.choice(reads).value = 10_000  # This value was never written.
 
     assert verdicts(history) == {Verdict.NOT}
 
 
-def test_giving_up_is_not_passing() -> None:
+def test_exceeding_the_step_limit_is_not_a_pass() -> None:
     history = run_register(random.Random(1), calls=100, clients=6)
 
     assert check(history.calls, 0, steps_max=50) is Verdict.UNKNOWN

@@ -1,4 +1,4 @@
-"""What runs in production drives the core, under faults; and mutants of it, each of them caught."""
+"""Test the production driver under faults, and check that its mutants are caught."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SEEDS = range(60) if "SIMULATOR_SECONDS" in os.environ else range(2)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_real_driver_keeps_its_promises(seed: int) -> None:
+def test_production_driver_satisfies_its_invariants(seed: int) -> None:
     seen = run_drivers(seed)
 
     for what in ("written", "read", "renewed", "crashes", "cuts"):
@@ -23,9 +23,7 @@ def test_the_real_driver_keeps_its_promises(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("mutant", "rule"), CAUGHT, ids=lambda each: getattr(each, "name", ""))
-def test_mutants_of_what_was_missed_once_are_caught(
-    mutant: Mutant, rule: Callable[[], None]
-) -> None:
-    if rule is not reads_are_fresh:  # That one is seeds, as above.
+def test_directed_scenarios_catch_their_mutants(mutant: Mutant, rule: Callable[[], None]) -> None:
+    if rule is not reads_are_fresh:  # That scenario runs seeds, which the test above covers.
         rule()
     assert notices(mutant, rule)

@@ -1,4 +1,4 @@
-"""What writers see in networks that are only half broken; times are virtual."""
+"""Test write availability under partial partitions, in virtual time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ GAP_SECONDS_MAX = 3.0
 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("name", NETWORKS)
-def test_writes_go_on(name: str, rule: ElectionRule, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_continue_under_a_partial_partition(
+    name: str, rule: ElectionRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(half_broken, "BROKEN_FOR", 5 * SECOND)
 
     seen = NETWORKS[name](0, rule)

@@ -1,8 +1,9 @@
-"""Seeds: many short runs in which nothing may go wrong, and the mutants that some of them catch.
+"""
+Run many short simulations that must pass, and check that mutants are caught.
 
-Hazards 16, 24, 25, 26, 27, 28 and 32, T62, T64 and T65: brought about, and looked for, in every
-run. (Leases, and so 27 and T65, in one of four.)
-`make soak-deep` runs more seeds, long ones, and all mutants: see SIMULATOR_SECONDS.
+Every run provokes and checks hazards 16, 24, 25, 26, 27, 28 and 32, T62, T64 and T65. Leases (27
+and T65) appear in one run in four. `make soak-deep` runs more seeds, long runs and all mutants; see
+SIMULATOR_SECONDS.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from simulator.shrink import shrink
 from simulator.tally import FAULTS
 from simulator.world import run
 
-SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # At most, each time.
-ALL_FIRED = 150  # Every fault has by seed 132, but for one.
-SEEDS = 50 if node.__file__.endswith(".py") else 300  # `make test-compiled` gets that far.
-ONCE_IN_A_THOUSAND = "torn write cut off"  # `raft.test_wal` tries that at every octet.
+SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # Time limit for each exploration.
+ALL_FIRED = 150  # By seed 132, every fault but one has been injected.
+SEEDS = 50 if node.__file__.endswith(".py") else 300  # The compiled core is fast enough for 300.
+ONCE_IN_A_THOUSAND = "torn write cut off"  # `raft.test_wal` tests this at every byte.
 SOAK = "SIMULATOR_SECONDS" in os.environ
 LONG_SEEDS = range(1_000_000, 1_000_010 if SOAK else 1_000_004)
 OF_A_KIND = 40 if SOAK else 20  # seeds
@@ -40,25 +41,25 @@ TESTS = Path(__file__).resolve().parent.parent
 
 @pytest.fixture(autouse=True)
 def quick_garbage() -> Iterator[None]:
-    """Runs make much garbage and few circles; `explore` collects those in between."""
+    """Disable the GC: runs create few reference cycles, and `explore` collects between runs."""
     gc.disable()
     yield
     gc.enable()
     gc.collect()
 
 
-def test_nothing_goes_wrong_and_every_fault_fires() -> None:
+def test_invariants_hold_and_every_fault_is_injected() -> None:
     deadline = time.monotonic() + SECONDS
 
     total, failures = explore(range(SEEDS if not SOAK else 1 << 40), False, deadline, 1)
 
     assert not failures, explain(failures[0], False, shrinks=True)
     print(f"{total.runs} runs, {total.events} events")
-    if total.runs >= ALL_FIRED:  # Fewer on a machine that is very busy: some faults are rare.
+    if total.runs >= ALL_FIRED:  # A busy machine may run too few seeds for the rare faults.
         assert {fault for fault in FAULTS if not total.fired[fault]} <= {ONCE_IN_A_THOUSAND}
 
 
-def test_locks_last_while_members_are_upgraded() -> None:
+def test_lock_invariants_hold_during_upgrades() -> None:
     total, failures = explore(LOCK_SEEDS[:OF_A_KIND], False, time.monotonic() + SECONDS, 1)
 
     assert not failures, explain(failures[0], False, shrinks=True)
@@ -66,13 +67,13 @@ def test_locks_last_while_members_are_upgraded() -> None:
     assert total.seen["locks ended"]
 
 
-def test_nothing_goes_wrong_where_only_who_lags_can_lead() -> None:
+def test_invariants_hold_when_only_a_lagging_member_can_lead() -> None:
     _, failures = explore(LAGGING_SEEDS[:OF_A_KIND], False, time.monotonic() + SECONDS, 1)
 
     assert not failures, explain(failures[0], False, shrinks=True)
 
 
-def test_nothing_goes_wrong_in_long_runs() -> None:
+def test_invariants_hold_in_long_runs() -> None:
     _, failures = explore(LONG_SEEDS, True, time.monotonic() + SECONDS, 1)
 
     assert not failures, explain(failures[0], True, shrinks=True)
@@ -86,7 +87,7 @@ STEPS = (
 )
 
 
-def test_rollouts_end_well_whoever_is_killed_at_whichever_step() -> None:
+def test_rollouts_survive_crashes_at_every_stage() -> None:
     seeds = ROLLOUT_SEEDS[: 60 if not SOAK else len(ROLLOUT_SEEDS)]
 
     total, failures = explore(seeds, False, time.monotonic() + SECONDS, 1)
@@ -97,8 +98,8 @@ def test_rollouts_end_well_whoever_is_killed_at_whichever_step() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 7, 30])
-def test_a_seed_replays_everything_in_any_process(seed: int) -> None:
-    """Under another hash seed too: nothing may hang on the order of sets or on addresses."""
+def test_seed_is_deterministic_across_processes(seed: int) -> None:
+    """Even with another hash seed: nothing may depend on set order or object addresses."""
     code = (
         "from simulator.plan import draw; from simulator.world import run;"
         f"print('\\n'.join(run(draw({seed}), trace=True).trace))"
@@ -125,7 +126,7 @@ def test_a_seed_replays_everything_in_any_process(seed: int) -> None:
     ids=lambda each: getattr(each, "name", each),
 )
 def test_mutants_are_caught(mutant: Mutant, rule: ElectionRule) -> None:
-    """By the invariant that its hazard names, or a stronger one."""
+    """Each is caught by the invariant for its hazard, or by a stronger one."""
     caught = catch(mutant, rule)
 
     assert caught is not None, "nothing noticed"
@@ -135,20 +136,20 @@ def test_mutants_are_caught(mutant: Mutant, rule: ElectionRule) -> None:
 @pytest.mark.parametrize(
     ("seed", "rule"),
     [
-        (412, "paxos"),  # The rest of a snapshot was waited for that no leader had.
-        # A change that was about to be cut off made the leader's own change look absurd.
+        (412, "paxos"),  # A member waited for the rest of a snapshot that no leader had.
+        # A change that was about to be truncated made the leader's own change look invalid.
         (456, "raft"),
-        (3_000_084, "raft"),  # Two writes were under way, and the second one was of a vote.
-        (2_000_270, "raft"),  # What a rollout replaces was released while it was voted on.
+        (3_000_084, "raft"),  # Two writes were in flight, and the second was a vote.
+        (2_000_270, "raft"),  # The config that a rollout replaces was released during the vote.
     ],
 )
-def test_what_went_wrong_once(seed: int, rule: ElectionRule) -> None:
+def test_seeds_that_once_failed_now_pass(seed: int, rule: ElectionRule) -> None:
     outcome = run(draw(seed, rule=rule))
 
     assert not outcome.rule, explain(outcome, False, shrinks=False)
 
 
-def test_a_failing_plan_is_made_small() -> None:
+def test_failing_plan_is_minimised() -> None:
     plan = replace(draw(2), clients=3)
     assert len(plan.faults) > 2
     wanted = plan.faults[1]
@@ -162,7 +163,7 @@ def test_a_failing_plan_is_made_small() -> None:
     assert (small.clients, small.links.loss) == (1, 0.0)
 
 
-def test_a_run_that_fails_says_how_to_run_it_again() -> None:
+def test_failure_report_includes_the_command_to_reproduce_it() -> None:
     mutant = MUTANTS[0]
     caught = catch(mutant)
     assert caught is not None

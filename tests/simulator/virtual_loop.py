@@ -1,4 +1,4 @@
-"""An event loop whose clock leaps to whatever comes next: coroutines under a seed, in no time."""
+"""An event loop with a virtual clock that jumps to the next timer, for deterministic runs."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-THREAD_SECONDS = 0.002  # What is given to a thread comes back so much later.
+THREAD_SECONDS = 0.002  # Simulated duration of a job given to a thread.
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """Has no sockets and no threads, so that nothing in it hangs on the machine."""
+    """An event loop without sockets or threads, so that results do not depend on the machine."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._selector = self  # What the base class asks for events.
+        self._selector = self  # The base class polls this object for events.
         self._now = 0.0
 
     def time(self) -> float:
         return self._now
 
     def select(self, timeout: float | None) -> list[Any]:
-        """Pass the time instead of waiting for sockets."""
+        """Advance the clock instead of waiting for sockets."""
         assert timeout is not None, "everybody waits for something that can't come"
         self._now += timeout
         return []
@@ -42,7 +42,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 return
             try:
                 done.set_result(work(*args))
-            except Exception as error:  # It is for whoever waits.
+            except Exception as error:  # Pass it to the waiting caller.
                 done.set_exception(error)
 
         self.call_later(THREAD_SECONDS, carry_out)
@@ -50,7 +50,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 async def pass_time(seconds: float) -> None:
-    """Let virtual time pass, for which nobody waits."""
+    """Sleep in virtual time, which takes no real time."""
     loop = asyncio.get_running_loop()
     over = asyncio.Event()
     loop.call_later(seconds, over.set)
@@ -58,6 +58,6 @@ async def pass_time(seconds: float) -> None:
 
 
 def run_virtually(work: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine to its end."""
+    """Run a coroutine to completion on a virtual loop."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(work)

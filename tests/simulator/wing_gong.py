@@ -1,12 +1,12 @@
-"""Linearizability of histories without revisions: Wing and Gong's search, with Lowe's memory.
+"""
+Linearizability check without revisions: Wing and Gong's search with Lowe's memoisation.
 
-Some order of the calls must explain all answers, in which no call comes before one that had
-returned when it was made. The search takes calls one by one in such an order; when it is stuck
-it puts the last one back. What was reached once, as a set of calls and a state, is not tried
-again. Calls that were never answered may be taken at any time, or never.
+A history is linearizable if some order of the calls respects real time and explains all responses.
+The search builds such an order call by call and backtracks when it is stuck. A combination of calls
+and state is never explored twice. Calls without a response may take effect at any time, or never.
 
-The time needed may grow with the power of how many calls run at once: there is a bound on the
-steps, and going past it is an answer of its own, never a pass.
+The time can be exponential in the number of concurrent calls, so the steps are limited. Exceeding
+the limit has its own verdict and never counts as a pass.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Step = Callable[[Value, Call], tuple[bool, Value]]
 
 
 class Verdict(Enum):
-    """What is known of a history."""
+    """The result of checking a history."""
 
     LINEARIZABLE = "linearizable"
     NOT = "not linearizable"
@@ -31,7 +31,7 @@ class Verdict(Enum):
 
 
 def step_key(value: Value, call: Call) -> tuple[bool, Value]:
-    """Take one call: whether its answer fits a key that holds `value`, and what it holds then."""
+    """Return whether a call's response is consistent with `value`, and the key's next value."""
     known = call.end is End.OK
     match call.kind:
         case Kind.READ:
@@ -53,13 +53,13 @@ def step_key(value: Value, call: Call) -> tuple[bool, Value]:
 
 @dataclass(slots=True, eq=False)
 class _Event:
-    """A call being made, or its return; linked in the order of time."""
+    """A call's invocation or return, in a linked list ordered by time."""
 
     call: Call | None
     bit: int
     before: _Event | None = None
     after: _Event | None = None
-    returns: _Event | None = None  # Of a call that was answered.
+    returns: _Event | None = None  # Set if the call got a response.
 
     def unlink(self) -> None:
         assert self.before is not None
@@ -77,7 +77,7 @@ class _Event:
 def check(
     calls: Sequence[Call], start: Value, step: Step = step_key, steps_max: int = STEPS_MAX
 ) -> Verdict:
-    """Say whether calls on one key, which held `start`, can be put in an order."""
+    """Check whether the calls on one key with initial value `start` are linearizable."""
     head, answered = _link(calls)
     taken, state = 0, start
     reached = {(taken, state)}
@@ -100,7 +100,7 @@ def check(
             else:
                 event = event.after
             continue
-        # A return whose call is not taken yet, so it must be taken earlier than some that were.
+        # This return's call is not linearized yet, so backtrack to place it earlier.
         if not stack:
             return Verdict.NOT
         event, state = stack.pop()
@@ -114,18 +114,18 @@ def check(
 
 
 def _link(calls: Sequence[Call]) -> tuple[_Event, int]:
-    """Return the head of the list of events, and how many calls have an answer to explain."""
+    """Return the head of the event list and the number of calls with a response."""
     events: list[tuple[int, int, _Event]] = []
     answered = 0
     for number, call in enumerate(calls):
         if call.end is End.FAILED or (call.kind is Kind.READ and call.end is not End.OK):
-            continue  # It did nothing, and saw nothing.
+            continue  # The call had no effect and observed nothing.
         made = _Event(call, 1 << number)
         events.append((call.called, 0, made))
         if call.end is End.OK:
             assert call.returned < NEVER
             made.returns = _Event(None, 0)
-            # At one and the same time, being made comes first: the two calls are concurrent.
+            # At equal times, invocations sort before returns, so that the calls are concurrent.
             events.append((call.returned, 1, made.returns))
             answered += 1
     events.sort(key=lambda event: event[:2])

@@ -1,6 +1,7 @@
-"""One run: members, network, clients and faults. Chaos first, then calm: all must end well.
+"""
+One simulation run: a phase with faults, then a fault-free phase in which all must converge.
 
-`run(plan)` returns what happened. Everything hangs on the plan alone.
+`run(plan)` returns the outcome, which depends only on the plan.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ from simulator.shadow import Atlas, ViolationError
 from simulator.tally import Tally
 from simulator.wing_gong import Verdict, check
 
-EVENTS_MAX = 400_000  # Of one run: more means that it goes round and round.
-CALM_ELECTIONS_MAX = 150  # How many election timeouts the calm phase may need for everything.
-LAST_CALLS = 2  # Each client's, when all is calm.
+EVENTS_MAX = 400_000  # Per run. Exceeding it indicates a livelock.
+CALM_ELECTIONS_MAX = 150  # Election timeouts allowed for convergence after faults end.
+LAST_CALLS = 2  # Calls per client after faults end.
 COMPLAINTS_MAX = 5
 
 
 @dataclass(slots=True)
 class Outcome:
-    """What came of one run; `rule` names what did not hold, and is empty if all did."""
+    """The result of one run. `rule` names the violated invariant, or is empty."""
 
     plan: Plan
     tally: Tally
@@ -50,7 +51,7 @@ class Outcome:
 
 
 class World:
-    """Everything in one run. `trace`, if asked for, is a line for each event worth one."""
+    """The state of one run. If enabled, `trace` has a line for each notable event."""
 
     def __init__(self, plan: Plan, trace: bool = False) -> None:
         self.plan = plan
@@ -84,7 +85,7 @@ class World:
         ]
 
     def chance(self, name: str) -> random.Random:
-        """Return one part's own stream of chance."""
+        """Return a component's own random stream."""
         return stream(self.plan.seed, name)
 
     def note(self, text: str) -> None:
@@ -95,9 +96,10 @@ class World:
     # --- Members ------------------------------------------------------------------------------
 
     def found(self, wants_vote: bool) -> Member:
-        """Start a new member with an empty disk.
+        """
+        Start a new member with an empty disk.
 
-        Who joins later is told the first configuration too: it may get the log from its start.
+        Later members also get the initial configuration, because they may receive the whole log.
         """
         member = Member(self, self._next_number, self.invariants.atlas.start.conf, wants_vote)
         self._next_number += 1
@@ -107,19 +109,19 @@ class World:
         return member
 
     def make_disk(self, number: int, conf: ConfState) -> Disk:
-        """Return a new member's disk, empty but for the group it starts from."""
+        """Return a new member's disk, which contains only the initial configuration."""
         chance = self.chance(f"disk {number}")
         if self.plan.real_disks:
             return RealDisk(number, conf, chance, self.tally)
         return PlainDisk(conf, chance, self.tally)
 
     def next_ctx(self) -> bytes:
-        """Return a number for a request that was never used before, not even by another life."""
+        """Return a request id that is unique even across restarts."""
         self._ctx += 1
         return b"%d" % self._ctx
 
     def leader(self) -> Member | None:
-        """Return who leads the newest term, among those that run."""
+        """Return the running leader with the highest term, or None."""
         found: Member | None = None
         for member in self.members:
             if member.node is None or member.node.role is not Role.LEADER:
@@ -137,10 +139,10 @@ class World:
         if member is not None:
             member.receive(message)
 
-    # --- Membership: what an operator does ----------------------------------------------------
+    # --- Membership changes -------------------------------------------------------------------
 
     def conf(self) -> ConfState:
-        """Return the configuration of whoever's log is the newest, committed or not."""
+        """Return the configuration in the most recent log, whether or not it is committed."""
         places = [member.shadow.log.last for member in self.members]
         return max(places, key=lambda place: (place.term, place.index)).conf
 
@@ -149,8 +151,8 @@ class World:
         return {member.number for member in self.members if member.gone or member.doomed}
 
     def may_lose(self, target: Member) -> bool:
-        """Whether the group can afford to lose a disk for good: it replaces one before the next."""
-        # One that is about to be removed is as good as lost: two at once may be a quorum.
+        """Return whether the cluster can afford to lose this disk. Losses must not overlap."""
+        # A member that is being removed counts as lost, because two members may be a quorum.
         going = self.gone() | {member.number for member in self.members if member.leaving}
         confs = [member.shadow.log.last.conf for member in self.members]
         if any(going & (conf.voters | conf.learners) for conf in confs):
@@ -161,7 +163,7 @@ class World:
         )
 
     def replace(self, target: Member, delay: int) -> None:
-        """Lose a member's disk; its machine comes back as a new member that joins."""
+        """Destroy a member's disk. Its machine later joins as a new member."""
         target.lose()
         self.agenda.after(delay, self._join_in_place_of, target)
 
@@ -169,7 +171,7 @@ class World:
         self.found(target.wants_vote)
 
     def grow(self, voter: bool) -> bool:
-        """Start a member more."""
+        """Start an additional member."""
         if sum(not member.gone and not member.leaving for member in self.members) >= MEMBERS_MAX:
             return False
         self.found(voter)
@@ -184,7 +186,7 @@ class World:
         return True
 
     def _administer(self) -> None:
-        """Look at what the leader's configuration is and at what it should be; take one step."""
+        """Take one step from the leader's configuration towards the desired one."""
         self.agenda.after(self.plan.election // 2, self._administer)
         leader = self.leader()
         if leader is None or leader.node is None or leader.paused:
@@ -209,7 +211,7 @@ class World:
     # --- A run --------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Chaos, then calm, then judgement; ViolationError says what did not hold."""
+        """Run both phases and check the history. Raise ViolationError if a check fails."""
         plan = self.plan
         for fault in plan.faults:
             self.agenda.at(fault.at, self.striker.strike, fault)
@@ -251,7 +253,7 @@ class World:
             client.start(LAST_CALLS)
 
     def _missing(self) -> str:
-        """Say what is still to come before all has ended well."""
+        """Describe the liveness conditions that are not met yet."""
         leader = self.leader()
         if leader is None or leader.node is None:
             return "no leader"
@@ -281,14 +283,14 @@ class World:
         )
 
     def learn_effect(self, index: int, effect: Effect | None) -> None:
-        """Note what an entry did, when the first member applies it."""
+        """Record the effect of an entry when the first member applies it."""
         if index == self.effects_to + 1:
             self.effects_to = index
             if effect is not None:
                 self.effects.append(effect)
 
     def _judge(self) -> None:
-        """Look at what clients were told."""
+        """Check that the client history is linearizable."""
         complaints = list(islice(check_revisions(self.history, self.effects), COMPLAINTS_MAX))
         if complaints:
             raise ViolationError("client histories", "; ".join(complaints))
@@ -301,7 +303,7 @@ class World:
 
 
 def run(plan: Plan, trace: bool = False) -> Outcome:
-    """Run a plan to its end or to the first thing that does not hold."""
+    """Run a plan to its end or to the first violation."""
     world = World.__new__(World)
     try:
         with next_version() if plan.upgrades else nullcontext():
@@ -317,7 +319,7 @@ def run(plan: Plan, trace: bool = False) -> Outcome:
 
 
 def describe(error: AssertionError) -> str:
-    """Return an assertion's text, or where it stands if it has none."""
+    """Return an assertion's message, or its source location if it has none."""
     place = error.__traceback__
     while place is not None and place.tb_next is not None:
         place = place.tb_next

@@ -1,7 +1,7 @@
 """
-An instance under load while one fault after the other is thrown at it.
+Soak tests: inject a series of faults into an instance under load.
 
-`make soak`, or `PYTHONPATH=tests python -m soak --seconds 60 --seed 7`; and `python -m
-soak.reloads` for what reloads cost those who are served meanwhile, `python -m soak.group` for a
-group whose members break in every way.
+Run `make soak`, or `PYTHONPATH=tests python -m soak --seconds 60 --seed 7`. `python -m
+soak.reloads` measures the effect of reloads on traffic, and `python -m soak.group` injects faults
+into a cluster.
 """

@@ -1,6 +1,7 @@
 """
-Throw faults at an instance for so many seconds; end with a table. Status 1 if any failure has no
-excuse, or anything has grown.
+Inject faults into an instance for a given time and print a table.
+
+The exit status is 1 if a request failure is not explained by a fault, or if resource usage grew.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from journeys.test_overload import memory
 from soak.clients import Client, Failure, asking, pass_time
 from soak.faults import FAULTS, Fault, Scene
 
-GROWN_MIB_MAX = 24.0  # Of all processes together; most of them have been replaced meanwhile.
+GROWN_MIB_MAX = 24.0  # Total for all processes, most of which are replaced during the run.
 GROWN_DESCRIPTORS_MAX = 16
 WARM_UP = 5.0
 BETWEEN = 1.0
@@ -38,21 +39,21 @@ outlier = { eject = "1s" }
 
 @dataclass
 class Strike:
-    """One fault at one time; what fails from its beginning until all is well again is its doing."""
+    """One injected fault. Failures from its start until recovery are attributed to it."""
 
     fault: Fault
     began: float
     ended: float
-    trouble: str = ""  # Why it was not over in time.
+    trouble: str = ""  # Why the instance did not recover in time.
 
     def overlaps(self, failure: Failure) -> bool:
-        """Whether a request ran while this was going on."""
+        """Return whether a failed request overlapped this fault."""
         return failure.began <= self.ended and failure.ended >= self.began
 
 
 @dataclass(frozen=True)
 class Size:
-    """What an instance's processes have, all together."""
+    """The total resource usage of an instance's processes."""
 
     mib: float
     descriptors: int
@@ -65,7 +66,7 @@ def size_of(one: Daemon) -> Size:
 
 
 def last_size(one: Daemon, start: Size) -> Size:
-    """Return its size, once it has no more descriptors than at the start, or will not have."""
+    """Return the usage once file descriptors are back at their initial count, or on timeout."""
     end = size_of(one)
     patience = time.monotonic() + 2 * PATIENCE
     while end.descriptors > start.descriptors + GROWN_DESCRIPTORS_MAX:
@@ -77,19 +78,19 @@ def last_size(one: Daemon, start: Size) -> Size:
 
 
 def clients_of(port: int) -> list[Client]:
-    """Some of each kind: 200 requests a second in all."""
+    """Return clients of each kind, which send 200 requests per second in total."""
     kinds = (("GET", False), ("GET", False), ("GET", True), ("POST", False))
     return [Client(port, 0.04, method=method, fresh=fresh) for method, fresh in kinds * 2]
 
 
 @contextmanager
 def scene_in(folder: Path, rng: random.Random) -> Iterator[Scene]:
-    """Three backends in processes of their own, and an instance before them."""
+    """Run three backend processes and an instance in front of them."""
     with ExitStack() as stack:
         backends = [Process(name, port) for name, port in zip("abc", free_ports(3), strict=True)]
 
         def close() -> None:
-            for each in backends:  # Those that are there by then.
+            for each in backends:  # Backends may have been replaced by then.
                 each.close()
 
         stack.callback(close)
@@ -104,7 +105,7 @@ def scene_in(folder: Path, rng: random.Random) -> Iterator[Scene]:
 
 
 def strike(scene: Scene, seconds: float) -> list[Strike]:
-    """Throw one fault after the other until the time is over: each once, then by chance."""
+    """Inject faults until the time is up: first each one once, then at random."""
     end = time.monotonic() + seconds
     strikes: list[Strike] = []
     waiting: list[Fault] = []
@@ -119,7 +120,7 @@ def strike(scene: Scene, seconds: float) -> list[Strike]:
             scene.settle()
         except AssertionError as error:
             strikes[-1].trouble = str(error)
-            break  # What comes after it would be blamed on others.
+            break  # Later failures would be attributed to the wrong fault.
         strikes[-1].ended = time.monotonic()
         pass_time(BETWEEN)
     return strikes
@@ -128,7 +129,7 @@ def strike(scene: Scene, seconds: float) -> list[Strike]:
 def judge(
     strikes: Sequence[Strike], failures: Sequence[Failure]
 ) -> tuple[Counter[str], list[Failure]]:
-    """Return how many failures each fault excuses, and those without an excuse."""
+    """Return the number of failures that each fault explains, and the unexplained failures."""
     excused: Counter[str] = Counter()
     by_strike: Counter[int] = Counter()
     left = []
@@ -153,7 +154,7 @@ def table(strikes: Sequence[Strike], excused: Counter[str]) -> Iterator[str]:
 
 
 def main() -> int:
-    """Run and print; 1 if it was not survived as it should be."""
+    """Run the soak test and print the result. Return 1 if it failed."""
     parser = argparse.ArgumentParser(prog="python -m soak", description="An instance under fire.")
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=7)

@@ -1,4 +1,4 @@
-"""Clients that ask at a steady pace and keep what became of each request."""
+"""Clients that send requests at a steady rate and record each outcome."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-PATIENCE = 15.0  # Longer than the proxy's own bounds, so that it is the proxy that answers.
+PATIENCE = 15.0  # Longer than the proxy's timeouts, so that the proxy responds first.
 FAILURES_KEPT = 10_000
 
 
 @dataclass(frozen=True)
 class Failure:
-    """A request that got no good answer: when it ran, and what there was instead."""
+    """A failed request, with its timing and the kind of failure."""
 
     began: float
     ended: float
@@ -25,7 +25,7 @@ class Failure:
 
 @dataclass
 class Tally:
-    """What one client has seen. One thread writes."""
+    """The results of one client. Only one thread writes to it."""
 
     done: int = 0
     took: list[float] = field(default_factory=list)
@@ -33,7 +33,7 @@ class Tally:
 
 
 class Client(threading.Thread):
-    """One of them: every `pace` seconds a request, by its own connection or a fresh one."""
+    """Sends a request every `pace` seconds, on a keep-alive connection or a new one."""
 
     def __init__(
         self,
@@ -53,7 +53,8 @@ class Client(threading.Thread):
     def run(self) -> None:
         due = time.monotonic()
         while not self._over.wait(max(0.0, due - time.monotonic())):
-            due = max(due + self._pace, time.monotonic() - 1.0)  # What was missed is not made up.
+            # Do not catch up on a long backlog.
+            due = max(due + self._pace, time.monotonic() - 1.0)
             began = time.monotonic()
             kind = self._ask()
             ended = time.monotonic()
@@ -65,7 +66,7 @@ class Client(threading.Thread):
         self._connection.close()
 
     def stop(self) -> None:
-        """Ask no more."""
+        """Stop sending requests."""
         self._over.set()
         self.join(2 * PATIENCE)
 
@@ -89,13 +90,13 @@ class Client(threading.Thread):
 
 
 def pass_time(seconds: float) -> None:
-    """Let others work for so long: here that is what is measured."""
+    """Sleep while other threads work. Here the duration is part of the measurement."""
     threading.Event().wait(seconds)
 
 
 @contextmanager
 def asking(clients: list[Client]) -> Iterator[list[Client]]:
-    """Have clients ask for the time of the block."""
+    """Run the clients for the duration of the block."""
     for client in clients:
         client.start()
     try:

@@ -1,11 +1,11 @@
 """
-Drills: what comes back from the past, or never, while clients write and are judged.
+Disaster recovery drills: members return with old or no data while clients write.
 
-`PYTHONPATH=tests python -m soak.drills --seconds 600`: three instances that take a snapshot every
-50 entries. Again and again one of them gets an older log, a disk that lost its newest writes, the
-image of a whole machine, an empty disk, or is taken out and comes anew; in between leaders are
-killed. Each drill ends when all three vote again. Status 1 if anything was wrong; the judge is that
-of `chaos.judging`. Stores that go back are in `tests/control/stores/test_faults.py`.
+`PYTHONPATH=tests python -m soak.drills --seconds 600` runs three instances that take a snapshot
+every 50 entries. Repeatedly, one of them gets an older log, a disk without its latest writes, an
+old machine image or an empty disk, or is removed and rejoins. Leaders are killed in between. Each
+drill ends when all three are voters again. The exit status is 1 if `chaos.judging` finds a
+violation. Rollback of external stores is tested in `tests/control/stores/test_faults.py`.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from soak.clients import pass_time
 
 SNAPSHOT_ENTRIES = 50
 REST_SECONDS = 0.2  # Between two calls of a client.
-BACK_SECONDS = 120.0  # Until a member votes again.
+BACK_SECONDS = 120.0  # Time allowed for a member to become a voter again.
 LOG = "raft"
 
 
 class Drills:
-    """One group, its copies of yesterday, and what was done to it."""
+    """One cluster, old copies of its data, and the drills performed on it."""
 
     def __init__(self, group: Group, folder: Path, seed: int) -> None:
         self.done: Counter[str] = Counter()
@@ -53,7 +53,7 @@ class Drills:
         }
 
     def run(self, seconds: float) -> None:
-        """Do all in turn, in another order each time, for so long and at least once."""
+        """Run all drills in random order, repeating for `seconds` and at least once."""
         until_ = time.monotonic() + seconds
         while time.monotonic() < until_ or len(self.done) < len(self._all):
             for name in self._rng.sample(list(self._all), len(self._all)):
@@ -72,10 +72,10 @@ class Drills:
     def _all_vote(self, instance: Instance) -> bool:
         return len(instance.voters()) == len(self._group.members)
 
-    # --- What is done ---------------------------------------------------------------------------
+    # --- Drills ---------------------------------------------------------------------------------
 
     def _copy(self, victim: Instance) -> Path:
-        """Take an image of a machine that is stopped for it, and go on for a while."""
+        """Stop a member, copy its data, and let the cluster continue for a while."""
         image = self._folder / "image"
         shutil.rmtree(image, ignore_errors=True)
         victim.stop()
@@ -124,7 +124,7 @@ class Drills:
         victim.launch()
 
     def _join_anew(self, victim: Instance) -> None:
-        """As docs/how-to/backup-and-restore.md says."""
+        """Rejoin as described in docs/how-to/backup-and-restore.md."""
         shutil.rmtree(victim.data_dir / LOG)
         self._start_anew(victim)
 
@@ -144,7 +144,7 @@ class Drills:
 
 
 def drill(seed: int, seconds: float) -> bool:
-    """Run one group; print what came of it; return whether it kept its word."""
+    """Run one cluster, print the result, and return whether all checks passed."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-drills-")))
         group = Group(folder, CONFIG)
@@ -179,7 +179,7 @@ def drill(seed: int, seconds: float) -> bool:
 
 
 def main() -> int:
-    """Run and print; 1 if the group did not keep its word."""
+    """Run the drills and print the result. Return 1 if a check failed."""
     parser = argparse.ArgumentParser(
         prog="python -m soak.drills", description="Back from the past."
     )

@@ -23,18 +23,18 @@ SETTLES_WITHIN = 60.0
 
 @dataclass
 class Scene:
-    """What there is to be hurt."""
+    """The instance and backends that faults are injected into."""
 
     one: Daemon
     backends: list[Process]
     rng: random.Random
 
     def settle(self) -> None:
-        """Wait until it is as it was: all processes there, all backends in use."""
+        """Wait for recovery: all processes are running and all backends are in use."""
         until(self.is_well, lambda: f"all is well\n{self.one.log()}", SETTLES_WITHIN)
 
     def is_well(self) -> bool:
-        """Whether nothing is left to be seen of a fault."""
+        """Return whether the instance has fully recovered."""
         one = self.one
         return (
             one.admin("/readyz").status == 200
@@ -60,16 +60,16 @@ class Scene:
 
 @dataclass(frozen=True)
 class Fault:
-    """One kind: what is done, and which failures of that time are not the instance's."""
+    """A kind of fault: how to inject it, and which request failures it may cause."""
 
     name: str
     strike: Callable[[Scene], None]
     excuses: Callable[[Failure], bool] = lambda failure: False
-    most: int = 0  # So many failures a time it excuses; 0: as many as there are.
+    most: int = 0  # Maximum failures allowed per injection; 0 is unlimited.
 
 
 def kill_backend(scene: Scene) -> None:
-    """End one by SIGKILL, and start another in its place."""
+    """Kill a backend with SIGKILL and start a replacement."""
     at = scene.rng.randrange(len(scene.backends))
     gone = scene.backends[at]
     gone.close()
@@ -78,7 +78,7 @@ def kill_backend(scene: Scene) -> None:
 
 
 def stop_backend(scene: Scene) -> None:
-    """Let one stand still, then go on."""
+    """Pause a backend, then resume it."""
     still = scene.rng.choice(scene.backends)
     still.send(signal.SIGSTOP)
     try:
@@ -88,28 +88,28 @@ def stop_backend(scene: Scene) -> None:
 
 
 def kill_worker(scene: Scene) -> None:
-    """End a worker by SIGKILL."""
+    """Kill a worker with SIGKILL."""
     pid = scene.rng.choice(scene.one.workers())
     os.kill(pid, signal.SIGKILL)
     until(lambda: pid not in scene.one.workers(), "another worker")
 
 
 def hang_worker(scene: Scene) -> None:
-    """Let a worker stand still until it is replaced."""
+    """Pause a worker until it is replaced."""
     pid = scene.rng.choice(scene.one.workers())
     os.kill(pid, signal.SIGSTOP)
     until(lambda: pid not in scene.one.workers(), "another worker")
 
 
 def kill_controller(scene: Scene) -> None:
-    """End the controller by SIGKILL."""
+    """Kill the controller with SIGKILL."""
     pid = scene.one.controller()
     os.kill(pid, signal.SIGKILL)
     until(lambda: scene.one.children("controller") not in ([], [pid]), "another controller")
 
 
 def reload(scene: Scene) -> None:
-    """Reload some times: routes come and go."""
+    """Reload several times, adding and removing routes."""
     before = scene.one.config
     for number in range(5):
         route = f'[route.r{number}]\npath = "/r{number}"\nrespond = {{ status = 204 }}\n'
@@ -120,7 +120,7 @@ def reload(scene: Scene) -> None:
 
 
 def reload_badly(scene: Scene) -> None:
-    """Ask for a reload of what is no config."""
+    """Request a reload of an invalid config."""
     before = scene.one.config
     scene.one.write(before + "[route.x]\nwieght = 1\n")
     assert scene.one.admin("/v1/config/reload", "POST").status == 422
@@ -128,7 +128,7 @@ def reload_badly(scene: Scene) -> None:
 
 
 def drain(scene: Scene) -> None:
-    """Take one out by the API, and back."""
+    """Drain a backend through the API, then restore it."""
     path = f"/v1/upstreams/app/backends/{scene.rng.choice(scene.backends).address}"
     assert scene.one.admin(path, "PATCH", body={"state": "draining"}).status == 200
     pass_time(0.5)
@@ -136,7 +136,7 @@ def drain(scene: Scene) -> None:
 
 
 def upgrade(scene: Scene) -> None:
-    """Put another program in its place, which happens to be the same."""
+    """Upgrade in place to the same version."""
     before = scene.one.supervisor
     scene.one.send(signal.SIGUSR2)
     until(
@@ -148,7 +148,7 @@ def upgrade(scene: Scene) -> None:
 
 
 def idle_crowd(scene: Scene) -> None:
-    """Have many clients who say nothing."""
+    """Open many idle client connections."""
     with ExitStack() as stack:
         crowd = [stack.enter_context(scene.connect(number)) for number in range(IDLE)]
         pass_time(1.0)
@@ -156,7 +156,7 @@ def idle_crowd(scene: Scene) -> None:
 
 
 def abandon(scene: Scene) -> None:
-    """Connect and leave with a reset, within a head, within a wait, within an upload."""
+    """Reset connections at various stages: in the headers, while waiting, and in an upload."""
     starts = (b"", b"GET / HT", GET, b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nxx")
     for number in range(ABANDONED):
         with scene.connect(number) as sock:
@@ -165,12 +165,12 @@ def abandon(scene: Scene) -> None:
 
 
 def no_descriptors(scene: Scene) -> None:
-    """Leave a worker few descriptors, and have more clients than those are for."""
+    """Lower a worker's file descriptor limit and connect more clients than it allows."""
     pid = scene.rng.choice(scene.one.workers())
     before = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     few = len(os.listdir(f"/proc/{pid}/fd")) + SPARE
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (few, before[1]))
-    pass_time(LOOKS_WITHIN)  # It is no secret from a worker: it looks each second.
+    pass_time(LOOKS_WITHIN)  # A worker checks its limit once per second.
     try:
         with ExitStack() as stack:
             for number in range(3 * SPARE):
@@ -181,7 +181,7 @@ def no_descriptors(scene: Scene) -> None:
 
 
 def starve(scene: Scene) -> None:
-    """Let the whole instance stand still for moments."""
+    """Pause the whole instance briefly, several times."""
     for _ in range(10):
         scene.one.send_all(signal.SIGSTOP)
         pass_time(0.2)
@@ -190,23 +190,23 @@ def starve(scene: Scene) -> None:
 
 
 def rotate(scene: Scene) -> None:
-    """Have log files opened anew."""
+    """Make the instance reopen its log files."""
     for _ in range(5):
         scene.one.send(signal.SIGUSR1)
 
 
 def cut_post(failure: Failure) -> bool:
-    """A POST whose octets were sent may not be repeated."""
+    """Match a 502 for a POST, which cannot be retried once it has been sent."""
     return failure.method == "POST" and failure.kind == "502"
 
 
 def cut(failure: Failure) -> bool:
-    """What a killed process was working on."""
+    """Match a request that a killed process was handling."""
     return failure.kind in ("closed", "late")
 
 
 def full(failure: Failure) -> bool:
-    """What found no descriptor, and was told so."""
+    """Match a 503 caused by a lack of file descriptors."""
     return failure.kind == "503"
 
 

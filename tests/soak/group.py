@@ -1,13 +1,13 @@
 """
-A group under fire for as long as one likes, on networks and disks of its members' own.
+A long-running fault test of a cluster whose members have their own networks and disks.
 
-`PYTHONPATH=tests python -m soak.group --seconds 3600`: first three members, then five, each for
-half of the time. They are killed, stopped, held still, cut off in one direction and in both; their
-disks are slow, and full; every member is replaced twice. Meanwhile clients write and read, backends
-have leases and holders have locks. Status 1 if anything was wrong: the checkers are those of
-`chaos.judging` for what is written and read, and of `soak.promises` for what lasts a time.
+`PYTHONPATH=tests python -m soak.group --seconds 3600` runs three members, then five, each for half
+of the time. Members are killed, stopped, paused and partitioned in one or both directions. Their
+disks become slow or full, and every member is replaced twice. Meanwhile clients write and read,
+backends hold leases, and processes hold locks. The exit status is 1 on a violation: `chaos.judging`
+checks reads and writes, and `soak.promises` checks leases and locks.
 
-Only root can make networks and mounts.
+Creating the networks and mounts requires root.
 """
 
 from __future__ import annotations
@@ -34,19 +34,20 @@ from soak.promises import UPSTREAM, Clerk, Holder, Party, Tenant, judge_leases, 
 from soak.wires import Wires, leave_the_machine, run
 
 MEMBERS = ("abc", "abcde")
-REPLACED = 2  # Times, each member.
+REPLACED = 2  # Replacements per member.
 TENANTS, HOLDERS = 6, 4
-REST_SECONDS = 0.8  # Between two calls of a client, at most: an hour is long, and this is no bench.
+# Maximum delay between a client's calls. The run is long and is not a benchmark.
+REST_SECONDS = 0.8
 STRIKE_SECONDS = (2.0, 8.0)
 BETWEEN_SECONDS = (2.0, 6.0)
 REPLACING_SECONDS = 240.0
-ENDS_SECONDS = 120.0  # Until what nobody renews is gone, at the end.
-DISK_MIB = 96  # Two segments and the reserve are 48.
+ENDS_SECONDS = 120.0  # Time allowed at the end for unrenewed leases and locks to expire.
+DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
 WIRES = ("leader cut off", "member cut off", "pair cut", "one way cut", "leader deaf")
 
 
 class Member(Instance):
-    """An instance in a network of its own, on a disk of its own."""
+    """An instance with its own network namespace and disk."""
 
     def __init__(self, folder: Path, name: str, *, network: Wires, **more: Any) -> None:
         super().__init__(folder, name, network=network, **more)
@@ -66,7 +67,7 @@ class Member(Instance):
         return str(self.folder / "admin.sock")
 
     def write(self, config: str) -> None:
-        """Write its file; the admin API is where this process reaches it."""
+        """Write the config file, with an admin API address that this process can reach."""
         super().write(config)
         text = self.path.read_text()
         text = text.replace(f"127.0.0.1:{self.admin_port}", f"unix:{self.desk}")
@@ -97,7 +98,7 @@ class Member(Instance):
 
 @contextlib.contextmanager
 def slow_disk(scene: Scene) -> Iterator[None]:
-    """Let each sync of somebody's disk take a while."""
+    """Slow down every sync on a random member's disk."""
     victim = scene.anyone()
     assert isinstance(victim, Member)
     with victim.slow_disk():
@@ -106,7 +107,7 @@ def slow_disk(scene: Scene) -> Iterator[None]:
 
 @contextlib.contextmanager
 def full_disk(scene: Scene) -> Iterator[None]:
-    """Leave no room on the leader's disk."""
+    """Fill the leader's disk."""
     victim = scene.leader()
     assert isinstance(victim, Member)
     with victim.full_disk():
@@ -117,11 +118,11 @@ DISKS: dict[str, Strike] = {"slow disk": slow_disk, "leader's disk full": full_d
 
 
 class Soak:
-    """One group, those who use it, and what befalls it."""
+    """One cluster with its clients and faults."""
 
     def __init__(self, group: Group, wires: Wires, seed: int) -> None:
         self.fired: Counter[str] = Counter()
-        self.slowest = 0.0  # Seconds until a member was replaced.
+        self.slowest = 0.0  # Longest member replacement, in seconds.
         self._scene = Scene(group, wires, random.Random(seed), self.fired)
         self._group = group
         self.crowd = Crowd(group, seed, rest=REST_SECONDS)
@@ -136,7 +137,7 @@ class Soak:
         return [*self.tenants, *self.holders]
 
     def run(self, seconds: float) -> list[str]:
-        """Break the group for so long; return all that was wrong."""
+        """Inject faults for `seconds` and return the violations."""
         self.crowd.start()
         for thread in (self.lookout, self.clerk, *self.parties):
             thread.start()
@@ -182,7 +183,7 @@ class Soak:
             pass_time(scene.rng.uniform(*BETWEEN_SECONDS))
 
     def _replace(self, name: str) -> None:
-        """Put a new box in a member's place, while all the others are there."""
+        """Replace a member with a new machine while all other members are up."""
         self._group.formed()
         began, member = time.monotonic(), self._group[name]
         before = known(member, name)
@@ -199,7 +200,7 @@ class Soak:
         self.fired["member replaced"] += 1
 
     def _end_promises(self) -> list[str]:
-        """Let half of the backends die and all holders leave; what they had must end."""
+        """Stop half of the backends and all holders. Their leases and locks must expire."""
         dying = self.tenants[::2]
         for party in (*dying, *self.holders):
             party.over.set()
@@ -237,13 +238,13 @@ class Soak:
 
 
 def known(instance: Instance, name: str) -> dict[str, Any]:
-    """Return what an instance knows of a member; nothing of use if there is none."""
+    """Return an instance's record of a member, or a placeholder if it has none."""
     members = instance.standing()["members"]
     return next((each for each in members if each["name"] == name), {"role": "", "id": 0})
 
 
 def tracebacks(log: str) -> list[str]:
-    """Return each as it was logged, with the line above it."""
+    """Return each traceback in a log, with the line before it."""
     lines = log.splitlines()
     found = []
     for start in (n for n, line in enumerate(lines) if "Traceback" in line):
@@ -255,7 +256,7 @@ def tracebacks(log: str) -> list[str]:
 
 
 def soak(names: str, seed: int, seconds: float) -> bool:
-    """Run one group; print what came of it; return whether it kept its word."""
+    """Run one cluster, print the result, and return whether all checks passed."""
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
         stack.callback(run, "umount", "--lazy", *[str(folder / name / "state") for name in names])
@@ -277,7 +278,7 @@ def soak(names: str, seed: int, seconds: float) -> bool:
 
 
 def main() -> int:
-    """Run and print; 1 if a group did not keep its word."""
+    """Run the soak test and print the result. Return 1 if a check failed."""
     parser = argparse.ArgumentParser(prog="python -m soak.group", description="A group under fire.")
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=7)

@@ -1,8 +1,8 @@
 """
-What is promised for a time, held against what came: leases of backends, and locks.
+Check the time-based guarantees of backend leases and locks.
 
-All is told by one clock, that of this process. A promise counts from before it was asked for, and
-what breaks one is seen later than it happened: so whatever is found here is wrong for certain.
+All times come from this process's clock. A guarantee is counted from before its request was sent,
+and an expiry is observed after it happened, so the checks have no false positives.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from journeys.kit import connection_to
 TTL = 5.0
 UPSTREAM = "leased"
 LOCKS = ("x", "y")
-DEAD_SECONDS = (8.0, 30.0)  # So long a backend is silent, when it is.
+DEAD_SECONDS = (8.0, 30.0)  # Range of times for which a dead backend stops renewing.
 TRY_SECONDS = 4.0
 WAIT_SECONDS = 10
 
 
 @dataclass(slots=True)
 class Lease:
-    """A registration: its revision, and until when it is promised to last."""
+    """A registration, with its revision and the time until which it is guaranteed."""
 
     key: str
     revision: int
@@ -41,7 +41,7 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A lease of which a watcher was told at `seen` that nobody had renewed it."""
+    """A lease expiry that a watcher received at time `seen`."""
 
     key: str
     revision: int
@@ -50,7 +50,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A holder's belief in its lock: from the answer on, until it gave it up or time was over."""
+    """The interval in which a holder relied on its lock: from the grant to release or expiry."""
 
     lock: str
     token: int
@@ -59,7 +59,7 @@ class Held:
 
 
 def judge_leases(leases: Sequence[Lease], ends: Iterable[Ended]) -> Iterator[str]:
-    """No lease ends before the time that was promised for it."""
+    """Check that no lease expired before its guaranteed time."""
     by_key: dict[str, list[Lease]] = defaultdict(list)
     for lease in sorted(leases, key=lambda each: each.revision):
         by_key[lease.key].append(lease)
@@ -71,7 +71,7 @@ def judge_leases(leases: Sequence[Lease], ends: Iterable[Ended]) -> Iterator[str
 
 
 def judge_locks(held: Iterable[Held]) -> Iterator[str]:
-    """A lock has one holder at a time, and tokens grow."""
+    """Check that a lock has one holder at a time and that fencing tokens increase."""
     by_lock: dict[str, list[Held]] = defaultdict(list)
     for each in sorted(held, key=lambda each: each.token):
         by_lock[each.lock].append(each)
@@ -84,7 +84,7 @@ def judge_locks(held: Iterable[Held]) -> Iterator[str]:
 
 
 class Clerk(Watcher):
-    """Takes down which leases ended, and when it was told so."""
+    """Records which leases expired and when each event arrived."""
 
     def __init__(self, number: int, desks: Sequence[Desk], start: int) -> None:
         super().__init__(number, desks, start)
@@ -102,7 +102,7 @@ class Clerk(Watcher):
 
 
 class Party(threading.Thread):
-    """Who has something for a time. Asks any instance, and another one after an error."""
+    """A holder of a lease or lock. It uses any instance and switches after an error."""
 
     def __init__(self, name: str, desks: Sequence[Desk], seed: int) -> None:
         super().__init__(name=name, daemon=True)
@@ -113,7 +113,7 @@ class Party(threading.Thread):
         self._at = self.rng.choice(desks)
 
     def ask(self, method: str, path: str, body: object = None, patience: float = 0.0) -> Any:
-        """Return an answer's JSON if it is one of success; else None."""
+        """Return the JSON body of a successful response, or None."""
         connection = connection_to(self._at[1], patience or TRY_SECONDS)
         fields = {"Content-Type": "application/json", "Idempotency-Key": uuid.uuid4().hex}
         try:
@@ -161,7 +161,7 @@ class Tenant(Party):
         return said is not None
 
     def _renew(self) -> bool:
-        """Renew, again and again while there is time; False: it is over."""
+        """Renew the lease, retrying while it is valid. Return False if it has expired."""
         lease = self.leases[-1]
         while time.monotonic() < lease.until and not self.over.is_set():
             asked = time.monotonic()
@@ -174,7 +174,7 @@ class Tenant(Party):
 
 
 class Holder(Party):
-    """Takes a lock, waiting in line for it, keeps it for a while, and gives it up or is cut off."""
+    """Queues for a lock, holds it for a while, and then releases it or is cut off."""
 
     def __init__(self, number: int, desks: Sequence[Desk], seed: int) -> None:
         super().__init__(f"holder {number}", desks, seed)
@@ -193,7 +193,7 @@ class Holder(Party):
             self.over.wait(self.rng.uniform(0.0, 2.0))
 
     def _keep(self, lock: str, path: str, token: int) -> None:
-        # One that has waited can't know when its turn came: it begins when it has renewed.
+        # A waiter cannot know when the lock was granted, so it relies on it only after a renewal.
         until = self._renewed(path, token, 0.0)
         began = time.monotonic()
         if not until:
@@ -209,7 +209,7 @@ class Holder(Party):
         self.ask("DELETE", f"{path}?token={token}")
 
     def _renewed(self, path: str, token: int, until: float) -> float:
-        """Renew a lock; return until when it may be believed in."""
+        """Renew a lock and return the time until which it is guaranteed."""
         asked = time.monotonic()
         if self.ask("PUT", path, {"token": token}, TTL / 3) is None:
             return until

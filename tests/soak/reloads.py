@@ -1,10 +1,10 @@
 """
-What reloads cost those who are served meanwhile.
+Measure the effect of reloads on request latency.
 
-A steady load, by turns without reloads and with `RELOADS` of them, each of which changes the
-routes and a backend's weight. What is wanted: nothing fails, and the p99 with them is at most
-`RATIO_MAX` times the one without; the median over the rounds counts, since a neighbour's burst
-is in one of the two by chance.
+A steady load runs alternately without reloads and with `RELOADS` reloads, each of which changes the
+routes and a backend's weight. No request may fail, and the p99 with reloads may be at most
+`RATIO_MAX` times the p99 without. The median over the rounds counts, because other load on the
+machine can distort either run.
 
     PYTHONPATH=tests python -m soak.reloads [--rounds 3] [--seconds 20]
 """
@@ -25,11 +25,11 @@ from soak.clients import Client, asking, pass_time
 RELOADS = 20
 RATIO_MAX = 1.5
 CLIENTS = 8
-PACE = 0.02  # Of each: 400 requests a second in all, far from what fills a worker.
+PACE = 0.02  # Per client: 400 requests per second in total, far below a worker's capacity.
 
 
 def turn(one: Daemon, seconds: float, reloads: int) -> tuple[float, int]:
-    """Return the p99 of a turn, in ms, and how many requests failed in it."""
+    """Return the p99 of one run in ms, and its number of failed requests."""
     clients = [Client(one.port, PACE, times=True) for _ in range(CLIENTS)]
     config = one.config
     began = time.monotonic()
@@ -49,7 +49,7 @@ def turn(one: Daemon, seconds: float, reloads: int) -> tuple[float, int]:
 
 
 def main() -> int:
-    """Measure and print; 1 if what is wanted is missed."""
+    """Measure and print. Return 1 if the target is missed."""
     parser = argparse.ArgumentParser(description="What reloads cost those who are served.")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=20.0, help="of each turn")
@@ -63,7 +63,7 @@ def main() -> int:
         one = Daemon(Path(folder), '[access_log]\noutput = "off"\n' + config, workers=1)
         try:
             one.start()
-            turn(one, 1.0, 0)  # Warm.
+            turn(one, 1.0, 0)  # Warm up.
             for number in range(given.rounds):
                 without, lost = turn(one, given.seconds, 0)
                 with_reloads, more = turn(one, given.seconds, RELOADS)

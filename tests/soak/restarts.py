@@ -1,11 +1,11 @@
 """
-What restarts cost clients that keep their connections and look before they send.
+Count the requests that keep-alive clients lose during restarts.
 
-So many clients send a POST now and then, each over a connection that it keeps. One that can be
-read from by then has ended, and is made anew; a POST that leaves and has no answer is lost, since
-nobody may send it twice. Meanwhile instances are stopped and started by turns, two of them behind
-one address, as a balancer in front of them that looks at `/readyz` would have it; or one instance
-is upgraded in place, again and again. Status 1 if anything is lost.
+Each client occasionally sends a POST on a keep-alive connection. It first checks whether the
+connection is readable, which means closed, and reconnects if so. A POST without a response is lost,
+because it cannot be retried. Meanwhile two instances are restarted alternately behind a simulated
+balancer that polls `/readyz`, or one instance is repeatedly upgraded in place. The exit status is 1
+if any request is lost.
 
     PYTHONPATH=tests python -m soak.restarts [--how stop] [--clients 10000] [--times 30] [--pace 15]
 """
@@ -31,15 +31,15 @@ from journeys.kit import PATIENCE, Daemon, free_ports, until
 from soak.clients import pass_time
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
-LOOK_SECONDS = 0.5  # Between two looks at whether an instance is ready.
+LOOK_SECONDS = 0.5  # Interval between readiness checks.
 SPARE_DESCRIPTORS = 1_000
 GRACE, DRAIN = 5.0, 10.0
-FEW = 5  # Kinds of trouble that are told.
+FEW = 5  # Number of error kinds to report.
 
 
 @contextlib.contextmanager
 def backend(name: str) -> Iterator[str]:
-    """Run one in a process of its own, which has time for it; return its address."""
+    """Run a backend in a separate process, so that it keeps up, and yield its address."""
     [port] = free_ports(1)
     command = [sys.executable, "-m", "lb.cli.toy", name, str(port)]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
@@ -50,7 +50,7 @@ def backend(name: str) -> Iterator[str]:
 
 
 class Clients(threading.Thread):
-    """All of them, in one loop. `ports` are those of the instances that may be asked anew."""
+    """All clients, in one event loop. `ports` lists the instances that take new connections."""
 
     def __init__(self, count: int, pace: float, ports: list[int]) -> None:
         super().__init__(name="clients")
@@ -71,7 +71,7 @@ class Clients(threading.Thread):
         await asyncio.gather(*(self._ask(number) for number in range(self._count)))
 
     async def _ask(self, number: int) -> None:
-        """Be one client, each from its own moment on."""
+        """Run one client, starting at its own offset."""
         loop = asyncio.get_running_loop()
         due = loop.time() + self._pace * number / self._count
         sock: socket.socket | None = None
@@ -79,7 +79,8 @@ class Clients(threading.Thread):
             await asyncio.sleep(max(0.0, due - loop.time()))
             due = max(due, loop.time() - self._pace) + self._pace
             try:
-                while sock is None or _has_ended(sock):  # A new one as well: we may be late.
+                # Check new connections too: we may be late.
+                while sock is None or _has_ended(sock):
                     if sock is not None:
                         self._close(sock)
                     sock = None
@@ -95,9 +96,9 @@ class Clients(threading.Thread):
 
     async def _connect(self) -> socket.socket:
         """
-        Return a connection to an instance that is ready; one that has just gone refuses.
+        Connect to a ready instance. One that has just stopped refuses the connection.
 
-        It is made at one go: with thousands of others between, much time would pass until it asks.
+        The connect does not yield, because thousands of other clients would delay the request.
         """
         deadline = time.monotonic() + PATIENCE
         while True:
@@ -118,7 +119,7 @@ class Clients(threading.Thread):
         self.kept -= 1
 
     async def _post(self, sock: socket.socket) -> socket.socket | None:
-        """Send one, and return the connection if it goes on."""
+        """Send one POST and return the connection if it can be reused."""
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(PATIENCE):
             await loop.sock_sendall(sock, POST)
@@ -137,7 +138,7 @@ class Clients(threading.Thread):
 
 
 def _has_ended(sock: socket.socket) -> bool:
-    """Look before sending: where something is to be read, and nothing was asked, it is the end."""
+    """Return whether an idle connection is readable, which means that it has been closed."""
     try:
         sock.recv(1, socket.MSG_PEEK)
     except BlockingIOError:
@@ -149,7 +150,7 @@ def _has_ended(sock: socket.socket) -> bool:
 
 @contextlib.contextmanager
 def watched(instances: list[Daemon], clients: Clients) -> Iterator[None]:
-    """Send new connections to an instance that is ready, as what stands in front of them does."""
+    """Direct new connections to a ready instance, as a load balancer in front would."""
     over = threading.Event()
 
     def look() -> None:
@@ -175,7 +176,7 @@ def _is_ready(one: Daemon) -> bool:
 
 
 def stop_by_turns(instances: list[Daemon], clients: Clients, times: int, pace: float) -> None:
-    """Stop one, start it again, then the other."""
+    """Restart the two instances alternately."""
     with watched(instances, clients):
         for number in range(times):
             one = next(each for each in instances if each.port == clients.ports[0])
@@ -184,13 +185,13 @@ def stop_by_turns(instances: list[Daemon], clients: Clients, times: int, pace: f
             one.wait(GRACE + DRAIN + PATIENCE)
             took = time.monotonic() - began
             one.start()
-            # All are to have gone over to the other before that one stops.
+            # All clients must have moved to the other instance before it is stopped.
             pass_time(max(0.0, began + pace - time.monotonic()))
             tell(f"stop {number + 1}: {took:.1f} s", clients)
 
 
 def upgrade(one: Daemon, clients: Clients, times: int, pace: float) -> None:
-    """Upgrade in place, each time as soon as the last one's workers have gone."""
+    """Upgrade in place repeatedly, each time as soon as the previous workers have exited."""
     for number in range(times):
         began = time.monotonic()
         until(lambda: one.admin("/v1/upgrade", "POST").status < 300, "an upgrade", 2 * PATIENCE)
@@ -209,14 +210,15 @@ def tell(what: str, clients: Clients) -> None:
 
 
 def main() -> int:
-    """Count what is lost."""
+    """Run the scenario and count the lost requests."""
     parser = argparse.ArgumentParser(description="What restarts cost clients that keep connections")
     parser.add_argument("--how", choices=["stop", "upgrade"], default="stop")
     parser.add_argument("--clients", type=int, default=10_000)
     parser.add_argument("--times", type=int, default=30)
     parser.add_argument("--pace", type=float, default=15.0, help="seconds between a client's POSTs")
     given = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Nobody is to outlive us.
+    # Also clean up child processes on SIGTERM.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most < given.clients + SPARE_DESCRIPTORS:
         parser.error(f"{most} descriptors are allowed here: fewer --clients, or ulimit -n")

@@ -1,9 +1,9 @@
 """
-Accord and nginx in front of servers that people run, under requests that hurt.
+Compare Accord and nginx in front of real application servers, with difficult requests.
 
-Clients ask at the same moments, and rest between them for about as long as the server keeps an
-idle connection: whoever sends over one that is just being closed loses a request. Status 1 if
-Accord loses more than an nginx that closes its connections, or than one that keeps them.
+Clients send requests simultaneously and then pause for about the server's keep-alive timeout, so
+that a proxy may reuse a connection just as it closes. The exit status is 1 if Accord loses more
+requests than nginx does, with or without upstream keep-alive.
 
     PYTHONPATH=tests python -m soak.servers [--seconds 60] [--seed 7] [--only gunicorn]
 """
@@ -30,15 +30,15 @@ from journeys.programs import TEMPORARY, program
 from soak.clients import pass_time
 
 APPS = Path(__file__).parent / "apps"
-CLIENTS = 6  # Of each server, by each way.
+CLIENTS = 6  # Per server and proxy.
 WAYS = ("directly", "accord", "nginx", "nginx kept")
-UNREAD = b"x" * 200_000  # More than what fits into a server's first read.
+UNREAD = b"x" * 200_000  # Larger than a server's first read.
 KINDS = ("GET", "HEAD", "POST", "POST in chunks", "POST unread")
 
 
 @dataclass(frozen=True)
 class Server:
-    """One that people run. It closes a connection that was idle for `rest` seconds, about."""
+    """An application server that closes idle connections after about `rest` seconds."""
 
     name: str
     rest: tuple[float, float]
@@ -85,7 +85,7 @@ SERVERS = (
     ),
     Server(
         "gunicorn gthread",
-        (1.9, 3.1),  # It looks once a second.
+        (1.9, 3.1),  # It checks once per second.
         python("gunicorn", "-kgthread", "--threads=32", "-b127.0.0.1:{port}", "app:wsgi"),
     ),
     Server("uvicorn", (4.95, 5.05), python("uvicorn", "--port={port}", "app:asgi")),
@@ -106,7 +106,7 @@ SERVERS = (
 
 @contextmanager
 def running(command: Sequence[str | Path], port: int, log: Path) -> Iterator[None]:
-    """Run a server for the time of the block, from its first answer on."""
+    """Start a server, wait for its first response, and stop it on exit."""
     with open(log, "ab") as out:
         process = subprocess.Popen(
             command, cwd=APPS, stdin=subprocess.DEVNULL, stdout=out, stderr=out
@@ -123,7 +123,7 @@ def running(command: Sequence[str | Path], port: int, log: Path) -> Iterator[Non
 
 
 def nginx(folder: Path, ports: Sequence[int], plain: Sequence[int], kept: Sequence[int]) -> Path:
-    """Write an nginx's config: before each server once with its defaults, once with a pool."""
+    """Write an nginx config that proxies each server both with and without keep-alive."""
     servers = "".join(
         f"""
   upstream u{port} {{ server 127.0.0.1:{port}; keepalive 32; }}
@@ -160,7 +160,7 @@ def accord(ports: Sequence[int], listeners: Sequence[int]) -> str:
 
 
 def moments(server: Server, seconds: float, rng: random.Random) -> list[tuple[float, str]]:
-    """Return when all clients ask, and how: a few requests in a row, and then a rest."""
+    """Return the time and kind of each request: short bursts separated by pauses."""
     found, at = [], 0.0
     while at < seconds:
         found.append((at, rng.choice(KINDS)))
@@ -170,7 +170,7 @@ def moments(server: Server, seconds: float, rng: random.Random) -> list[tuple[fl
 
 @dataclass
 class Client(threading.Thread):
-    """Asks at given moments over one connection, and counts what it did not get."""
+    """Sends requests at given times on one connection and counts the failures."""
 
     name_: str
     port: int
@@ -184,7 +184,7 @@ class Client(threading.Thread):
         return id(self)
 
     def run(self) -> None:
-        """Ask until there is no moment left."""
+        """Send all scheduled requests."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE)
         began = time.monotonic()
         for number, (at, kind) in enumerate(self.moments):
@@ -200,7 +200,7 @@ class Client(threading.Thread):
 
 
 def ask_kind(connection: http.client.HTTPConnection, kind: str, name: str) -> str:
-    """Make one request; return what is wrong with its answer."""
+    """Send one request and describe any problem with its response."""
     method, _, how = kind.partition(" ")
     body: bytes | Iterator[bytes] = UNREAD if how == "unread" else b"x" * 2000
     if how == "in chunks":
@@ -217,7 +217,7 @@ def ask_kind(connection: http.client.HTTPConnection, kind: str, name: str) -> st
 
 
 def main() -> int:
-    """Ask all servers by all ways at once, and print what was lost."""
+    """Test all servers through all proxies concurrently and print the losses."""
     parser = argparse.ArgumentParser(description="Accord and nginx before servers people run.")
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=7)

@@ -1,4 +1,4 @@
-"""What was promised for a time: kept promises pass, and each way to break one is found."""
+"""Test the lease and lock checkers: valid histories pass, and each violation is detected."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ LEASES = [Lease("u/a", 10, 5.0), Lease("u/a", 20, 25.0), Lease("u/b", 11, 99.0)]
     [
         (Ended("u/a", 15, 6.0), False),
         (Ended("u/a", 15, 4.0), True),
-        (Ended("u/a", 15, 22.0), False),  # It is told late that the first one ended.
+        (Ended("u/a", 15, 22.0), False),  # A late event for the expiry of the first lease.
         (Ended("u/a", 21, 22.0), True),
         (Ended("u/a", 21, 26.0), False),
         (Ended("u/c", 21, 0.0), False),
     ],
 )
-def test_a_lease_lasts_as_long_as_was_promised(end: Ended, wrong: bool) -> None:
+def test_early_lease_expiry_is_detected(end: Ended, wrong: bool) -> None:
     assert bool(list(judge_leases(LEASES, [end, end]))) is wrong
 
 
@@ -34,5 +34,5 @@ def test_a_lease_lasts_as_long_as_was_promised(end: Ended, wrong: bool) -> None:
         (Held("x", 6, 3.0, 4.0), True),  # A later holder has the smaller token.
     ],
 )
-def test_a_lock_has_one_holder_and_tokens_grow(second: Held, wrong: bool) -> None:
+def test_overlapping_holders_and_decreasing_tokens_are_detected(second: Held, wrong: bool) -> None:
     assert bool(list(judge_locks([Held("x", 7, 1.0, 2.0), second]))) is wrong

@@ -1,9 +1,9 @@
 """
-Members in networks of their own, joined by a switch: real interfaces, addresses and wires.
+A network namespace for each member, joined by a bridge, with real interfaces and addresses.
 
-A namespace of Linux belongs to a thread: what the thread starts is in there. Each member has
-such a thread. One direction is cut by a neighbour's address that nobody has: what is sent is
-lost without a word, as on a wire.
+A Linux namespace belongs to a thread and is inherited by the processes that it starts, so each
+member has its own thread. One direction is cut with a neighbour entry for an unused MAC address,
+which drops packets silently.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 def leave_the_machine() -> None:
-    """Have this process see a network and mounts of its own; before it has any other thread."""
+    """Move this process into new network and mount namespaces. It must have only one thread."""
     assert threading.active_count() == 1
     _unshare(NEW_NETWORK | NEW_MOUNTS)
     run("mount", "--make-rprivate", "/")
@@ -31,7 +31,7 @@ def leave_the_machine() -> None:
 
 
 def leave_the_network() -> None:
-    """Have this thread alone see a network of its own."""
+    """Move only this thread into a new network namespace."""
     _unshare(NEW_NETWORK)
     _make_switch()
 
@@ -49,7 +49,7 @@ def _unshare(what: int) -> None:
 
 
 def run(*words: str) -> None:
-    """Run a command that must succeed, in the network of this thread."""
+    """Run a command in this thread's network namespace. It must succeed."""
     subprocess.run(words, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
 
@@ -58,7 +58,7 @@ def ip(*words: str) -> None:
 
 
 class Place:
-    """One member's network, with an interface to the switch."""
+    """One member's network namespace, with an interface to the bridge."""
 
     def __init__(self, number: int) -> None:
         self.address = f"{NETWORK}.{number}"
@@ -75,11 +75,11 @@ class Place:
         return threading.get_native_id()
 
     def within(self, work: Callable[[], T]) -> T:
-        """Do something in this network."""
+        """Run `work` in this network namespace."""
         return self._thread.submit(work).result()
 
     def close(self) -> None:
-        """Let go of the network, which ends with the last process in it."""
+        """Release the namespace, which disappears when its last process exits."""
         self._thread.shutdown()
 
 
@@ -91,7 +91,7 @@ class Wires:
         self._cut: set[tuple[str, str]] = set()
 
     def expect(self, name: str, target: tuple[str, int]) -> str:
-        """Make a member's network; return the address by which others reach it."""
+        """Create a member's namespace and return the address at which others reach it."""
         place = self.places[name] = Place(len(self.places) + 1)
         return f"{place.address}:{target[1]}"
 

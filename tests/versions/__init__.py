@@ -1,1 +1,1 @@
-"""What released versions left behind."""
+"""Archives of released versions, for compatibility tests."""

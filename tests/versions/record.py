@@ -1,9 +1,9 @@
 """
-Records what this version leaves behind, for later ones to be started with.
+Record this version and its data, so that later versions can be tested against them.
 
-In the archive: the program, and of an instance that has seen everything once its data_dir, its
-config, a backup, and what it said of all that. `PYTHONPATH=tests python -m versions.record` writes
-it before a version is tagged; what is there is never written again.
+The archive contains the program and, from an instance that has used every feature, the data_dir,
+the config, a backup and its API responses. Run `PYTHONPATH=tests python -m versions.record` before
+tagging a version. An existing archive is never overwritten.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ backends = ["10.0.0.1:80", { address = "10.0.0.2:80", name = "two", weight = 3 }
 [upstream.next]
 backends = ["10.0.1.1:80"]
 """
-# What each of them says of itself, and no clock, port or build of this machine.
+# The fields to record. Times, ports and build details depend on the machine and are omitted.
 KEPT: Final = {
     "/v1/upstreams": (
         "upstreams",
@@ -61,16 +61,16 @@ def data_archives() -> list[Path]:
 
 
 def unpacked(archive: Path, folder: Path) -> Path:
-    """Return a folder with what a version left behind."""
+    """Extract an archive into `folder` and return the directory."""
     folder.mkdir(parents=True)
-    # Debian 12's tarfile has no filters, and newer ones warn without.
+    # Debian 12's tarfile has no extraction filters, and newer versions warn if none is given.
     words = ["tar", "--extract", "--no-same-owner", "--directory", str(folder)]
     subprocess.run(words, input=lzma.decompress(archive.read_bytes()), check=True)
     return folder
 
 
 def seen_by(one: Daemon) -> dict[str, Any]:
-    """Return what an instance knows, in a form that any version gives it."""
+    """Return an instance's state in a form that is the same for all versions."""
     found: dict[str, Any] = {}
     for path, (name, fields) in KEPT.items():
         rows = one.admin(path).json()[name]
@@ -83,7 +83,7 @@ def seen_by(one: Daemon) -> dict[str, Any]:
 
 
 def write_everything(one: Daemon) -> None:
-    """Have an instance know one of each kind of thing."""
+    """Create one object of each kind on an instance."""
 
     def done(answer: Answer) -> None:
         assert answer.status < 300, answer.text

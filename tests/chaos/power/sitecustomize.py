@@ -1,10 +1,9 @@
 """
-A disk that may lie, for processes that are started with this folder on their PYTHONPATH.
+Power-cut simulation for processes that have this directory on their PYTHONPATH.
 
-What was written and is not yet synced can be taken back, as a power cut would: each `os.pwrite`
-first notes in an undo file what was there, and a sync that does its work throws the notes away.
-While the file named by LB_POWER_LIES is there, syncs return at once and do nothing, so the notes
-stay. `chaos.power` cuts the power: it kills, and then puts back what the notes say.
+Each `os.pwrite` first saves the old data in an undo file, and a real sync clears that file. While
+the file named by LB_POWER_LIES exists, syncs do nothing, so the undo records remain. `chaos.disks`
+simulates a power cut by applying the records after the processes are killed.
 """
 
 from __future__ import annotations
@@ -14,9 +13,9 @@ import struct
 import threading
 from typing import Any
 
-NOTES = os.environ.get("LB_POWER_NOTES", "")  # A folder, for one file of notes a process.
+NOTES = os.environ.get("LB_POWER_NOTES", "")  # A directory with one undo file per process.
 LIES = os.environ.get("LB_POWER_LIES", "")
-RECORD = struct.Struct("!QIH")  # Offset, length of what was there, length of the file's name.
+RECORD = struct.Struct("!QIH")  # Offset, length of the old data, length of the file name.
 
 _write, _sync, _datasync = os.pwrite, os.fsync, os.fdatasync
 _lock = threading.Lock()
@@ -45,7 +44,7 @@ def _synced(sync: Any) -> Any:
     def call(descriptor: int) -> None:
         if LIES and os.path.exists(LIES):
             return
-        with _lock:  # Of several files, the last to sync clears all: each process has one log.
+        with _lock:  # Any sync clears the records of all files; each process has only one log.
             sync(descriptor)
             os.ftruncate(_notes_of_this_process(), 0)
 

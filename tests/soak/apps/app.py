@@ -1,9 +1,9 @@
 """
-What the servers of `soak.servers` run: an application that names whom it answers.
+The application for the servers of `soak.servers`. Each response identifies its request.
 
-`/read/NAME` answers `NAME` and how many octets came with the request; `/unread/NAME` reads none
-of them. The same is said by app.js and app.lua. No frame of ours around it: uWSGI runs it with
-the system's Python.
+`/read/NAME` returns `NAME` and the size of the request body. `/unread/NAME` does not read the body.
+app.js and app.lua do the same. This file imports nothing from the project, because uWSGI runs it
+with the system's Python.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 
 def wsgi(environ: dict[str, Any], start_response: Any) -> list[bytes]:
-    """Answer as PEP 3333 has it; like many an application, with a body to HEAD as well."""
+    """The WSGI application (PEP 3333). Like many real ones, it also sends a body for HEAD."""
     _, kind, name = environ["PATH_INFO"].split("/")
     body = environ["wsgi.input"].read() if kind == "read" else b""
     text = f"{name} {len(body)}".encode()
@@ -21,7 +21,7 @@ def wsgi(environ: dict[str, Any], start_response: Any) -> list[bytes]:
 
 
 async def asgi(scope: dict[str, Any], receive: Any, send: Any) -> None:
-    """Answer as ASGI 3 has it."""
+    """The ASGI 3 application."""
     _, kind, name = scope["path"].split("/")
     length, more = 0, kind == "read"
     while more:

@@ -1,8 +1,8 @@
 """
-The makers' own clients ask language models, all at once: openai, also for Azure, anthropic, ollama.
+Send concurrent requests with the official openai (also Azure), anthropic and ollama clients.
 
-Run by an environment that has them (`make soak-packages`), with the address to ask. Prints a line
-of JSON: what each of them got.
+Run it with the base URL as its argument, in an environment that has these packages (`make
+soak-packages`). It prints each client's result in one line of JSON.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ASKED: Any = [{"role": "user", "content": "Well?"}]
 
 
 def main(url: str) -> None:
-    """Ask everything that they are used for, streaming and not."""
+    """Make each client's typical calls, with and without streaming."""
     mine = openai.OpenAI(base_url=f"{url}/v1", api_key="k", max_retries=0)
     azures = openai.AzureOpenAI(
         azure_endpoint=url, api_key="k", api_version="2024-10-21", max_retries=0

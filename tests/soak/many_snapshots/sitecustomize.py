@@ -1,4 +1,4 @@
-"""Members that take a snapshot every LB_SNAPSHOT_ENTRIES entries, and keep hardly any before it."""
+"""Make members take a snapshot every LB_SNAPSHOT_ENTRIES entries and retain few older entries."""
 
 from __future__ import annotations
 

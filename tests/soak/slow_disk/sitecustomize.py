@@ -1,4 +1,4 @@
-"""A disk that can be slow: while the file named by LB_SLOW_DISK is there, each sync takes long."""
+"""Slow down every sync while the file named by LB_SLOW_DISK exists."""
 
 from __future__ import annotations
 
