@@ -86,7 +86,9 @@ def asked() -> bool | None:
     """Return the value of ACCORD_COMPILE as a boolean, or None if it is unset."""
     word = os.environ.get("ACCORD_COMPILE", "")
     if word not in ("", "0", "1"):
-        sys.exit(f"ACCORD_COMPILE is {word!r}: 0 compiles nothing, 1 what is worth it, or fails")
+        sys.exit(
+            f"ACCORD_COMPILE is {word!r}, but must be 0 (do not compile) or 1 (require compiling)"
+        )
     return word == "1" if word else None
 
 
@@ -175,7 +177,7 @@ class CompiledWheel(BuildHookInterface[Any]):
         except (Exception, SystemExit) as error:  # Compilers can raise anything; mypyc exits.
             if asked():
                 raise
-            self.app.display_warning(f"Nothing is compiled, so Accord will be slower: {error}")
+            self.app.display_warning(f"Compiling failed, so Accord will run slower: {error}")
             return
         build_data["infer_tag"], build_data["pure_python"] = True, False
         for path in compiled:

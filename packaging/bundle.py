@@ -51,7 +51,8 @@ UNUSED = (
 )
 START = """\
 #!/bin/sh
-# Accord by the Python beside it. Whom the system believes is believed, where it says so.
+# Runs Accord with the bundled Python. Unless SSL_CERT_FILE is set, it uses the system's CA
+# certificates, or the bundled ones if the system has none.
 here=$(dirname "$(readlink -f "$0")")
 for file in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt \\
   /etc/ssl/ca-bundle.pem /etc/ssl/cert.pem "$here/python/ssl/cacert.pem"; do

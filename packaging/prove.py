@@ -67,7 +67,7 @@ def prove(command: Sequence[str]) -> str:
         bare.mkdir()
         for name in ("sh", "env", "dirname", "readlink"):
             (bare / name).symlink_to(f"/usr/bin/{name}")
-        Path(folder, "click.py").write_text("raise SystemExit('it runs what lies where it is')")
+        Path(folder, "click.py").write_text("raise SystemExit('lb imported ./click.py')")
         environ = {"PATH": str(bare), "HOME": folder, "LANG": "C.UTF-8"}
 
         def lb(*words: str) -> str:
@@ -81,7 +81,10 @@ def prove(command: Sequence[str]) -> str:
                 timeout=READY_SECONDS_MAX,
             )
             if done.returncode:
-                sys.exit(f"lb {' '.join(words)}: {done.returncode}\n{done.stdout}{done.stderr}")
+                sys.exit(
+                    f"lb {' '.join(words)} exited with status {done.returncode}:\n"
+                    f"{done.stdout}{done.stderr}"
+                )
             return done.stdout
 
         version = lb("version")
@@ -106,8 +109,8 @@ def prove(command: Sequence[str]) -> str:
             running.terminate()
             ended = running.wait(STOP_SECONDS_MAX)
             said = Path(log.name).read_text()
-            assert ended == 0, f"ended with {ended}:\n{said}"
-            assert "Warning: " not in said, f"a library lacks something:\n{said}"
+            assert ended == 0, f"lb run exited with status {ended}:\n{said}"
+            assert "Warning: " not in said, f"lb run logged a Python warning:\n{said}"
         finally:
             if running.poll() is None:
                 running.kill()
@@ -142,7 +145,7 @@ def wait_for(
             if status_of(port, path) == status:
                 return
         time.sleep(0.02)
-    sys.exit(f"{path} was not answered by {status}:\n{log.read_text()}")
+    sys.exit(f"{path} did not return status {status}. Log of lb run:\n{log.read_text()}")
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ NEEDS = {
     **{f"*-cp{each.replace('.', '')}-*.whl": f"Python {each}" for each in PYTHONS},
     **{f"*+deb{release}_*.deb": f"Python {each}" for each, release in OF_DEBIAN.items()},
     "*-linux-*.tar.gz": f"micromamba and Python {bundle.PYTHON}",
-    "*-image-*.tar": "the folder and apt-get",
+    "*-image-*.tar": "the standalone bundle and apt-get",
 }
 
 
@@ -75,9 +75,9 @@ def main() -> None:
         print(f"{file.stat().st_size / 1e6:6.1f} MB  {file.name}  {proof}")
     for pattern, need in NEEDS.items():
         if not any(OUT.glob(pattern)):
-            print(f"not made: {pattern}, which needs {need}")
+            print(f"not built: {pattern} requires {need}")
     if OURS not in wheels:
-        print(f"not tested: no wheel is for Python {OURS}, which has what tests need")
+        print(f"tests skipped: no wheel was built for Python {OURS}, which runs the tests")
 
 
 def found_pythons() -> dict[str, Path]:
@@ -136,10 +136,10 @@ def prove_compiled(python: Path, wheel: Path, *, tests: bool) -> str:
     """Smoke-test a compiled wheel. With `tests`, also run `make test-compiled` against it."""
     said = prove_wheel(python, wheel)
     if "(compiled)" not in said:
-        sys.exit(f"{wheel.name} is not compiled: {said}")
+        sys.exit(f"{wheel.name} is not compiled; `lb version` printed: {said}")
     if tests:
         print(run("make", "test-compiled", f"WHEEL={wheel}"), file=sys.stderr)
-        said += "; passes the tests of what is compiled"
+        said += "; passed `make test-compiled`"
     return said
 
 

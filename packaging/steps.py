@@ -32,7 +32,7 @@ def run(*words: str | Path, cwd: Path = ROOT, environ: dict[str, str] | None = N
         env={**os.environ, "SOURCE_DATE_EPOCH": str(time_of_commit()), **(environ or {})},
     )
     if done.returncode:
-        sys.exit(f"{done.stdout}\n{words[0]} ended with {done.returncode}")
+        sys.exit(f"{done.stdout}\n{words[0]} exited with status {done.returncode}")
     return done.stdout
 
 

@@ -13,16 +13,18 @@ def missing() -> list[str]:
     """Return the steps that must be completed before tagging."""
     found = []
     if git("status", "--porcelain"):
-        found.append("there are changes that are not committed")
+        found.append("the working tree has uncommitted changes: commit them first")
     if git("tag", "--list", f"v{version()}"):
-        found.append(f"v{version()} is there: raise the version in lb/__init__.py")
+        found.append(f"tag v{version()} already exists: increase the version in lb/__init__.py")
     final = re.sub(r"rc\d+$", "", version())  # An rc uses its final version's changelog section.
     if f"\n## {final}\n" not in (ROOT / "CHANGELOG.md").read_text():
-        found.append(f"CHANGELOG.md has no section {final}")
+        found.append(f"CHANGELOG.md has no section {final}: add one")
     if not (ROOT / f"tests/versions/{version()}.tar.xz").exists():
-        found.append("record it for later ones: PYTHONPATH=tests python -m versions.record")
+        found.append(
+            "this version has no upgrade test data: run PYTHONPATH=tests python -m versions.record"
+        )
     if fragments := [each.name for each in (ROOT / "changelog.d").glob("*.*.md")]:
-        found.append(f"move into it what changelog.d says: {', '.join(fragments)}")
+        found.append(f"merge these changelog.d files into CHANGELOG.md: {', '.join(fragments)}")
     return found
 
 
@@ -37,4 +39,4 @@ if __name__ == "__main__":
     if problems := missing():
         sys.exit("\n".join(problems))
     git("tag", "--annotate", f"v{version()}", "--message", f"Accord {version()}")
-    print(f"v{version()} is this commit; `make release` makes its files")
+    print(f"Tagged this commit as v{version()}. Run `make release` to build the artifacts.")

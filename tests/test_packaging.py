@@ -123,7 +123,7 @@ def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
         ).stderr
 
     git("init", "--quiet")
-    assert "not committed" in tag()
+    assert "uncommitted changes" in tag()
     git("add", "--all")
     git("commit", "--quiet", "--message", "one")
     assert "no section 9.8.0" in tag()
@@ -135,4 +135,4 @@ def test_version_is_assigned_only_to_a_complete_release(tmp_path: Path) -> None:
     git("commit", "--quiet", "--all", "--message", "two")
     assert tag() == ""
     assert git("tag") == "v9.8.0rc1\n"
-    assert "raise the version" in tag()
+    assert "increase the version" in tag()

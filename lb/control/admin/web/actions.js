@@ -1,5 +1,5 @@
-// Doing things: what was done is said, with a way back where there is one; what was refused is said
-// in the instance's words. Either way the tables are read anew at once.
+// Runs user actions. A success is reported with an undo button if it can be undone, and a failure
+// with the API's error message. In both cases, the tables are refreshed immediately.
 
 import { button, byId, make, setText } from "./page.js";
 import { NoTokenError, ask } from "./session.js";
@@ -38,7 +38,7 @@ export function inWords(error) {
   return `${error.message[0].toUpperCase()}${error.message.slice(1)}${hint}.`;
 }
 
-// Do one thing from a button: returns whether it was done.
+// Run a button's action, and return whether it succeeded.
 export async function act(done, request, undo = null) {
   try {
     await ask(...request);
@@ -52,8 +52,8 @@ export async function act(done, request, undo = null) {
   return true;
 }
 
-// A dialog with a form. `fields` are elements, `submit` returns the request to make, or says what is
-// missing. What cannot be undone is confirmed by typing its name.
+// A dialog with a form. `fields` are elements. `submit` returns the request to send, or reports
+// missing input. The user confirms an irreversible action by typing the target's name.
 
 export function openDialog({ title, intro = "", fields = [], verb, className = "", typed = "", submit, done }) {
   const trouble = make("p", "bad trouble");

@@ -1,5 +1,5 @@
-// What somebody who was woken has to know first: a line for each thing that is wrong here, which
-// leads to the view that says more.
+// The alarm list shows one line for each current problem on this instance. Each line links to the
+// view with the details.
 
 import { isWell } from "./group.js";
 import { byId, make } from "./page.js";
@@ -24,7 +24,7 @@ function* alarms({ alarms: also, certificates, config, elsewhere, cluster: group
   if (down) yield ["instance", `${down} of ${workers.length} workers are down`];
   const silent = group.members.filter((each) => each.live === false).map((each) => each.name);
   const lost = group.detail || (silent.length ? `Members not responding: ${silent.join(", ")}` : "");
-  if (isWell(group) && lost) yield ["cluster", lost]; // Else it stands above every view.
+  if (isWell(group) && lost) yield ["cluster", lost]; // Otherwise, every view shows it.
   if (config.error) yield ["instance", `The last reload failed: ${config.error.split("\n")[0]}`];
   else if (config.on_disk.startsWith("invalid")) yield ["instance", `The config on disk is ${config.on_disk}`];
   for (const each of certificates) if (each.trouble) yield ["traffic", `Certificate ${each.trouble}`];
@@ -34,7 +34,7 @@ export function drawAlarms(overview) {
   const found = [...alarms(overview)];
   const lines = found.slice(0, LINES_MAX);
   if (found.length > LINES_MAX) lines.push(["upstreams", `and ${found.length - LINES_MAX} more`]);
-  if (drawn === JSON.stringify(lines)) return; // A link that somebody is about to press stays.
+  if (drawn === JSON.stringify(lines)) return; // Keep unchanged links, so that no click is lost.
   drawn = JSON.stringify(lines);
   byId("alarms").hidden = !lines.length;
   byId("alarms").replaceChildren(...lines.map(([view, text]) => {

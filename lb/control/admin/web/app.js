@@ -1,5 +1,5 @@
-// The dashboard: asks for /v1/overview once a second and has each view draw its part of it. Views
-// are named in the page's address, as #upstreams; one that nobody looks at asks for nothing.
+// The dashboard polls /v1/overview once a second, and each view renders its part of the response.
+// The URL fragment, such as #upstreams, selects the view. Hidden views send no requests.
 
 import { afterActions } from "./actions.js";
 import { drawAlarms } from "./alarms.js";
@@ -23,8 +23,8 @@ const FOLLOWED = {
 };
 
 let timer = 0;
-let latest = null; // What was last told of all upstreams: for views that are opened meanwhile.
-let round = 0; // Raised when the page is shown, hidden, or looked at anew: what is under way then is old.
+let latest = null; // The last overview of all upstreams, for views that are opened between polls.
+let round = 0; // Incremented when the page's visibility or view changes, to discard stale responses.
 
 const workers = new Table("Workers", [
   { title: "Worker", show: (each) => each.slot },
@@ -47,7 +47,7 @@ async function look() {
     if (!only) latest = overview;
     try {
       draw(overview, view);
-    } catch (error) { // After an upgrade it may tell what the page of before does not know.
+    } catch (error) { // After an upgrade, the old page may not understand the response.
       trouble(`Cannot display the data from Accord ${overview.version}. Reload the page (${error.message}).`);
     }
     followEvents();
@@ -137,13 +137,13 @@ function turn() {
       continue;
     }
     link.setAttribute("aria-current", "page");
-    link.scrollIntoView({ block: "nearest", inline: "center" }); // On a narrow screen they don't all fit.
+    link.scrollIntoView({ block: "nearest", inline: "center" }); // Narrow screens cannot fit all links.
   }
   if (latest) drawTables(latest);
   if (byId("session").hidden) look();
 }
 
-// A tab that nobody sees asks for nothing.
+// Polling stops while the browser tab is hidden.
 
 function stop() {
   clearTimeout(timer);
@@ -159,7 +159,7 @@ document.addEventListener("keydown", (event) => {
   if (event.key !== "/" || event.target.closest("input, textarea, select")) return;
   event.preventDefault();
   location.hash = "#upstreams";
-  turn(); // Now, or the next key would go nowhere.
+  turn(); // Switch views immediately, or the next keystroke would be lost.
   byId("find").focus();
 });
 window.addEventListener("hashchange", () => {
@@ -167,7 +167,7 @@ window.addEventListener("hashchange", () => {
   turn();
 });
 
-// Titles of tables stay below it, however tall it is.
+// Keep sticky table headers below the top bar, whose height varies.
 new ResizeObserver(() => {
   document.documentElement.style.setProperty("--top", `${byId("top").offsetHeight}px`);
 }).observe(byId("top"));

@@ -1,4 +1,4 @@
-// What holds for the whole group beside backends: rollouts of configs, and locks.
+// Cluster-wide state other than backends: config rollouts and locks.
 
 import { act, choice, input, label, openDialog } from "./actions.js";
 import { Table, ago, button, byId, make, setText, span, time, whose, wordCell } from "./page.js";

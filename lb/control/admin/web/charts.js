@@ -1,5 +1,5 @@
-// The last hour as pictures: areas by class of status, lines for times. Drawn as SVG, read out in
-// words under the pointer.
+// SVG charts of the last hour, with areas for status classes and lines for latencies. The values
+// under the pointer are shown as text.
 
 import { clock, make, setText } from "./page.js";
 
@@ -13,7 +13,7 @@ function svg(tag, attributes) {
   return made;
 }
 
-// `series`: { name, tone, stacked, of: (point) => number or null }; `say` puts a value in words.
+// `series`: { name, tone, stacked, of: (point) => number or null }. `say` formats a value.
 export class Chart {
   constructor(home, title, series, say) {
     this.series = series;
@@ -47,7 +47,7 @@ export class Chart {
     this.drawing.addEventListener("pointerleave", () => this.point(null));
   }
 
-  // `changes`: what was changed meanwhile, each a mark; the pointer beside it has its text said.
+  // Each item of `changes` is drawn as a marker, whose text is shown when the pointer is near it.
   draw(points, seconds, changes) {
     this.points = points;
     this.changes = changes;
@@ -64,7 +64,7 @@ export class Chart {
     this.slots = Math.max(points.length, 30);
     const place = (value, i) =>
       `${this.x(i).toFixed(1)},${(HEIGHT - (value / top) * (HEIGHT - 2)).toFixed(1)}`;
-    // A point is about the time up to it: with the first alone there is something to see.
+    // A point covers the interval that ends at it, so even a single point is visible.
     const places = (line) => [...line.slice(0, 1), ...line].map((value, at) =>
       (value === null ? "" : place(value, at - 1))).filter(Boolean);
     lines.forEach((line, i) => {

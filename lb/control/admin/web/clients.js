@@ -1,4 +1,4 @@
-// Who asks most now, and who holds the connections, on all instances; with what ends a flood.
+// The top clients by requests and by connections across all instances, with controls to block them.
 
 import { act, choice, input, label, openDialog } from "./actions.js";
 import { Table, button, byId, count, number, setText, time, whose } from "./page.js";

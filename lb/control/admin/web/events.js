@@ -1,5 +1,5 @@
-// The events' panel: what changed since the page was opened, newest first, by EventSource, which
-// goes on by itself where it was. Where it cannot, we open another, and say so if any are missed.
+// The events panel lists changes since the page was opened, newest first. EventSource resumes the
+// stream automatically. If it cannot, the panel opens a new stream and reports any missed events.
 
 import { byId, clock, make, setText, whose } from "./page.js";
 import { sessionKey } from "./session.js";
@@ -9,8 +9,8 @@ const AGAIN_MS = 3000;
 
 let source = null;
 let timer = 0;
-let next = null; // The first revision that was not seen; null: whatever comes.
-let failed = 0; // Streams in a row that never opened.
+let next = null; // The first revision not yet received, or null to start at any revision.
+let failed = 0; // The number of consecutive streams that failed to open.
 
 export function followEvents() {
   if (source === null && !timer) open();

@@ -1,5 +1,5 @@
-// The group: who its instances are, how far, what goes through each, and where they see a backend
-// differently.
+// The cluster view shows the members, their replication progress and traffic, and the backends
+// whose health they disagree on.
 
 import { openDialog } from "./actions.js";
 import {
@@ -19,7 +19,7 @@ const WORDS = {
 
 let group = null;
 let summaries = {};
-let trouble = null; // The table of backends that are out for somebody; made anew for other members.
+let trouble = null; // The table of backends that are down on any member. Rebuilt if members change.
 
 const members = new Table("Members", [
   { title: "Instance", className: "name", fill: nameCell((each) => [each.name, each.address]) },
@@ -79,7 +79,7 @@ export function drawGroup(next) {
   members.update(group.members, (each) => (each.live === false ? "out" : ""));
 }
 
-// Each instance is asked by this one, so it takes a moment where one is silent.
+// This instance queries every member, so an unresponsive member delays the response.
 export async function followInstances() {
   ({ members: summaries } = await ask("/v1/overview?view=cluster"));
   if (group) drawGroup(group);

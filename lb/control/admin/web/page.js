@@ -1,9 +1,9 @@
-// What every panel is made of: elements, tables that stay as they are, numbers in words. Text only
-// ever goes in as text, never as HTML.
+// Building blocks for all panels: elements, tables that update in place, and number formatting.
+// Strings are always inserted as text, never as HTML.
 
 export const byId = (id) => document.getElementById(id);
 
-// What others wrote may hold letters that turn the direction of writing, or that nobody sees.
+// Untrusted text may contain invisible characters, or characters that change the text direction.
 const UNSEEN = /[\0-\x08\x0b-\x1f\x7f-\x9f\xad\u061c\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb]|[\u{e0000}-\u{e007f}]/gu;
 
 export function printable(text) {
@@ -29,12 +29,12 @@ export function button(text, className, act) {
   return made;
 }
 
-// A table whose rows stay the same elements from reading to reading: no click is lost, and the
-// keyboard's focus stays where it is. A column shows text by `show`, or makes its cell by `fill`,
-// which gets what the row is about as a function, and returns what brings the cell up to date.
-// One that is `less` telling gives way to the others on a screen of middling width.
-// A table that nobody sees is not drawn. Where there may be thousands, `isWell` says who may be left
-// out: it takes a browser seconds to draw them all.
+// A table that reuses its row elements across updates, which preserves clicks and keyboard focus.
+// A column either returns text from `show`, or builds its cell in `fill`, which receives a getter
+// for the displayed item and returns a function that updates the cell.
+// Columns marked `less` are less important, and are hidden on medium-width screens.
+// Hidden tables are not rendered. Rendering thousands of rows takes seconds, so `isWell` identifies
+// the healthy rows that a large table may omit.
 
 const ROWS_MAX = 200;
 
@@ -54,7 +54,7 @@ export class Table {
     }));
     head.setAttribute("role", "row");
     const table = make("table", "", make("thead", "", head), this.body);
-    table.setAttribute("role", "table"); // Narrow screens lay rows out as cards, which hides it.
+    table.setAttribute("role", "table"); // The card layout on narrow screens drops the implicit role.
     table.setAttribute("aria-label", caption);
     this.none = make("p", "none", none);
     this.rest = make("p", "none");
@@ -105,7 +105,7 @@ export class Table {
   }
 }
 
-// So many, in their order; of more, those in trouble before the others.
+// Return at most `most` items. If there are more, put the unhealthy ones first.
 export function firstOf(items, most, isWell) {
   if (items.length <= most) return items;
   return [...items.filter((each) => !isWell(each)), ...items.filter(isWell)].slice(0, most);
@@ -115,7 +115,7 @@ function classOf(column, name) {
   return column.less ? `${name} less` : name;
 }
 
-// A cell with a name, and what there is to say of it below.
+// A cell with a name and a line of detail below it.
 export function nameCell(tell) {
   return (cell) => {
     const name = make("strong");
@@ -129,7 +129,7 @@ export function nameCell(tell) {
   };
 }
 
-// A cell with a coloured dot and a word, and what there is to say of it below.
+// A cell with a coloured dot, a status label, and a line of detail below them.
 export function wordCell(tell) {
   return (cell) => {
     const text = make("span");
@@ -203,7 +203,7 @@ export function ago(at) {
   return `${span(Date.now() / 1000 - at)} ago`;
 }
 
-// Times are those of the logs, of `lb events` and of `lb top`, whatever zone the browser is in.
+// Times are in UTC in every browser, to match the logs, `lb events` and `lb top`.
 export function time(at) {
   return `${new Date(at * 1000).toISOString().slice(0, 19).replace("T", " ")} UTC`;
 }

@@ -1,4 +1,4 @@
-// Requests that failed, what became of any recent one, and where one would go.
+// The requests view: failed requests, lookup of a recent request, and routing tests.
 
 import { inWords, showDialog } from "./actions.js";
 import { Table, ago, button, byId, facts, make, millis, setText, time, wordCell } from "./page.js";

@@ -1,12 +1,12 @@
-// Asking the instance: every answer that is an error becomes one with the instance's own words,
-// and where it wants a token the page asks for one. The token is swapped for a cookie that no
-// script can read, and a key that no other site gets, not even one on another port of this host.
+// The admin API client. An error response is thrown as an error with the API's message. If a token
+// is required, the page prompts for one and exchanges it for a cookie that scripts cannot read, and
+// a key that no other origin receives, including other ports of this host.
 
 import { byId, setText } from "./page.js";
 
 const GIVE_UP_MS = 10000;
 const KEY = "lb-session-key";
-const SIGNED_IN = "lb-signed-in"; // Only that there is a session, so that it can be ended.
+const SIGNED_IN = "lb-signed-in"; // Records only that a session exists, to offer sign-out.
 
 export class NoTokenError extends Error {}
 
@@ -25,7 +25,7 @@ export async function ask(path, method = "GET", body = undefined, headers = {}) 
     options.headers["Content-Type"] = "application/json";
     options.body = JSON.stringify(body);
   }
-  const answer = await fetch(path.slice(1), options); // Relative: a proxy may have us below a path.
+  const answer = await fetch(path.slice(1), options); // Relative, as a proxy may add a path prefix.
   if (answer.ok) return answer.status === 204 ? null : answer.json();
   const problem = await answer.json().catch(() => ({}));
   if (answer.status === 401) throw new NoTokenError(problem.detail ?? "a token is required");
@@ -36,7 +36,7 @@ export function sessionKey() {
   return localStorage.getItem(KEY) ?? "";
 }
 
-// What the role does not cover is not offered: see `needs-write` and `needs-admin` in app.css.
+// Hide the controls that the role does not permit. See `needs-write` and `needs-admin` in app.css.
 
 export async function learnRole() {
   const { name, role } = await ask("/v1/session");

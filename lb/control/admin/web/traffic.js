@@ -1,4 +1,4 @@
-// What goes through: tiles, the last hour, listeners, routes and their splits, certificates.
+// The traffic view: summary tiles, the last hour, listeners, routes, splits and certificates.
 
 import { act, choice, input, label, openDialog } from "./actions.js";
 import { Chart, sparkline } from "./charts.js";
@@ -177,7 +177,7 @@ function tile(name, text, tone, values) {
   made.line?.draw(values);
 }
 
-// The last hour, which the instance keeps
+// History of the last hour, which the instance stores
 
 export async function followHistory() {
   if (points.length > 2 && performance.now() - askedAt < HISTORY_EVERY_MS) return;

@@ -1,4 +1,4 @@
-// Upstreams and their backends, with all that can be done to them.
+// The upstreams view: upstreams, their backends, and the actions on them.
 
 import { act, choice, input, label, openDialog } from "./actions.js";
 import {
@@ -9,11 +9,11 @@ import { ask } from "./session.js";
 
 const ROWS = 400;
 const ROWS_MORE = 2000;
-const PANELS = 50; // With thousands of upstreams the page would stand still for seconds.
+const PANELS = 50; // Rendering thousands of upstreams would freeze the page for seconds.
 const FOR = [["", "until changed"], ["10m", "for 10 minutes"], ["30m", "for 30 minutes"],
   ["2h", "for 2 hours"], ["24h", "for 1 day"]];
 
-const panels = new Map(); // Name: { element, head, table }.
+const panels = new Map(); // Maps each upstream name to { element, head, table }.
 let rows = ROWS;
 let panelsMax = PANELS;
 
@@ -26,7 +26,7 @@ export function listenForUpstreams(look) {
   });
 }
 
-// What to ask for: the upstream in the page's address, or all; and what stands in the search box.
+// Build the query from the upstream in the URL, if any, and the text in the search box.
 export function upstreamsQuery(only) {
   const query = new URLSearchParams({ limit: String(rows) });
   if (only) query.set("upstream", only);
@@ -160,7 +160,7 @@ function columnsOf(upstream) {
   ];
 }
 
-// What is marked where a backend is unlike the others of its upstream; `field` as the instance names it.
+// A column that highlights outliers among an upstream's backends. `field` is the API's field name.
 function measured(title, field, show, toneOf = () => "") {
   return {
     title,
@@ -189,7 +189,7 @@ function health(backend) {
   return [backend.health, tone === "good" && backend.reason ? "warn" : tone, why];
 }
 
-// Acts
+// Actions
 
 function pathOf(upstream, key) {
   return `/v1/upstreams/${encodeURIComponent(upstream)}/backends/${encodeURIComponent(key)}`;
@@ -210,7 +210,7 @@ function turn(upstream, backend) {
 
 function editBackend(upstream, latest) {
   let backend = latest();
-  let refused = false; // Who has been told that somebody was faster means it by what there is now.
+  let refused = false; // After a conflict is reported, a retry applies to the current state.
   const path = pathOf(upstream.name, backend.key);
   const weight = input("number", backend.weight, { min: 0, max: 1000, required: true });
   const state = choice([["active", "active: receives requests"], ["draining", "draining: no new requests"],
@@ -226,7 +226,7 @@ function editBackend(upstream, latest) {
     "last check": all.last_check && `${all.last_check.reason}, ${millis(all.last_check.ms)}`,
     ...Object.fromEntries(Object.entries(all.members ?? {}).map(([name, seen]) =>
       [`seen by ${name}`, seen.error ?? `${seen.health}, ${seen.in_flight} in flight`])),
-  })).catch(() => null); // The form serves without.
+  })).catch(() => null); // The form also works without this data.
   const dialog = openDialog({
     title: `${backend.key} in ${upstream.name}`,
     fields: [
