@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # ansible-core 2.19.15, its modules uri and get_url
 #
-# One would guess: a download that ends early is a failed task, whichever module makes it.
-# What happens: get_url fails. uri with `dest` puts what has come in the file's place, and reports
-# status 200 and the size that was announced.
+# Expected: A truncated download fails the task, whichever module performs it.
+# Actual: get_url fails. uri with `dest` replaces the file with the partial content, and reports
+# status 200 and the announced size.
 #
 #   get_url: FAILED, 4 octets in the file, as before
 #   uri: CHANGED, OK (100000 bytes), 40000 octets in the file
 #
-# For a proxy: a backend that dies during a download, or a proxy's timeout, leaves half a program or
-# half a config on a host, and Ansible is content. Use get_url, with `checksum`.
+# Behind a proxy: A backend that dies during a download, or a proxy timeout, leaves a partial
+# program or configuration file on a host, and Ansible reports success. Use get_url with `checksum`.
 set -euo pipefail
 
 work=$(mktemp -d)

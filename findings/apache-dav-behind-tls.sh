@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# Apache httpd 2.4 (2.4.72, as Debian 12 has it), mod_dav
+# Apache httpd 2.4 (2.4.72, as packaged in Debian 12), mod_dav
 #
-# One would guess: WebDAV works behind a proxy that ends TLS, if files can be listed, read and
-# written there.
-# What happens: to rename or copy one, a client names the new place with its `https://`. Apache was
-# asked by http, takes that for another server, and answers 502. Its log has nothing of it.
+# Expected: If files can be listed, read and written through a proxy that terminates TLS, WebDAV
+# works there.
+# Actual: To rename or copy a file, a client sends an `https://` destination. Apache received the
+# request over http, assumes that the destination is another server, and returns 502 without logging
+# an error.
 #
 #   PUT: 201
 #   MOVE to https://files.example/b: 502
 #   the same with `ServerName https://files.example`: 201
 #   lines in the error log: 0
 #
-# For a proxy: the 502 looks like one of its own, and its backend's health is not the cause. With
-# the scheme in `ServerName` Apache knows what its clients see.
+# Behind a proxy: The 502 looks as if the proxy generated it, but backend health is not the cause.
+# Include the scheme in `ServerName` so that Apache knows what its clients see.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,15 +1,17 @@
 #!/usr/bin/env bash
-# Apache httpd 2.4 (2.4.72, as Debian 12 has it), mod_deflate
+# Apache httpd 2.4 (2.4.72, as packaged in Debian 12), mod_deflate
 #
-# One would guess: a page that has not changed is a 304 for whoever has it, compressed or not.
-# What happens: mod_deflate adds `-gzip` to the ETag of what it compresses, and does not know it
-# again when a client asks by it. Each time the page is sent whole.
+# Expected: A conditional request for an unchanged page returns 304, whether or not the page is
+# compressed.
+# Actual: mod_deflate appends `-gzip` to the ETag of compressed responses and does not recognize
+# that ETag when a client sends it back. The full page is sent every time.
 #
 #   identity: "1d4d-6474846204000", then 304
 #   gzip: "1d4d-6474846204000-gzip", then 200
 #
-# For a proxy: nothing that browsers and caches keep for such a server saves any traffic. Let the
-# proxy compress: nginx and Accord give compressed pages a weak ETag, which the server takes back.
+# Behind a proxy: The copies that browsers and caches store for such a server save no traffic.
+# Compress in the proxy instead: nginx and Accord give compressed pages a weak ETag, which the
+# server accepts.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# Apache httpd 2.4 (2.4.72, as Debian 12 has it; since 2.4.64), mod_ssl
+# Apache httpd 2.4 (2.4.72, as packaged in Debian 12; since 2.4.64), mod_ssl
 #
-# One would guess: which of its sites answers is up to `Host`. So a proxy may reach Apache by its
-# address, over one TLS connection for all.
-# What happens: a site whose certificate is not the first one's answers 421 Misdirected Request
-# unless the TLS handshake has asked for the same name (SNI). Before 2.4.64 only sites that wanted
-# certificates of clients were so strict.
+# Expected: The `Host` header selects the site, so a proxy can connect to Apache by address and use
+# one TLS connection for all sites.
+# Actual: A site whose certificate differs from the first site's returns 421 Misdirected Request
+# unless the TLS handshake requested the same name (SNI). Before 2.4.64, only sites that required
+# client certificates were this strict.
 #
 #   Host b.example, no name in the handshake: 421
 #   Host b.example, a.example in the handshake: 421
 #   Host b.example, b.example in the handshake: 200
 #
-# For a proxy: who sends no name, or one for all sites, breaks with an update of Apache. It has to
-# take the name from each request, and to keep a connection for that name alone.
+# Behind a proxy: A proxy that sends no server name, or the same name for all sites, breaks when
+# Apache is updated. It must take the name from each request and reuse a connection only for that
+# name.
 set -euo pipefail
 
 work=$(mktemp -d)

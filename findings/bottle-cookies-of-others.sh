@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # Bottle 0.13.5
 #
-# One would guess: an application finds its cookie among those that a browser sends, whatever the
-# others hold.
-# What happens: Bottle reads them by Python's http.cookies, which stops at the first value that it
-# does not like. With JSON the cookies after it are lost, with a space in a value all of them.
+# Expected: An application finds its cookie among those that a browser sends, regardless of what the
+# others contain.
+# Actual: Bottle parses cookies with Python's http.cookies, which stops at the first value that it
+# rejects. A JSON value loses the cookies after it, and a value with a space loses all cookies.
 #
 #   session=abc                                  -> {'session': 'abc'}
 #   session=abc; prefs={"a":1}; theme=dark       -> {'session': 'abc'}
 #   session=abc; city=New York; theme=dark       -> {}
 #
-# For a proxy: services that share a host share its cookies. What one of them, or a script for
-# statistics, puts into the browser logs some users out of another, until they clear their cookies.
-# Django, Flask, Starlette, Tornado and aiohttp find the session in all three.
+# Behind a proxy: Services that share a host also share its cookies. A cookie set by one service or
+# by an analytics script logs some users out of another service until they clear their cookies.
+# Django, Flask, Starlette, Tornado and aiohttp find the session in all three cases.
 set -euo pipefail
 
 work=$(mktemp -d)

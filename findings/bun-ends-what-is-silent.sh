@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # Bun 1.3.11 (conda-forge), Bun.serve
 #
-# One would guess: `idleTimeout`, 10 s by default, is for connections over which nothing is asked.
-# What happens: a handler that works for longer than that is idle too. The connection is closed
-# without an answer, and the handler runs on. So is a stream of events with a pause in it.
+# Expected: `idleTimeout` (10 s by default) applies to connections without an active request.
+# Actual: A handler that runs longer than that also counts as idle. The connection closes without a
+# response while the handler keeps running. An event stream with a pause is closed too.
 #
 #   an answer after 15 s: curl: (52) Empty reply from server
 #   the handler: done
 #   events, 15 s apart: data: 1, then curl: (18)
 #
-# For a proxy: each longer report is a 502 that blames the connection, and where proxies ask again
-# for a GET that got no answer, the work is done twice in vain. Set `idleTimeout` (255 s at most),
-# or `server.timeout(request, 0)` for such requests.
+# Behind a proxy: Every slow report becomes a 502 that blames the connection. If the proxy retries
+# an unanswered GET, the work is wasted twice. Set `idleTimeout` (at most 255 s), or call
+# `server.timeout(request, 0)` for such requests.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
-# certbot 5.9.0 (2.1.0, as Debian 12 has it, does the same), renewing at Pebble 2.4.0
+# certbot 5.9.0 (2.1.0, as packaged in Debian 12, does the same), renewing at Pebble 2.4.0
 #
-# One would guess: where `--deploy-hook "systemctl reload proxy"` fails, `certbot renew` fails, and
-# the hook runs again the next time.
-# What happens: a line on the standard error, "all renewals succeeded", and status 0. The next time
-# nothing is due, so the hook does not run.
+# Expected: If `--deploy-hook "systemctl reload proxy"` fails, `certbot renew` fails, and the hook
+# runs again next time.
+# Actual: certbot prints one line to standard error, reports "all renewals succeeded" and exits with
+# status 0. On the next run no renewal is due, so the hook does not run.
 #
 #   Hook 'deploy-hook' reported error code 1
 #   Congratulations, all renewals succeeded:
 #   status 0
 #   the next time: No renewals were attempted.
 #
-# For a proxy: one reload that fails in the night, and two months later everybody sees an expired
-# certificate, with a new one on the disk. Watch the one that is served, not the file. Accord looks
-# at its files itself, and needs no hook.
+# Behind a proxy: Two months after one failed overnight reload, all clients see an expired
+# certificate although a new one is on disk. Monitor the served certificate, not the file. Accord
+# watches its certificate files and needs no hook.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # uvicorn 0.58.0 with httptools 0.9.0, which `uvicorn[standard]` brings; Sanic 25.12.1
 #
-# One would guess: who asks in HTTP/1.0 gets a body that it can read, whichever parser a server uses.
-# What happens: an answer without a length comes in chunks, which HTTP/1.0 does not know: the lines
-# between them pass for text. On h11, uvicorn does without them.
+# Expected: An HTTP/1.0 client receives a body that it can read, whichever parser the server uses.
+# Actual: A response without a length uses chunked encoding, which HTTP/1.0 does not support, so the
+# chunk framing is read as content. With h11, uvicorn does not use chunked encoding.
 #
 #   h11: b'hello'
 #   httptools: b'5\r\nhello\r\n0\r\n\r\n'
 #   sanic: b'5\r\nhello\r\n0\r\n\r\n'
 #
-# For a proxy: ApacheBench and many a checker of health ask in HTTP/1.0. Asked directly, a page that
-# must be "ok" is not, though through a proxy all is well: Accord asks in HTTP/1.1, and gives such
-# clients the plain body.
+# Behind a proxy: ApacheBench and many health checkers use HTTP/1.0. A page that must contain
+# exactly "ok" fails a direct check but works through a proxy: Accord uses HTTP/1.1 to the backend
+# and sends such clients the plain body.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
 # libcurl 8.24.0 (pycurl 7.49.1), httplib2 0.32.1, HttpURLConnection of OpenJDK 25.0.2 (conda-forge)
 #
-# One would guess: a client repeats by itself what it may repeat, a GET or a PUT. A POST whose
-# connection ends without an answer is an error, for the caller to think about.
-# What happens: these send it a second time, and tell nobody. libcurl does so on a connection that
-# it has used before, the others on any.
+# Expected: A client automatically retries only what may be repeated, such as GET or PUT. If the
+# connection of a POST closes without a response, the caller gets an error.
+# Actual: These clients silently send the POST a second time. libcurl does so on a reused
+# connection, and the others on any connection.
 #
 #   one call each of post(), to a service that ends while it works on it:
 #   libcurl: 2 POSTs arrived whole
 #   httplib2: 2 POSTs arrived whole
 #   HttpURLConnection: 2 POSTs arrived whole
 #
-# For a proxy: a process that is killed at work has each order placed twice, if the balancer in
-# front of it passes on the end of a connection, as one for TCP does. One for HTTP answers 502, and
-# all three take that for an answer. Java has `-Dsun.net.http.retryPost=false`, libcurl
-# CURLOPT_FRESH_CONNECT.
+# Behind a proxy: If a process is killed while it handles orders and the load balancer passes the
+# connection close on, as a TCP load balancer does, each order is placed twice. An HTTP load
+# balancer returns 502, which all three accept as a response. Java offers
+# `-Dsun.net.http.retryPost=false`, and libcurl offers CURLOPT_FRESH_CONNECT.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# collectd 5.12.0 (as Debian 12 has it), its plugin write_http
+# collectd 5.12.0 (as packaged in Debian 12), its plugin write_http
 #
-# One would guess: values that the server refuses for now (503) are sent again later, or there is an
-# error in the log.
-# What happens: they are thrown away, and the log says nothing. To write_http any answer will do.
+# Expected: Values that the server temporarily rejects (503) are resent later, or an error is
+# logged.
+# Actual: The values are discarded and nothing is logged. write_http treats any response as success.
 #
 #   answers: 503 503 200 200
 #   values of the first two that were sent again: 0
 #   lines in the log about it: 0
 #
-# For a proxy: each restart of what keeps the values is a gap in all charts, as if the machines had
-# been off. `LogHttpError true` has it logged at least. Where the server can bear to get a value
-# twice, let the proxy repeat these POSTs.
+# Behind a proxy: Every restart of the metrics store leaves a gap in all charts, as if the machines
+# had been off. `LogHttpError true` at least logs the error. If the server tolerates duplicate
+# values, let the proxy retry these POSTs.
 #
-# It needs apt-get, and libcurl3-gnutls, which git has brought along.
+# The script needs apt-get, and libcurl3-gnutls, which is installed with git.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # Consul 1.7.3 (conda-forge), its DNS on UDP, asked by dnspython 2.8.0
 #
-# One would guess: a name has all healthy servers of the service, or the answer is marked as cut
-# (TC), and whoever asks comes back by TCP.
-# What happens: who asks without EDNS, as glibc and nginx do by themselves, is told three, others
-# each time, and nothing says that there are more. The time to live is 0.
+# Expected: A DNS response lists all healthy servers of the service, or is marked as truncated (TC)
+# so that the client retries over TCP.
+# Actual: A client without EDNS, such as glibc or nginx by default, receives three addresses,
+# different ones each time, with no indication that there are more. The TTL is 0.
 #
 #   8 servers are registered
 #   plain: 3 3 3 3 3 3 addresses, cut: no
 #   with EDNS: 8 addresses
 #
-# For a proxy: it has three backends instead of eight, and new ones at each look. Each change costs
-# the kept connections and what it knew of their health, and limits that count by backend shrink.
-# `options edns0` in resolv.conf helps those that use the system's resolver.
+# Behind a proxy: The proxy has three backends instead of eight, and they change with every lookup.
+# Each change discards pooled connections and health state, and per-backend limits shrink. `options
+# edns0` in resolv.conf helps proxies that use the system resolver.
 set -euo pipefail
 
 work=$(mktemp -d)

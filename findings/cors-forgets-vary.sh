@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Falcon 4.4.0, Litestar 2.25.0, and aiohttp-cors 0.8.1, each told to let pages of other sites read
+# Falcon 4.4.0, Litestar 2.25.0 and aiohttp-cors 0.8.1, each configured to allow cross-origin reads
 #
-# One would guess: an answer that has `Access-Control-Allow-Origin` only for who names an `Origin`
-# says `Vary: Origin` to everybody, so that caches keep the two apart. Starlette does.
-# What happens: who names none gets neither the one nor the other.
+# Expected: If a response includes `Access-Control-Allow-Origin` only for requests with an `Origin`,
+# it always includes `Vary: Origin` so that caches separate the two variants. Starlette does this.
+# Actual: A request without `Origin` receives neither header.
 #
 #   falcon: no Origin: -, Vary -; a page of another site: *, Vary -
 #   litestar: no Origin: -, Vary -; a page of another site: *, Vary -
 #   aiohttp_cors: no Origin: -, Vary -; a page of another site: https://a.example, Vary -
 #   starlette: no Origin: -, Vary Origin; a page of another site: *, Vary Origin
 #
-# For a proxy: if a monitor or a crawler is the first to ask, a cache keeps the answer without
-# leave, and gives it to browsers, which refuse to let the page read it. Until it is over, maps,
-# fonts and data of other sites are missing, and a test by curl is well. Add the field in the
-# application; Accord's cache keeps the two apart by itself.
+# Behind a proxy: If a monitor or crawler sends the first request, a cache stores the response
+# without the CORS header and serves it to browsers, which do not let the page read it. Until it
+# expires, cross-origin maps, fonts and data are missing, while a test with curl succeeds. Add the
+# header in the application. Accord's cache separates the two variants automatically.
 set -euo pipefail
 
 work=$(mktemp -d)

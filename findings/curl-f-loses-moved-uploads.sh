@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# curl 8.23.0 (conda-forge); 7.88.1, as Debian 12 has it, does the same
+# curl 8.23.0 (conda-forge); 7.88.1, as packaged in Debian 12, does the same
 #
-# One would guess: `curl -f -T dump URL` fails if the server has not taken the file. That is what `-f`
-# is for, and a job of cron relies on it.
-# What happens: `-f` is about answers from 400 on. An upload that is answered by a redirect goes nowhere,
-# and the status is 0.
+# Expected: `curl -f -T dump URL` fails if the server has not accepted the file. That is the purpose
+# of `-f`, and cron jobs rely on it.
+# Actual: `-f` only covers statuses of 400 and above. An upload that receives a redirect is not
+# stored, and the exit status is 0.
 #
 #   500: status 22, stored: nothing
 #   308: status 0, stored: nothing
 #   308, with -L: status 0, stored: all
 #
-# For a proxy: on the day it sends all from http to https, backups, reports and signs of life that are
-# sent by curl end, and nobody is told. Look in the log for PUT and POST with a 301 or 308 before you
-# forget about http. Jobs want the https URL; `-L` helps, and leaves a login behind.
+# Behind a proxy: Once the proxy redirects all http traffic to https, backups, reports and
+# heartbeats sent with curl stop silently. Before you forget about http, search the log for PUT and
+# POST requests with status 301 or 308. Jobs should use the https URL; `-L` helps, but drops
+# credentials.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# curl 7.88.1, as Debian 12 has it for all that uses libcurl, git included (here from conda-forge)
+# curl 7.88.1 (here from conda-forge), the version in Debian 12 for everything that uses libcurl,
+# including git
 #
-# One would guess: an upload over HTTP/2 that a server refuses before it has all of it (401, 413)
-# ends with that answer.
-# What happens: most servers say, right behind it, that they want no more of the request (RFC 9113
-# 8.1). Where both come in one go, curl forgets the answer. curl 8.23.0 does not.
+# Expected: If a server rejects an HTTP/2 upload before it is complete (401, 413), the client
+# reports that response.
+# Actual: Immediately after the response, most servers signal that they want no more of the request
+# (RFC 9113 8.1). If both arrive together, curl discards the response. curl 8.23.0 does not.
 #
 #   curl 7.88.1: curl: (92) Stream error in the HTTP/2 framing layer 000
 #   curl 8.23.0: 403
 #
-# For a proxy: "the file is too large" is read as "the proxy's HTTP/2 is broken", and people switch
-# that off. Accord waits for a moment between the two.
+# Behind a proxy: Users mistake "the file is too large" for "the proxy's HTTP/2 is broken" and
+# disable HTTP/2. Accord waits briefly between the response and that signal.
 set -euo pipefail
 
 work=$(mktemp -d)

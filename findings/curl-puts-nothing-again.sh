@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# curl 8.23.0 (conda-forge); 7.88.1, as Debian 12 has it, does the same
+# curl 8.23.0 (conda-forge); 7.88.1, as packaged in Debian 12, does the same
 #
-# One would guess: `dump | curl --retry 5 -T - URL` has sent all of it when it ends well, or fails
-# because what came from a pipe can't be read a second time.
-# What happens: the second try sends an empty file, which the server takes. curl says nothing and
-# ends with status 0. With `--data-binary @-`, which keeps it in memory, all goes well.
+# Expected: `dump | curl --retry 5 -T - URL` either sends all the data or fails because a pipe
+# cannot be read twice.
+# Actual: The second attempt sends an empty file, which the server accepts. curl prints nothing and
+# exits with status 0. `--data-binary @-` works because it keeps the data in memory.
 #
 #   PUT of 6 octets: 503
 #   PUT of 0 octets: 200
 #   status 0, stored: 0 octets
 #
-# For a proxy: its 503 while a backend restarts, the very thing that `--retry` is for, leaves an
-# empty backup in place of the last good one. Write to a file first, and upload that.
+# Behind a proxy: A 503 during a backend restart, the very case that `--retry` is for, replaces the
+# last good backup with an empty one. Write to a file first and upload that file.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# curl 7.88.1, as Debian 12 has it (here from conda-forge)
+# curl 7.88.1, as packaged in Debian 12 (here from conda-forge)
 #
-# One would guess: `curl --retry 5 -o /dev/null URL`, as scripts wait for a service or call a hook,
-# asks again after a 503.
-# What happens: it asks once. Before another try curl wants to cut what the first one wrote, and
-# /dev/null can't be cut. Where the 503 has no body there is nothing to cut, and it asks again.
-# curl 8.23.0 does so always.
+# Expected: `curl --retry 5 -o /dev/null URL`, which scripts use to wait for a service or call a
+# hook, retries after a 503.
+# Actual: curl sends one request. Before a retry it truncates the output of the first attempt, and
+# /dev/null cannot be truncated. If the 503 has no body, there is nothing to truncate and curl
+# retries. curl 8.23.0 always retries.
 #
 #   curl 7.88.1: curl: (23) Failed to truncate file, asked 1 time
 #   curl 7.88.1 without a body: 200, asked 2 times
 #   curl 8.23.0: 200, asked 2 times
 #
-# For a proxy: a deployment fails at the first 503 of a service that starts, though it was told to
-# be patient, and the error speaks of a file. With `--fail` nothing is written, and it is patient.
+# Behind a proxy: A deployment fails on the first 503 from a starting service although retries are
+# enabled, and the error refers to a file. With `--fail`, nothing is written and curl retries.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # daphne 4.2.3
 #
-# One would guess: where an application raises at once, its 500 comes at once.
-# What happens: daphne looks only once a second whether an application has failed. The client gets
-# its 500 after up to a second, and mostly after nearly one where it asks again at once.
+# Expected: If an application raises an exception immediately, the 500 is sent immediately.
+# Actual: daphne checks for failed applications only once per second. The client waits up to a
+# second for its 500, and usually almost a full second if it sends the next request immediately.
 #
 #   what works: 1 ms
 #   what raises, 5 times one after the other: 0.9 s in the median
 #
-# For a proxy: a mistake in a view looks like a slow server. Alarms on latency ring before those on
-# errors, and whatever bounds the requests that run at a time is full of failed ones.
+# Behind a proxy: A bug in a view looks like a slow server. Latency alerts fire before error alerts,
+# and failed requests fill any concurrency limit.
 set -euo pipefail
 
 work=$(mktemp -d)

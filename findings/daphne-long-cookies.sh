@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
 # daphne 4.2.3 on Twisted 26.10.0
 #
-# One would guess: a request whose cookies are too long for the server is a 431, or at least a 400.
-# What happens: where a line of the head is over 16 KiB, the connection is closed without a word,
-# and nothing of it is in the log.
+# Expected: A request whose cookies are too long for the server receives a 431, or at least a 400.
+# Actual: If a header line exceeds 16 KiB, the connection closes without a response and nothing is
+# logged.
 #
 #   15,000 octets of cookies: 200
 #   17,000 octets of cookies: curl: (52) Empty reply from server
 #
-# For a proxy: one user, who has more cookies than others, gets a 502 for each page. A GET is tried
-# with the next server, which does the same, and all of them look as if they had failed: enough of
-# it in a row takes healthy ones out. Have the proxy refuse such heads (`limits.header_size`).
+# Behind a proxy: A user with more cookies than others gets a 502 for every page. A GET is retried
+# on the next server, which behaves the same, so all servers appear to have failed. Enough
+# consecutive failures eject healthy servers. Have the proxy reject such headers
+# (`limits.header_size`).
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # devpi-server 6.22.0 (PyPI)
 #
-# One would guess: a package index behind a proxy that ends TLS sends its users to https, since the
-# proxy says so in X-Forwarded-Proto.
-# What happens: it sends them to http. devpi's own client, told `devpi use https://...`, follows,
-# and `devpi login` fails where a proxy serves TLS alone.
+# Expected: A package index behind a proxy that terminates TLS sends its users to https URLs,
+# because the proxy sets X-Forwarded-Proto.
+# Actual: It sends them to http URLs. After `devpi use https://...`, devpi's own client follows
+# them, and `devpi login` fails if the proxy serves only TLS.
 #
 #   X-Forwarded-Proto: https: log in at http://pypi.example.com/+login
 #   with --outside-url: log in at https://pypi.example.com/+login
 #
-# For a proxy: nothing that it usually says helps; X-Outside-URL would, which only devpi knows.
-# Start the server with `--outside-url https://pypi.example.com`.
+# Behind a proxy: None of the usual proxy headers help. X-Outside-URL would, but it is specific to
+# devpi. Start the server with `--outside-url https://pypi.example.com`.
 set -euo pipefail
 
 work=$(mktemp -d)

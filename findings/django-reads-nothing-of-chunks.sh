@@ -1,18 +1,18 @@
 #!/bin/bash
 # Django 5.2.20 under gunicorn 27.0.1.
 #
-# One would guess: an upload with Transfer-Encoding: chunked is read like one with a
-# Content-Length, since gunicorn decodes it and offers it in wsgi.input; or it is refused.
-# What happens: Django reads as many octets as CONTENT_LENGTH says, which is not there, so
-# request.body is empty. The view runs, and the client is told 200.
+# Expected: An upload with Transfer-Encoding: chunked is either rejected or read like one with a
+# Content-Length, since gunicorn decodes it and provides it in wsgi.input.
+# Actual: Django reads as many bytes as CONTENT_LENGTH specifies. That variable is absent, so
+# request.body is empty. The view runs, and the client receives a 200.
 #
 # Output seen:
 #   with a length: 200, 5 octets
 #   in chunks: 200, 0 octets
 #
-# What it means for a proxy: one that gathers bodies and sends their length (nginx, by default)
-# hides this; one that streams them loses uploads without an error. Accord sends the length of
-# those that are whole within 64 KiB, and the others still arrive empty.
+# Behind a proxy: A proxy that buffers bodies and sends their length (nginx, by default) hides the
+# problem. One that streams them loses uploads without an error. Accord sends the length of bodies
+# that are complete within 64 KiB; the others still arrive empty.
 set -euo pipefail
 
 folder=$(mktemp -d)

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # curl 8.23.0, GNU Wget 1.25.0 and aria2 1.37.0 (all from conda-forge)
 #
-# One would guess: a download that is taken up again (`-C -`, `-c`) asks whether the file is still
-# the same; HTTP has `If-Range` for that.
-# What happens: nobody asks. The rest of the new file is put behind the beginning of the old one. If
-# the new one is shorter than that beginning, curl and Wget take what they have for all of it.
+# Expected: A resumed download (`-C -`, `-c`) checks that the file is unchanged. HTTP provides
+# `If-Range` for this.
+# Actual: None of these clients checks. The rest of the new file is appended to the start of the old
+# one. If the new file is shorter than the part already downloaded, curl and Wget treat that part as
+# complete.
 #
 #   curl, long: 400000 old, 600000 new octets, status 0
 #   curl, short: 400000 old octets, status 0
@@ -13,9 +14,9 @@
 #   aria2c, long: 393216 old, 606784 new octets, status 0
 #   aria2c, short: 400000 old octets, status 1
 #
-# For a proxy: a restart cuts the downloads of `latest.tar.gz`, their clients try again after the
-# deployment, and have an archive of two releases. Give each release a name of its own, and tell
-# its checksum.
+# Behind a proxy: A restart interrupts downloads of `latest.tar.gz`. Clients resume after the
+# deployment and get an archive that mixes two releases. Give each release its own file name and
+# publish its checksum.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # Go 1.26.3 (conda-forge), net/http with http.Server.WriteTimeout
 #
-# One would guess: a handler that takes longer than WriteTimeout is stopped, or is told that nobody
-# hears it any more, and the client gets a 503 or the like.
-# What happens: it runs to its end, and writes without an error. Then the connection is closed
-# without an answer, and nothing of it is logged.
+# Expected: A handler that exceeds WriteTimeout is stopped or notified that its output is no longer
+# delivered, and the client receives a 503 or similar.
+# Actual: The handler runs to completion and writes without an error. The connection then closes
+# without a response, and nothing is logged.
 #
 #   the client: curl: (52) Empty reply from server
 #   the handler: 2 octets written, error <nil>
 #
-# For a proxy: each report that takes longer than that is a 502, which blames the connection, while
-# the service counts a success. Proxies ask the next server for a GET that got no answer, and that
-# one does the same work in vain. Wrap such handlers in http.TimeoutHandler, with a shorter time.
+# Behind a proxy: Every report that exceeds the timeout becomes a 502 that blames the connection,
+# while the service counts a success. Proxies retry an unanswered GET on the next server, which
+# wastes the same work. Wrap such handlers in http.TimeoutHandler with a shorter timeout.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# granian 2.8.10, over HTTP/2, asked by curl with nghttp2
+# granian 2.8.10 over HTTP/2, with curl and nghttp2 as the client
 #
-# One would guess: a server leaves out the body of an answer to HEAD, whatever the application says.
-# Over HTTP/1.1 granian does.
-# What happens: over HTTP/2 it sends the body. There that is an error (RFC 9113 8.1.1), and clients
-# that look, as curl does, end the stream.
+# Expected: A server omits the body of a response to HEAD, regardless of what the application
+# returns. granian does so over HTTP/1.1.
+# Actual: Over HTTP/2 it sends the body. That is an error (RFC 9113 8.1.1), and clients that check
+# for it, such as curl, end the stream.
 #
 #   HTTP/1.1: 200
 #   HTTP/2: curl: (92) HTTP/2 stream 1 was not closed cleanly: PROTOCOL_ERROR (err 1)
 #
-# For a proxy: link checkers and monitors ask by HEAD, and find a site broken that works for all
-# others, from the day on which the proxy speaks HTTP/2 with its backends.
+# Behind a proxy: Link checkers and monitors use HEAD. Once the proxy uses HTTP/2 to its backends,
+# they report the site as broken although it works for everyone else.
 set -euo pipefail
 
 work=$(mktemp -d)

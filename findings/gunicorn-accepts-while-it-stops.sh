@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # gunicorn 27.0.1, worker class gthread (sync does the same)
 #
-# One would guess: a server that was told to stop (SIGTERM) and finishes what runs takes no new
-# connections meanwhile. Whoever comes is refused, and can ask another server.
-# What happens: new connections are made as before, by the kernel, and nobody reads from them.
-# When what runs is finished, they are closed without an answer.
+# Expected: A server that is finishing its requests after SIGTERM accepts no new connections. New
+# clients are refused and can try another server.
+# Actual: The kernel still establishes new connections, but nothing reads from them. When the
+# running requests finish, these connections close without a response.
 #
 #   the running request: HTTP/1.1 200 OK
 #   a new one: connected, and closed without an answer
 #
-# For a proxy: "connection refused" can be tried elsewhere, whatever was asked. This looks like a
-# slow server, and then like one that may have done its work: a POST is a 502. Take a gunicorn out
-# of the balancing before you stop it.
+# Behind a proxy: After "connection refused", any request can be retried elsewhere. This looks
+# instead like a slow server, and then like one that may have processed the request, so a POST
+# becomes a 502. Remove gunicorn from load balancing before you stop it.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # gunicorn 27.0.1, worker class gthread
 #
-# One would guess: a response with `Connection: keep-alive` leaves the connection open.
-# What happens: where the application has not read a large upload, the response says keep-alive,
-# and the connection is closed with it.
+# Expected: A response with `Connection: keep-alive` leaves the connection open.
+# Actual: If the application has not read a large upload, the response specifies keep-alive but the
+# connection is closed.
 #
 #   after GET: Connection: keep-alive, open
 #   after an upload that was not read: Connection: keep-alive, closed
 #
-# For a proxy: the connection looks fit for the next request. If that is sent before the close is
-# seen, it is lost, and a POST cannot be repeated: one client's upload is another client's 502.
+# Behind a proxy: The connection appears reusable. A request sent before the proxy notices the close
+# is lost, and a POST cannot be retried, so one client's upload causes another client's 502.
 set -euo pipefail
 
 work=$(mktemp -d)

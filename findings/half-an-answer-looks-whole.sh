@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # Tornado 6.6.2 and Sanic 25.12.1 (PyPI)
 #
-# One would guess: where an application raises in the middle of an answer, its client can tell. The
-# status has left long ago, but in chunks the last one is missing then. So aiohttp has it.
-# What happens: the traceback is in the log, and the answer ends like any other.
+# Expected: If an application raises an exception in the middle of a response, the client can detect
+# it. The status has already been sent, but the final chunk is missing. aiohttp behaves this way.
+# Actual: The traceback is logged, and the response ends normally.
 #
 #   tornado: 200, 50000 octets of 100000, ended in order
 #   sanic: 200, 50000 octets of 100000, ended in order
 #   aiohttp: 200, cut off
 #
-# For a proxy: it sees a good answer, counts none as failed, and a cache keeps the half. Exports and
-# long lists are short by what came after the error. Have the application end them with a line that
-# says so, or send a Content-Length: then what is missing is seen by all.
+# Behind a proxy: The proxy sees a successful response and counts no failure, and a cache stores the
+# partial body. Exports and long lists lack everything after the error. Have the application finish
+# them with an end marker line, or send a Content-Length so that every recipient can detect the
+# truncation.
 set -euo pipefail
 
 work=$(mktemp -d)

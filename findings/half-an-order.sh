@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # Django 5.2.20 (views that are `async`) and Quart 0.22.0 on uvicorn 0.58.0; Sanic 25.12.1
 #
-# One would guess: a POST that has come whole is carried out, whether or not its client waits for
-# the answer. So it goes for ordinary views, and with Starlette, FastAPI, aiohttp and Tornado.
-# What happens: when the client leaves, the handler is cancelled at its next `await`.
+# Expected: A fully received POST is processed whether or not the client waits for the response.
+# This holds for ordinary views and for Starlette, FastAPI, aiohttp and Tornado.
+# Actual: When the client disconnects, the handler is cancelled at its next `await`.
 #
 #   django: taken, CancelledError
 #   quart: taken, CancelledError
 #   sanic: taken, CancelledError
 #
-# For a proxy: who closes a page, or runs over a timeout of the proxy, ends the work between two of
-# its steps: money is taken, and nothing is sent. Put what belongs together into a task of its own,
-# and wait for it by `asyncio.shield`.
+# Behind a proxy: A closed page or a proxy timeout stops the work between two steps: the payment is
+# taken but nothing is shipped. Run steps that belong together in a separate task, and await it with
+# `asyncio.shield`.
 set -euo pipefail
 
 work=$(mktemp -d)

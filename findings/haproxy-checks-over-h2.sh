@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# HAProxy 2.6.12 (as Debian 12 has it), checking nginx 1.31.1 (conda-forge)
+# HAProxy 2.6.12 (as packaged in Debian 12), checking nginx 1.31.1 (conda-forge)
 #
-# One would guess: `ssl alpn h2,http/1.1 check` checks a server the way it then speaks to it, or in
+# Expected: `ssl alpn h2,http/1.1 check` checks a server with the protocol used for requests, or in
 # some other way that works.
-# What happens: the check offers both in TLS as well, and the server picks HTTP/2. Then the check
-# asks in HTTP/1.1, and takes a server that is well for down. Nothing reaches it any more.
+# Actual: The check also offers both protocols in TLS, and the server selects HTTP/2. The check then
+# sends HTTP/1.1 and marks a healthy server as down, so it receives no more traffic.
 #
 #   check: down, Layer7 invalid response; asked: 503
 #   check check-alpn http/1.1: up; asked: 200
 #
-# For a proxy: HTTP/2 towards it is switched on, and it is gone, while whoever asks it directly gets
-# his answer. The second line is the remedy.
+# Behind a proxy: Enabling HTTP/2 to the server makes it unavailable, although direct requests
+# succeed. The second line above is the fix.
 set -euo pipefail
 
 work=$(mktemp -d)

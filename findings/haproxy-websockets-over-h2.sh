@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# HAProxy 2.6.12 (as Debian 12 has it), before nginx 1.31.1 (conda-forge)
+# HAProxy 2.6.12 (as packaged in Debian 12), in front of nginx 1.31.1 (conda-forge)
 #
-# One would guess: a server that HAProxy speaks HTTP/2 with (`proto h2`) gets WebSockets in HTTP/1.1,
-# as browsers do it, if it has not announced that it takes them in HTTP/2 (RFC 8441).
-# What happens: they are answered 502, and never reach the server. Its check and all other requests
-# are well, and nothing is said when the file is read.
+# Expected: If HAProxy uses HTTP/2 to a server (`proto h2`) that has not announced WebSocket support
+# over HTTP/2 (RFC 8441), it sends WebSockets over HTTP/1.1, as browsers do.
+# Actual: WebSocket requests receive a 502 and never reach the server. The health check and all
+# other requests succeed, and loading the configuration gives no warning.
 #
 #   proto h2: a page 200, a WebSocket 502; requests that came: 1
 #   proto h2 ws h1: a page 200, a WebSocket 200; requests that came: 2
 #
-# For a proxy: pages load, and what is live in them stays still. The second line is the remedy;
-# `alpn h2,http/1.1` over TLS needs none. (A server of WebSockets would say 101 where this says 200.)
+# Behind a proxy: Pages load, but their live content does not update. The second line above is the
+# fix; `alpn h2,http/1.1` over TLS needs none. (A WebSocket server would return 101 where this one
+# returns 200.)
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
-# httpx 0.29.0 with HTTP/2 (httpcore 1.0.9, h2 4.4.1), asking nginx 1.31.1 (conda-forge)
+# httpx 0.29.0 with HTTP/2 (httpcore 1.0.9, h2 4.4.1), as a client of nginx 1.31.1 (conda-forge)
 #
-# One would guess: a server that ends a connection in order costs no request. It says which ones it
-# has accepted (GOAWAY) and answers these; the client takes the others to a new connection.
-# What happens: to h2 the connection is closed from then on, answers are errors, and httpx raises
-# for all that runs. nginx says GOAWAY after 1,000 requests, by default.
+# Expected: A graceful connection shutdown loses no requests. The server announces which requests it
+# has accepted (GOAWAY) and answers them, and the client moves the others to a new connection.
+# Actual: h2 treats the connection as closed from then on and responses as errors, so httpx raises
+# an exception for every running request. By default, nginx sends GOAWAY after 1,000 requests.
 #
 #   1,500 requests, 20 at a time: 1484 answered
 #   9 x httpx.RemoteProtocolError
 #   7 x h2.exceptions.ProtocolError
 #
-# For a proxy: a service in Python loses requests with each thousandth and at each reload, more the
-# busier it is, and never in a test; some by errors that `except httpx.HTTPError` does not catch.
-# Let it speak HTTP/1.1, or raise `keepalive_requests`. Accord knows such a client, has its next
-# requests wait until nothing runs, and only then says goodbye: httpx sends those again elsewhere.
+# Behind a proxy: A Python service loses requests at every thousandth request and at every reload,
+# more under higher load and never in a test. `except httpx.HTTPError` does not catch some of the
+# errors. Use HTTP/1.1, or raise `keepalive_requests`. Accord recognizes such a client, holds its
+# new requests until none is running, and only then sends GOAWAY; httpx resends the held requests
+# elsewhere.
 set -euo pipefail
 
 work=$(mktemp -d)

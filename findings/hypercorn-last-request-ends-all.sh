@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # hypercorn 0.18.0, HTTP/2
 #
-# One would guess: a server that has served enough on a connection says GOAWAY, and lets what it has
-# accepted end (RFC 9113 6.8).
-# What happens: after keep_alive_max_requests, 1,000, it names the last stream as accepted, and
-# closes. What runs at that moment is never answered:
+# Expected: A server that reaches its request limit for a connection sends GOAWAY and lets accepted
+# requests finish (RFC 9113 6.8).
+# Actual: After keep_alive_max_requests (1,000), it reports the last stream as accepted and closes
+# the connection. Requests running at that moment are never answered:
 #
 #   GOAWAY, accepted up to stream 2003
 #   10 of 10 accepted requests were never answered
 #
-# For a proxy whose clients share connections: every thousandth request costs up to a hundred
-# others theirs. Who takes a new connection before that many requests never meets it.
+# Behind a proxy: If clients share the proxy's connections, every thousandth request makes up to a
+# hundred others fail. Opening a new connection before the limit avoids the problem.
 set -euo pipefail
 
 work=$(mktemp -d)
