@@ -2,9 +2,11 @@
 # WhiteNoise 6.12.0 (the usual server of static files for Django), aiohttp 3.14.5, Tornado 6.6.2,
 # Bottle 0.13.5 and Falcon 4.4.0
 #
-# One would guess: a server that can send a part of a file knows `If-Range`, by which browsers go on
-# with a download: the part if the file is still the same, else all of it (RFC 9110 13.1.5).
-# What happens: the part, whatever the file is by now. Starlette and Flask do it right.
+# Expected: A server that supports range requests also honors `If-Range`, which browsers use to
+# resume downloads. It sends the range if the file is unchanged, and otherwise the whole file (RFC
+# 9110 13.1.5).
+# Actual: These servers send the range even if the file has changed. Starlette and Flask behave
+# correctly.
 #
 #   asked for the rest of a file that has another tag by now:
 #   whitenoise: 206
@@ -14,9 +16,10 @@
 #   falcon: 206
 #   starlette: 200
 #
-# For a proxy: a restart cuts downloads, browsers take them up again at the new release, and have
-# half of each without an error. Have a web server send large files, or give each release a name of
-# its own. Accord sees by the tag that the part is another file's, and asks for all of it.
+# Behind a proxy: A restart interrupts downloads. Browsers resume them from the new release and get
+# half of each release without an error. Serve large files from a web server, or give each release
+# its own file name. Accord detects from the ETag that the range belongs to a different file, and
+# requests the whole file.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
-# glibc 2.36 (as Debian 12 has it), getaddrinfo(), which nearly all programs on Linux ask for names
+# glibc 2.36 (as packaged in Debian 12), getaddrinfo(), which nearly all Linux programs use to
+# resolve names
 #
-# One would guess: a name with two addresses, which DNS gives in turns, spreads clients over both.
-# What happens: with IPv4 it does. IPv6 addresses are sorted: first comes the one that has more
-# leading bits in common with the client's own (RFC 6724, rule 9), however DNS has them.
+# Expected: A name with two addresses in round-robin DNS spreads clients over both.
+# Actual: This works for IPv4. IPv6 addresses are sorted regardless of the DNS order: the address
+# that shares more leading bits with the client's own comes first (RFC 6724, rule 9).
 #
 #   IPv4, from 192.0.2.7: 10 and 10 of 20
 #   IPv6, from 2001:db8:3::7: 20 of 20
 #   IPv6, from 2001:db8:6::7: 10 and 10 of 20
 #
-# For a proxy: of two instances in two networks, one may get all clients of an office or a data
-# center, and the other none, once the name has IPv6 addresses. Give instances neighbouring
-# addresses of one network, which only differ behind what clients have in common with them.
+# Behind a proxy: Once the name has IPv6 addresses, one of two instances in different networks may
+# receive all clients of an office or data center, and the other none. Give the instances adjacent
+# addresses in one network, which differ only after the prefix that they share with clients.
 #
-# It needs root, or a kernel that lets users have network namespaces.
+# The script needs root, or a kernel that lets users create network namespaces.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# systemd-journal-upload 252 (as Debian 12 has it)
+# systemd-journal-upload 252 (as packaged in Debian 12)
 #
-# One would guess: what ships logs bears a server that is away for a moment. It remembers how far it
-# has come, and its unit has `Restart=on-failure`.
-# What happens: one 503 ends it. systemd starts it again a tenth of a second later, four times, and
-# then no more: it has failed, until a person starts it. A few seconds are enough for that.
+# Expected: A log shipper tolerates a brief server outage. It records its position, and its unit has
+# `Restart=on-failure`.
+# Actual: A single 503 makes it exit. systemd restarts it after a tenth of a second, four times, and
+# then leaves it failed until someone starts it manually. An outage of a few seconds is enough.
 #
 #   asked 5 times in 5.8 s, 503
 #   now the server would take it, and the service is: failed
 #
-# For a proxy: it answers at once where nobody is behind it, so a restart of the only log server
-# silences all machines for good. Give the unit `RestartSec=10`.
+# Behind a proxy: The proxy responds immediately when no backend is available, so restarting the
+# only log server permanently stops log uploads from all machines. Add `RestartSec=10` to the unit.
 #
-# It needs root and a cgroup2: a systemd of its own is started in new namespaces, on a copy of `/`.
+# The script needs root and cgroup2. It starts its own systemd in new namespaces, on a copy of `/`.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # k6 1.2.3 (conda-forge)
 #
-# One would guess: `http_req_duration`, which k6 shows first and thresholds are set on, is how long a
-# client waits for its answer.
-# What happens: it begins once there is a connection. What a client waits to be accepted, and for its
-# TLS handshake, is left out; hey has it in its times.
+# Expected: `http_req_duration`, which k6 shows first and on which thresholds are set, is the time
+# that a client waits for its response.
+# Actual: The measurement starts once the connection is established. It excludes the wait to be
+# accepted and the TLS handshake, which hey includes.
 #
 #   http_req_duration: avg=1.28ms
 #   iteration_duration: avg=1.02s
 #
-# For a proxy: one that has too much to do makes new clients wait at just this place, so it passes a
-# test that its users do not. Have thresholds on `http_req_connecting` and `http_req_tls_handshaking`
-# as well.
+# Behind a proxy: An overloaded proxy delays new clients at exactly this stage, so it passes the
+# test while its users wait. Also set thresholds on `http_req_connecting` and
+# `http_req_tls_handshaking`.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -2,17 +2,19 @@
 # Java's com.sun.net.httpserver (OpenJDK 21.0.10), Python's http.server (3.13.16), and R's httpuv
 # 1.6.17, on which Shiny and plumber run (all from conda-forge)
 #
-# One would guess: on a connection that is kept, answers come sooner than on new ones.
-# What happens: they come 40 ms later. These servers write a head and its body in two pieces and
-# leave Nagle's algorithm on, so the body waits until the head is acknowledged. Linux does that at
-# once on a young connection, and takes its time later. OpenJDK 25 does better.
+# Expected: Responses arrive sooner on a reused connection than on a new one.
+# Actual: They arrive 40 ms later. These servers write the headers and the body separately and leave
+# Nagle's algorithm enabled, so the body waits until the headers are acknowledged. Linux
+# acknowledges immediately on a new connection but delays acknowledgments later. OpenJDK 25 does
+# better.
 #
 #   java: new 1 ms, kept 44 ms
 #   python: new 1 ms, kept 44 ms
 #   r: new 1 ms, kept 44 ms
 #
-# For a proxy: it keeps connections, so a small service gets slower by being put behind one. Accord
-# acknowledges at once a head that comes alone; elsewhere switch keep-alive off for such backends.
+# Behind a proxy: The proxy reuses connections, so it makes a small service slower. Accord
+# immediately acknowledges headers that arrive alone. With other proxies, disable keep-alive for
+# such backends.
 set -euo pipefail
 
 work=$(mktemp -d)

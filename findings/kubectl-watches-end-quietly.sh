@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # kubectl 1.34.3 (conda-forge)
 #
-# One would guess: `kubectl get --watch` whose connection breaks goes on with a new one, or says what
-# happened and fails, as `kubectl logs --follow` does.
-# What happens: it ends without a word, with status 0. (Over HTTP/2 a stream that is reset puts a
-# `Failure` into the table; the status is 0 too.)
+# Expected: When its connection breaks, `kubectl get --watch` either reconnects or reports the error
+# and fails, as `kubectl logs --follow` does.
+# Actual: It exits silently with status 0. (Over HTTP/2, a stream reset adds a `Failure` to the
+# table, and the status is also 0.)
 #
 #   get --watch: nothing said, status 0
 #   logs --follow: error: unexpected EOF, status 1
 #
-# For a proxy: one in front of the API servers that cuts answers after a minute of silence, as most
-# do, ends each watch in which nothing happens for so long. Scripts that read from one go on as if
-# there were nothing more to come. Give that upstream an hour (`timeouts.stall`).
+# Behind a proxy: If a proxy in front of the API servers aborts responses after a minute of
+# inactivity, as most do, it ends every watch that is idle for that long. Scripts that read the
+# watch continue as if there were no more events. Set the timeout of that upstream to an hour
+# (`timeouts.stall`).
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# lighttpd 1.4.69 (as Debian 12 has it)
+# lighttpd 1.4.69 (as packaged in Debian 12)
 #
-# One would guess: a file that `rsync -a` has brought to two backends has one ETag on both, as with
-# nginx and Apache, which make it of the size and the time of its last change.
-# What happens: lighttpd also takes the file's number on its disk, which is another one on each.
+# Expected: A file copied to two backends with `rsync -a` has the same ETag on both, as with nginx
+# and Apache, which derive it from the size and modification time.
+# Actual: lighttpd also includes the inode number, which differs on each backend.
 #
 #   asked with the ETag of the same backend: 304
 #   asked with the ETag of the other backend: 200
 #   the same without the number: 304
 #
-# For a proxy: of what browsers have already, they load half again with two backends, and most with
-# more of them. Set `etag.use-inode = "disable"` on all.
+# Behind a proxy: With two backends, browsers download half of their cached files again, and with
+# more backends, most of them. Set `etag.use-inode = "disable"` on all backends.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

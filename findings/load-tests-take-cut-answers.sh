@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# hey 0.1.4, siege 4.0.7 and check_http 2.3.3 of the Monitoring Plugins (as Debian 12 has them)
+# hey 0.1.4, siege 4.0.7 and check_http 2.3.3 of the Monitoring Plugins (as packaged in Debian 12)
 #
-# One would guess: an answer that says 100 octets and ends after 40 is a failure to a load test, and
-# to the check that wakes somebody at night. wrk, k6 and curl see it so.
-# What happens: to these it is a 200 like any other.
+# Expected: A load test or an alerting check treats a response that announces 100 bytes and ends
+# after 40 as a failure. wrk, k6 and curl do.
+# Actual: These tools count it as a normal 200.
 #
 #   hey:        [200] 5 responses
 #   siege:      Availability: 100.00 %
 #   check_http: HTTP OK: HTTP/1.1 200 OK
 #
-# For a proxy: backends that crash in the middle of their answers, and timeouts that cut downloads,
-# pass such a test. Count what the proxy's log says of how answers ended.
+# Behind a proxy: Backends that crash in the middle of a response, and timeouts that truncate
+# downloads, pass such a test. Use the proxy's log to count how responses ended.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

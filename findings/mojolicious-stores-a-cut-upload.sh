@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# Mojolicious 9.31 (as Debian 12 has it), its own server
+# Mojolicious 9.31 (as packaged in Debian 12), its own server
 #
-# One would guess: an upload that is larger than the application allows, 16 MiB by default, is a 413,
-# and no handler sees it.
-# What happens: the handler gets what had come by then, stores it, and answers 200. Only who asks for
-# `$c->req->is_limit_exceeded` knows.
+# Expected: An upload above the application's limit (16 MiB by default) receives a 413 and reaches
+# no handler.
+# Actual: The handler receives the data read so far, stores it and returns 200. It notices the
+# truncation only if it checks `$c->req->is_limit_exceeded`.
 #
 #   16000000 octets sent, status 200: all stored
 #   20000000 octets sent, status 200: some stored
 #
-# For a proxy: it sees a good answer, and clients believe it. Have the proxy refuse what the
-# application does not take (`body_max`), or raise MOJO_MAX_MESSAGE_SIZE.
+# Behind a proxy: The proxy sees a successful response, and clients trust it. Have the proxy reject
+# bodies that the application does not accept (`body_max`), or raise MOJO_MAX_MESSAGE_SIZE.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

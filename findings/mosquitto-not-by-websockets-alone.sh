@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Mosquitto 2.0.11 (as Debian 12 has it)
+# Mosquitto 2.0.11 (as packaged in Debian 12)
 #
-# One would guess: a broker that is reached by WebSockets only has one listener, for these.
-# What happens: it opens that one, and ends because it has none. With another listener beside it,
-# for plain MQTT, both work.
+# Expected: A broker that is reached only over WebSockets needs only a WebSocket listener.
+# Actual: Mosquitto opens that listener and then exits, reporting that it has none. With an
+# additional plain MQTT listener, both work.
 #
 #   websockets alone: Error: Unable to start any listening sockets, exiting.
 #   websockets and plain MQTT: running
 #
-# For a proxy: behind one that speaks HTTP, WebSockets are the only way in, so this is the file that
-# one writes. Add a second listener on loopback, `listener 1883 127.0.0.1`, that nobody uses.
+# Behind a proxy: Behind an HTTP proxy, WebSockets are the only way to connect, so this is the
+# natural configuration. Add a second, unused listener on loopback: `listener 1883 127.0.0.1`.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # Starlette 1.11.2, as in FastAPI, with GZipMiddleware; Tornado 6.6.2 with compress_response
 #
-# One would guess: a download that breaks off can go on where it was: the client asks for the rest
-# by `Range`, and by `If-Range` with the ETag, so that it gets all of it if the file is another by
-# then.
-# What happens: the compressed file and the plain one have the same strong ETag. The beginning came
-# compressed, the rest is cut from the plain file (Tornado compresses that piece by itself).
+# Expected: An interrupted download can be resumed. The client requests the rest with `Range` and
+# sends the ETag in `If-Range`, so that it receives the whole file if the file has changed.
+# Actual: The compressed and uncompressed files have the same strong ETag. The first part arrives
+# compressed, but the rest is taken from the uncompressed file (Tornado compresses that range
+# separately).
 #
 #   starlette: 206, bytes 1000-579999/580000; joined: no longer gzip
 #   tornado: 206, bytes 1000-579999/580000; joined: no longer gzip
 #
-# For a proxy: each server that is replaced while somebody downloads from it leaves a broken file
-# there, and no error says so. Let the proxy compress: nginx and Accord make such an ETag weak, and
-# whoever asks by it for a part gets the whole.
+# Behind a proxy: Replacing a server during a download leaves the client with a corrupt file and no
+# error. Compress in the proxy instead: nginx and Accord make such an ETag weak, so a range request
+# that uses it receives the whole file.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# OpenSSL 3.0 (3.0.20, as Debian 12 has it)
+# OpenSSL 3.0 (3.0.20, as packaged in Debian 12)
 #
-# One would guess: a certificate authority made by `openssl req -x509`, with the defaults, is one
-# by OpenSSL's own strict rules.
-# What happens: it lacks the use of its key, and `-x509_strict` refuses what it has signed.
+# Expected: A certificate authority created by `openssl req -x509` with the defaults satisfies
+# OpenSSL's own strict rules.
+# Actual: It lacks the key usage extension, and `-x509_strict` rejects the certificates that it has
+# signed.
 #
 #   as usual: b.pem: OK
 #   strictly: error 92 at 1 depth lookup: CA cert does not include key usage extension
 #
-# For a proxy: since Python 3.13 `ssl.create_default_context()` is strict. A health check or a
-# client in Python stops to believe a home-made authority on the day the system is upgraded, while
-# curl, nginx and browsers go on.
+# Behind a proxy: Since Python 3.13, `ssl.create_default_context()` is strict. After a system
+# upgrade, a health check or client written in Python stops trusting a self-made CA, while curl,
+# nginx and browsers still accept it.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # opentelemetry-sdk 1.46.2 (PyPI)
 #
-# One would guess: which requests an application records is for its own sampler to say, and by default
-# that is all of them.
-# What happens: all that come without a trace. Where a request has a `traceparent`, its last digits
-# decide, so whoever stands before the application does.
+# Expected: An application's own sampler decides which requests it records, and by default it
+# records all of them.
+# Actual: It records all requests that arrive without a trace. If a request has a `traceparent`, the
+# last digits of that header decide, so the component in front of the application controls sampling.
 #
 #   by themselves:                               100 of 100 recorded
 #   through a proxy that samples one in hundred: 1 of 100 recorded
 #
-# For a proxy: the day it begins to trace a small share, services behind it lose nearly all their
-# traces, of errors too. Sample the same share in both, or give the application a sampler that does
-# not ask (`OTEL_TRACES_SAMPLER=always_on`).
+# Behind a proxy: Once the proxy starts tracing a small fraction of requests, the services behind it
+# lose nearly all their traces, including those of errors. Sample the same fraction in both, or give
+# the application a sampler that ignores the header (`OTEL_TRACES_SAMPLER=always_on`).
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # opentelemetry-sdk 1.46.2 with opentelemetry-exporter-otlp-proto-http 1.46.1 (PyPI)
 #
-# One would guess: tracing costs an application nothing that matters where nobody takes its spans.
-# OTEL_EXPORTER_OTLP_TIMEOUT is in milliseconds, as OpenTelemetry has it for all languages.
-# What happens: a process that has ended its work stays until its last spans are given up. And the
-# variable is read as seconds, so what is 10 seconds elsewhere is nearly three hours; here only the
-# number of tries ends it.
+# Expected: Tracing has no significant cost for an application when nothing receives its spans.
+# OTEL_EXPORTER_OTLP_TIMEOUT is in milliseconds, as OpenTelemetry specifies for all languages.
+# Actual: A process that has finished its work does not exit until it gives up on its last spans.
+# The variable is read as seconds, so a value that means 10 seconds elsewhere means nearly three
+# hours; here, only the retry limit ends the wait.
 #
 #   by default:                       the end takes 7 s
 #   OTEL_EXPORTER_OTLP_TIMEOUT=10000: the end takes 33 s
 #
-# For a proxy: while the collector is away, each server behind it stops that much later. Docker kills
-# after 10 seconds and Kubernetes after 30, and deployments take as much longer.
+# Behind a proxy: While the collector is down, every backend takes that much longer to stop. Docker
+# kills a process after 10 seconds and Kubernetes after 30, and deployments slow down accordingly.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # OpenTofu 1.11.5 (conda-forge), with its state kept by a server (`backend "http"`)
 #
-# One would guess: where the state can't be had, `tofu apply` is an error, and changes nothing.
-# What happens: so it is with a 502. A 404 means that nothing was built yet. So all is built a second
-# time, and the state of the first is overwritten.
+# Expected: If the state cannot be retrieved, `tofu apply` fails and changes nothing.
+# Actual: This is true for a 502. A 404 means that nothing has been created yet, so everything is
+# created a second time and the original state is overwritten.
 #
 #   nothing has changed: 0 added, status 0
 #   the state is answered 502: status 1
 #   the state is answered 404: 1 added, status 0
 #
-# For a proxy: its own 404, for a host or path that it does not know (any more), looks the same. A
-# route that is missing for a minute leaves a second set of machines, and a first one that OpenTofu
-# knows nothing of. Have the host of such a server answer 503 where no route is. Keep old states.
+# Behind a proxy: The proxy's own 404 for an unknown or removed host or path looks the same. A route
+# that is missing for a minute results in a second set of machines, and OpenTofu no longer knows
+# about the first. Have the state server's host return 503 when no route matches, and keep old
+# states.
 set -euo pipefail
 
 work=$(mktemp -d)

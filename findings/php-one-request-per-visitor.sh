@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # PHP 8.5.9 (conda-forge), with sessions in files, as they are by default
 #
-# One would guess: with four workers, a report that takes long keeps nobody waiting, not even who
-# asked for it and goes on in another tab.
-# What happens: session_start() locks the visitor's session until the script ends. All that the same
-# visitor asks for waits, and each such request has a worker.
+# Expected: With four workers, a slow report delays nobody, not even the visitor who requested it
+# and continues in another tab.
+# Actual: session_start() locks the visitor's session until the script ends. All other requests from
+# that visitor wait, and each occupies a worker.
 #
 #   while a report takes 3 s, another page comes
 #   to somebody else: at once
 #   to the same visitor: after the report
 #
-# For a proxy: a backend that is quick for all answers one client after a minute, or the client gets a
-# 504 for a page that takes a millisecond. An impatient one fills all workers by loading again. Call
-# session_write_close() before what takes long.
+# Behind a proxy: A backend that is fast for everyone else takes a minute to answer one client, or
+# the client gets a 504 for a page that takes a millisecond. An impatient visitor occupies all
+# workers by reloading. Call session_write_close() before slow work.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # PHP 8.5.9 (conda-forge), fopen() of an http:// address
 #
-# One would guess: a stream of events can be read as they come, line by line, if the server sends
-# each at once.
-# What happens: that is so where the answer ends with its connection. In chunks, which is how
-# HTTP/1.1 has it, PHP gives out nothing until the answer has ended, or 8 KiB have come together.
+# Expected: If the server sends each event immediately, an event stream can be read line by line as
+# it arrives.
+# Actual: This works if the response is delimited by closing the connection. With chunked encoding,
+# as HTTP/1.1 uses, PHP returns nothing until the response ends or 8 KiB have accumulated.
 #
 #   ends with its connection: events after 0, 1, 2, 3 s
 #   in chunks: events after 4, 4, 4, 4 s
 #
-# For a proxy: it makes chunks of an answer that ends with its connection, so that the client can
-# tell a whole one from a cut one. The program that showed progress, or the words of a language
-# model one by one, then shows all at the end, and the proxy is blamed for holding them back. Use
-# the curl extension there, with CURLOPT_WRITEFUNCTION.
+# Behind a proxy: The proxy converts a close-delimited response to chunked encoding so that the
+# client can detect truncation. A program that showed progress, or a language model's output word by
+# word, then shows everything at the end, and the proxy is blamed for buffering. Use the curl
+# extension with CURLOPT_WRITEFUNCTION instead.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # PHP 8.5.9 (conda-forge), file_get_contents() and copy() of an http:// address
 #
-# One would guess: an answer that says 100 octets and ends after 40 is an error, or a warning.
-# What happens: it is 40 octets, and all is well. So it is in chunks, and after a reset.
+# Expected: A response that announces 100 bytes and ends after 40 causes an error or a warning.
+# Actual: PHP returns the 40 bytes and reports success. The same happens with chunked encoding and
+# after a reset.
 #
 #   Content-Length: 100, then the end: 40 octets, no warning
 #   Content-Length: 100, then a reset: 40 octets, no warning
 #   chunks without the last: 40 octets, no warning
 #   copy(): true
 #
-# For a proxy: when a server dies within an answer, or runs over a timeout, all that is left to tell
-# its client is the end of the connection, and PHP does not listen. Half a price list is imported,
-# and what is missing in it deleted. Use the curl extension there, or compare the length.
+# Behind a proxy: When a server dies or times out during a response, the proxy can notify the client
+# only by closing the connection, and PHP ignores that. Half of a price list is imported, and the
+# missing entries are deleted. Use the curl extension, or check the length.
 set -euo pipefail
 
 work=$(mktemp -d)

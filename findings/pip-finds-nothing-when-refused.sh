@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # pip 26.3.1
 #
-# One would guess: an index that answers 502 or 504 is an error that says so.
-# What happens: to pip there is no such package, whatever the answer. It asks again after a 502 or
-# 503, not after a 504, and says the same in the end.
+# Expected: If an index returns 502 or 504, pip reports that error.
+# Actual: Whatever the status, pip reports that the package does not exist. It retries after a 502
+# or 503 but not after a 504, and the final message is the same.
 #
 #   404: ERROR: No matching distribution found for app
 #   502: ERROR: No matching distribution found for app
 #   503: ERROR: No matching distribution found for app
 #   504: ERROR: No matching distribution found for app
 #
-# For a proxy: an index that is away for a moment, or too slow for the proxy's timeout, looks like a
-# package that nobody has, and people look for the cause in requirements.txt. `pip -vv` names the
-# status; so does the proxy's log.
+# Behind a proxy: An index that is briefly down, or too slow for the proxy's timeout, looks like a
+# nonexistent package, so users search requirements.txt for the cause. `pip -vv` and the proxy's log
+# both show the status.
 set -euo pipefail
 
 work=$(mktemp -d)

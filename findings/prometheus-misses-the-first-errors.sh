@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
-# Prometheus 2.42.0 (as Debian 12 has it), its own tool for testing rules
+# Prometheus 2.42.0 (as packaged in Debian 12), its own tool for testing rules
 #
-# One would guess: `increase()` of a counter that was not there, and then is 7, is 7.
-# What happens: it is 0, since it takes a first value for one that has always been so. Most client
-# libraries show a counter with labels from the first time on that something is counted.
+# Expected: If a counter first appears with the value 7, its `increase()` is 7.
+# Actual: It is 0, because Prometheus assumes that the counter always had its first value. Most
+# client libraries expose a labeled counter only after its first increment.
 #
 #   increase(errors_total[5m]) once there are 7: 0E+00
 #
-# For a proxy: the first burst of errors of a new status, backend or process raises no alert, and just
-# these are what one is for. Have the counter there with 0 from the start, for what may fail.
+# Behind a proxy: The first burst of errors for a new status, backend or process triggers no alert,
+# although that is what alerts are for. Initialize the counters of possible failures to 0 at
+# startup.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

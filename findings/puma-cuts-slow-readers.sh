@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Puma 5.6.5 (as Debian 12 has it), the usual server of Rails
+# Puma 5.6.5 (as packaged in Debian 12), the usual server of Rails
 #
-# One would guess: a download waits for its reader, as long as the connection stands.
-# What happens: if nothing more can be written for 10 s, Puma closes the connection. The log says
-# nothing of it, and there is no setting.
+# Expected: A download waits for its reader as long as the connection is open.
+# Actual: If Puma cannot write for 10 s, it closes the connection. Nothing is logged, and the
+# timeout is not configurable.
 #
 #   paused for 5 s: 20000000 of 20000000 octets
 #   paused for 15 s: 3904960 of 20000000 octets
 #
-# For a proxy: one that passes bodies on as they come reads no faster than its client, so a phone in
-# a tunnel or a paused player ends with half of the file. Let the proxy hold such answers (in Accord
-# `buffer` of the upstream), or a file server send them.
+# Behind a proxy: A proxy that streams bodies reads no faster than its client, so a phone in a
+# tunnel or a paused player receives only part of the file. Let the proxy buffer such responses (in
+# Accord, the upstream's `buffer`), or serve them from a file server.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# libshout 2.4.6 (as Debian 12 has it), by which Ices, ezstream, MPD and others send to Icecast
+# libshout 2.4.6 (as packaged in Debian 12), which Ices, ezstream, MPD and others use to send to
+# Icecast
 #
-# One would guess: a station's sound goes through any HTTP proxy, since it is a PUT to Icecast.
-# What happens: the PUT says neither `Content-Length` nor `Transfer-Encoding`, so it has no body (RFC
-# 9112 6.3). The sound comes behind it nevertheless, and Icecast knows.
+# Expected: A station's audio passes through any HTTP proxy, because it is a PUT to Icecast.
+# Actual: The PUT has neither `Content-Length` nor `Transfer-Encoding`, so it has no body (RFC 9112
+# 6.3). The audio follows it anyway, and Icecast expects that.
 #
 #   PUT /live HTTP/1.1, Expect: 100-continue, length: none, chunks: no
 #   2085 octets of sound behind it
 #
-# For a proxy: it passes on a PUT without a body, and takes the sound for the next request. Icecast
-# waits in vain until it gives up, and the studio is told 502 or 400. Listeners may come through the
-# proxy; have the studio send to Icecast's own port.
+# Behind a proxy: The proxy forwards a PUT without a body and parses the audio as the next request.
+# Icecast waits until it times out, and the studio receives a 502 or 400. Listeners can use the
+# proxy, but the studio should send directly to Icecast's port.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# rclone 1.73.3 (conda-forge); 1.60.1, as Debian 12 has it, does the same
+# rclone 1.73.3 (conda-forge); 1.60.1, as packaged in Debian 12, does the same
 #
-# One would guess: `rclone sync` of a site's files into a folder fails, or leaves a file as it is, if
-# the server answers 503 for that one. It is in the list, after all.
-# What happens: to rclone it is not there then, so the copy in the folder is deleted. The status is 0,
-# and without `-v` nothing is said.
+# Expected: If the server returns 503 for a listed file, `rclone sync` from a site to a directory
+# fails or leaves that file unchanged.
+# Actual: rclone treats the file as absent and deletes the local copy. It exits with status 0 and
+# prints nothing without `-v`.
 #
 #   all is well: a.txt b.txt
 #   b.txt is answered 503: a.txt, status 0
 #
-# For a proxy: each 503, 429 or 504 that it gives while backends are busy or restart takes a file from
-# every mirror that looks at that moment. The next run has to load it again, if there is one. With
-# `--http-no-head` the file stays and rclone fails, but loads all files each time.
+# Behind a proxy: Every 503, 429 or 504 that the proxy returns while backends are busy or restarting
+# removes a file from any mirror that is syncing at that moment. The next run, if there is one, must
+# download it again. With `--http-no-head`, the file is kept and rclone fails, but every run
+# downloads all files.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # requests 2.34.2 with urllib3 2.8.1, on the http.client of Python 3.11 and 3.13
 #
-# One would guess: a client passes over interim responses, as RFC 9110 15.2 demands of it.
-# What happens: http.client does so with `100 Continue` only. A `103 Early Hints` is taken for the
-# answer, and since it is below 400, it counts as a good one.
+# Expected: A client skips interim responses, as RFC 9110 15.2 requires.
+# Actual: http.client skips only `100 Continue`. It treats `103 Early Hints` as the final response,
+# which counts as a success because the status is below 400.
 #
 #   status 103, ok True, body b''
 #
-# For a proxy: it has to pass interim responses on. A site that begins to send hints for browsers
-# (Rails and Puma have a switch for it) breaks the Python programs that ask the same
-# servers, and no error says so. Send them over HTTP/2 only, or where Sec-Fetch-Mode is `navigate`.
+# Behind a proxy: A proxy must forward interim responses. A site that starts sending hints for
+# browsers (Rails and Puma have an option for it) silently breaks Python programs that use the same
+# servers. Send hints only over HTTP/2, or only if Sec-Fetch-Mode is `navigate`.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
-# rsync 3.2.7 (as Debian 12 has it)
+# rsync 3.2.7 (as packaged in Debian 12)
 #
-# One would guess: `rsync -a --delete new/ site/` brings files in the order of their names, so
-# `assets/app-2.js` is there before the `index.html` that wants it. Or it removes the old ones last.
-# What happens: the files of a folder come before the folders in it, and what is to go from a folder
-# goes before anything new comes there. So there are a new page, no new script, and no old one.
+# Expected: `rsync -a --delete new/ site/` copies files in name order, so `assets/app-2.js` arrives
+# before the `index.html` that needs it, or it deletes old files last.
+# Actual: A directory's files are copied before its subdirectories, and deletions in a directory
+# happen before new files arrive. For a while the new page exists, but neither the new script nor
+# the old one does.
 #
 #   -a --delete:                       a page without its script for 1.8 s
 #   -a --delete-after --delay-updates: a page without its script for 0.0 s
 #
-# For a proxy: who loads the page meanwhile gets a 404 for its script, and an empty page. Caches
-# keep the one and the other, so it may stay for longer than the deployment took. The second line is
-# a remedy; a new folder, and a link that is turned to it at the end, is a better one.
+# Behind a proxy: A visitor during that time gets a 404 for the script and an empty page. Caches
+# store both, so the problem can outlast the deployment. The second line above is a fix. A better
+# one is to deploy to a new directory and switch a link to it at the end.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # Ruby 4.0.6 (conda-forge), Net::HTTP
 #
-# One would guess: a request that takes longer than `read_timeout` is given up, and that is all.
-# What happens: it is given up and sent again, and only the second time is an error. So it goes for
-# all but POST and PATCH.
+# Expected: A request that exceeds `read_timeout` is abandoned and not repeated.
+# Actual: It is abandoned and sent again, and only the second timeout raises an error. This applies
+# to all methods except POST and PATCH.
 #
 #   1 GET, Net::ReadTimeout: 2 arrived
 #   1 DELETE, Net::ReadTimeout: 2 arrived
 #   1 POST, Net::ReadTimeout: 1 arrived
 #
-# For a proxy: when a service becomes slower than its callers' patience (60 s by default), it gets
-# each request twice, the first still running; it never recovers by itself. A DELETE that was only
-# slow comes back as a 404. Have callers set `max_retries = 0`, and answer by 504 before they give up.
+# Behind a proxy: When a service becomes slower than its callers' timeout (60 s by default), it
+# receives each request again while the first is still running, and never recovers by itself. A
+# DELETE that was merely slow returns 404. Have callers set `max_retries = 0`, and return 504 before
+# they time out.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
 # SignalR of ASP.NET Core 10.0.0 (conda-forge)
 #
-# One would guess: long polling, which SignalR falls back to where a proxy lets neither WebSockets
-# nor events through, works behind any proxy.
-# What happens: where nothing happens, the server answers after 90 seconds. WebSockets and events say
-# something each 15 seconds; this says nothing.
+# Expected: Long polling, SignalR's fallback when a proxy passes neither WebSockets nor events,
+# works behind any proxy.
+# Actual: If there are no messages, the server responds after 90 seconds. WebSockets and event
+# streams send something every 15 seconds, but a poll sends nothing.
 #
 #   a poll in which nothing happens: 200 after 90 s
 #
-# For a proxy: nginx waits for 60 seconds, by default, and answers 504. With that the client's
-# connection is over, for good unless it was made `withAutomaticReconnect`: a page on which nobody
-# does anything for a minute stays still. Let the proxy wait longer there, or set
-# `LongPolling.PollTimeout` to 25 seconds. Accord knows such requests, and waits.
+# Behind a proxy: By default, nginx waits 60 seconds and returns 504. That ends the client's
+# connection, permanently unless it was created `withAutomaticReconnect`, so a page that is idle for
+# a minute stops updating. Raise the proxy's timeout for these requests, or set
+# `LongPolling.PollTimeout` to 25 seconds. Accord recognizes such requests and waits.
 #
-# It needs micromamba and curl.
+# The script needs micromamba and curl.
 set -euo pipefail
 
 work=$(mktemp -d)

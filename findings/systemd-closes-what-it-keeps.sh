@@ -1,21 +1,22 @@
 #!/usr/bin/env bash
-# systemd 252 (as Debian 12 has it), socket activation
+# systemd 252 (as packaged in Debian 12), socket activation
 #
-# One would guess: a port that systemd holds for a service is open whatever becomes of that service;
-# clients wait until it is there. And once it runs again, it has its port again.
-# What happens: after five starts that fail within ten seconds, systemd closes the port. One client
-# is enough for that, since its connection asks for the next start at once. A start of the mended
-# service does not open it again, but runs the service without a socket.
+# Expected: A port that systemd holds for a service stays open whatever happens to the service, and
+# clients wait for it. Once the service runs again, it gets its port back.
+# Actual: After five failed starts within ten seconds, systemd closes the port. One client is
+# enough, because its connection immediately triggers the next start. Starting the repaired service
+# does not reopen the port, but runs the service without a socket.
 #
 #   the first client:             curl: (56) Recv failure: Connection reset by peer
 #   the second:                   curl: (7) Failed to connect to 127.0.0.1 port 80
 #   the service, mended:          active, given 0 sockets
 #   its socket:                   failed
 #
-# For a proxy: a restart with a typing error in its config refuses everybody, which sockets of
-# systemd's were to prevent. With `StartLimitIntervalSec=0` in the service they wait.
+# Behind a proxy: If the proxy restarts with a typo in its configuration, all clients are refused,
+# which socket activation was meant to prevent. With `StartLimitIntervalSec=0` in the service, they
+# wait.
 #
-# It needs root and a cgroup2: a systemd of its own is started in new namespaces, on a copy of `/`.
+# The script needs root and cgroup2. It starts its own systemd in new namespaces, on a copy of `/`.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# systemd 252 (as Debian 12 has it)
+# systemd 252 (as packaged in Debian 12)
 #
-# One would guess: a service with `LoadCredential=` finds its secrets in $CREDENTIALS_DIRECTORY
-# whichever of its commands runs; ExecReload= runs as the same user, with the same variable.
-# What happens: ExecReload= has the variable, and may not open what it names.
+# Expected: Every command of a service with `LoadCredential=` can read its secrets in
+# $CREDENTIALS_DIRECTORY. ExecReload= runs as the same user and with the same variable.
+# Actual: ExecReload= has the variable but lacks permission to open the path.
 #
 #   ExecStart=   s3cret
 #   ExecReload=  /run/credentials/own.service: cat: /run/credentials/own.service/key: Permission denied
 #
-# For a proxy: a reload that shows a token to the daemon's own admin fails once that token is a
-# credential. Let it read the file at its own place, as root.
+# Behind a proxy: A reload that presents a token to the daemon's admin interface fails once that
+# token becomes a credential. Have the reload read the file from its original location, as root.
 #
-# It needs root and a cgroup2: a systemd of its own is started in new namespaces, on a copy of `/`.
+# The script needs root and cgroup2. It starts its own systemd in new namespaces, on a copy of `/`.
 set -euo pipefail
 
 work=$(mktemp -d)

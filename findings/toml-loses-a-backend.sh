@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
 # toml 0.10.2 (PyPI), for long the usual reader of TOML in Python
 #
-# One would guess: it reads a list of tables and strings, as TOML 1.0 allows it, or refuses it.
-# What happens: strings after a table are dropped, without a word. Only where a string comes first
-# is the list refused.
+# Expected: The library either parses an array that mixes tables and strings, as TOML 1.0 allows, or
+# rejects it.
+# Actual: Strings after a table are silently dropped. The array is rejected only if a string comes
+# first.
 #
 #   tomllib: [{'address': '10.0.0.5:80', 'weight': 3}, '10.0.0.6:80']
 #   toml:    [{'address': '10.0.0.5:80', 'weight': 3}]
 #
-# For a proxy: `backends` is such a list where only some of them have a weight. A script that reads
-# the file with toml to change something else, and writes it back, takes the others out of service.
-# tomllib reads it, and tomlkit also keeps the comments.
+# Behind a proxy: `backends` is such an array if only some backends have a weight. A script that
+# reads the file with toml, changes something else and writes it back removes the other backends
+# from service. tomllib parses the array, and tomlkit also preserves comments.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
 # Tornado 6.6.2 and Sanic 25.12.1 (PyPI)
 #
-# One would guess: an upload may say something after its body, as a checksum that is known only
-# then. RFC 9112 7.1.2 lets a server drop such trailers; aiohttp does.
-# What happens: the upload is a 400.
+# Expected: An upload may send trailers after its body, such as a checksum that is not known
+# earlier. RFC 9112 7.1.2 allows a server to discard them, and aiohttp does.
+# Actual: The upload receives a 400.
 #
 #   tornado: 400 with a trailer, 200 without
 #   sanic: 400 with a trailer, 200 without
 #   aiohttp: 200 with a trailer, 200 without
 #
-# For a proxy: whether such uploads arrive depends on it. nginx drops trailers, Accord passes on
-# those that the request announces (`Trailer`), so a service may stop taking them with the proxy
-# changed. Have the client send the checksum first, or in the body.
+# Behind a proxy: The proxy determines whether such uploads succeed. nginx drops trailers, while
+# Accord forwards those that the request announces (`Trailer`), so a service may start rejecting the
+# uploads after a change of proxy. Have the client send the checksum first or in the body.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
 # grpcio 1.86.1, granian 2.8.10, and Hypercorn 0.18.0 with several workers (PyPI)
 #
-# One would guess: a server does not start at a port where another one listens, as uvicorn does not,
-# so an old release that was forgotten is noticed at once.
-# What happens: these share the port (SO_REUSEPORT), whoever has it, if it is the same user and also
-# shares. Both run, neither says anything, and the kernel gives new connections now to one, now to
-# the other.
+# Expected: A server refuses to start on a port where another is listening, as uvicorn does, so a
+# forgotten old release is noticed immediately.
+# Actual: These servers share the port (SO_REUSEPORT) with any process of the same user that also
+# allows sharing. Both run without a warning, and the kernel distributes new connections between
+# them.
 #
 #   grpcio: both releases answer
 #   granian: both releases answer
 #   hypercorn: both releases answer
 #
-# For a proxy: it sees one backend, which is well, and some requests get the old release. Which ones
-# changes with each connection. `ss -ltnp` shows who listens; there should be one family of
-# processes at a port.
+# Behind a proxy: The proxy sees one healthy backend, but some requests reach the old release,
+# depending on the connection. `ss -ltnp` shows the listeners; each port should have only one
+# process family.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# urllib3 2.8.1, which the clients of Kubernetes and MinIO use like this; requests switches it off
+# urllib3 2.8.1. The Kubernetes and MinIO clients use it this way; requests disables this behavior.
 #
-# One would guess: a call with `timeout=1` returns or raises within about a second; a 503 is
-# returned, for the caller to look at.
-# What happens: where the 503 says `Retry-After`, the call sleeps for as long as that, and asks
-# again, three times by default. `timeout` does not count it. So it goes for 429 and 413.
+# Expected: A call with `timeout=1` returns or raises within about a second, and a 503 is returned
+# to the caller.
+# Actual: If the 503 has `Retry-After`, the call sleeps for that long and retries, three times by
+# default. `timeout` does not cover the sleep. The same applies to 429 and 413.
 #
 #   503 without Retry-After: 503 after 0 s, 1 request
 #   503 with Retry-After: 2: 503 after 6 s, 4 requests
 #
-# For a proxy: a maintenance page that says "in an hour" holds the threads of whoever calls for
-# three hours, and they are still asleep when the service is back. Say little in Retry-After, or
-# have callers pass `retries=False`.
+# Behind a proxy: A maintenance page that specifies one hour blocks callers' threads for three
+# hours, and they are still asleep when the service returns. Keep Retry-After short, or have callers
+# pass `retries=False`.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
 # uvicorn 0.58.0 and Hypercorn 0.18.0 (PyPI).
 #
-# A client sends a whole request, ends its side of the connection and waits, as `nc -N` does.
-# TCP allows it, and one would guess that it gets its answer: Hypercorn, gunicorn and waitress
-# send it. uvicorn takes the end for the client's going away, and closes without a word.
+# Expected: A client that sends a complete request, closes its sending side and waits, as `nc -N`
+# does, receives a response. TCP allows this, and Hypercorn, gunicorn and waitress respond.
+# Actual: uvicorn treats the half-close as a disconnect and closes the connection without a
+# response.
 #
 # Output seen:
 #   uvicorn: nothing
 #   hypercorn: HTTP/1.1 200
 #
-# For a proxy: telling a backend at once that the client has ended its side saves work for people
-# who have left, and costs those their answer who still wait for it.
+# Behind a proxy: Forwarding a client's half-close to the backend immediately saves work for clients
+# that have left, but clients that are still waiting lose their response.
 set -euo pipefail
 
 folder=$(mktemp -d)

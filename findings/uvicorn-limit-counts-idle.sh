@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # uvicorn 0.58.0, with --limit-concurrency
 #
-# One would guess: `--limit-concurrency 3` answers with 503 what comes while 3 requests run.
-# What happens: it counts connections too, also those over which nothing is asked. Where 2 are
-# open and idle, the first request over a third gets the 503.
+# Expected: `--limit-concurrency 3` returns 503 for requests that arrive while 3 requests are
+# running.
+# Actual: The limit also counts connections, including idle ones. With 2 idle connections open, the
+# first request on a third receives a 503.
 #
 #   over the first connection: 200 OK
 #   over the second: 200 OK
 #   over the third, while nothing runs: 503 Service Unavailable
 #
-# For a proxy: it keeps connections to be faster, and each of them takes a place. A limit that fits
-# the work refuses requests after a short peak, when the server has nothing to do. Bound the
-# requests in the proxy instead (`limits.requests_per_backend`).
+# Behind a proxy: The proxy keeps connections open for speed, and each counts toward the limit.
+# After a short peak, a limit sized for the workload rejects requests while the server is idle.
+# Limit requests in the proxy instead (`limits.requests_per_backend`).
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,16 +1,18 @@
 #!/usr/bin/env bash
 # uvloop 0.24.0 (PyPI).
 #
-# A client opens a TLS connection, and its timeout expires just as the server's handshake arrives.
-# One would expect a silent cancellation, as with asyncio's own loop. uvloop closes the socket
-# without notifying its TLS layer, which then writes to the closed socket and logs a traceback.
-# The window is one loop iteration. The script blocks the loop there, as a busy machine would.
+# Expected: If a client's TLS connect timeout expires just as the server's handshake arrives, the
+# attempt is cancelled silently, as with asyncio's own loop.
+# Actual: uvloop closes the socket without notifying its TLS layer, which then writes to the closed
+# socket and logs a traceback. The window is one loop iteration. The script blocks the loop there,
+# as a busy machine would.
 #
 # Output seen:
 #   asyncio: nothing logged
 #   uvloop: Fatal error on SSL protocol
 #
-# For a proxy: ordinary connect timeouts put occasional tracebacks in the log of a loaded machine.
+# Behind a proxy: Ordinary connect timeouts put occasional tracebacks in the log of a loaded
+# machine.
 set -euo pipefail
 
 folder=$(mktemp -d)

@@ -1,16 +1,18 @@
 #!/usr/bin/env bash
 # uWSGI 2.0.31 (PyPI), with --http11-socket.
 #
-# An application gives its 204 a body, as `HttpResponse(text, status=204)` in Django does.
-# One would guess that the server drops it, as gunicorn and waitress do: a 204 has no body, so
-# nobody reads one. uWSGI sends it, without a length, and keeps the connection. So its next answer
-# does not begin where the client looks for it.
+# Expected: If an application gives a 204 a body, as `HttpResponse(text, status=204)` does in
+# Django, the server drops it, as gunicorn and waitress do. A 204 has no body, so clients do not
+# read one.
+# Actual: uWSGI sends the body without a length and keeps the connection open, so the next response
+# does not start where the client expects it.
 #
 # Output seen:
 #   HTTP/1.1 204 No Content | | saved
 #   HTTP/1.1 200 OK | Content-Length: 2 | | ok
 #
-# For a proxy: after a 204 the connection must not be used at once, even if nothing has come yet.
+# Behind a proxy: After a 204, the connection must not be reused immediately, even if no extra data
+# has arrived yet.
 set -euo pipefail
 
 folder=$(mktemp -d)

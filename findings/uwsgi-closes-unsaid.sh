@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # uWSGI 2.0.30 (pyuwsgi 2.0.30.post1), --http-socket
 #
-# One would guess: an HTTP/1.1 response without `Connection: close` leaves the connection open
-# (RFC 9112 9.3), at least for a moment.
-# What happens: each response is the last on its connection, and none says so.
+# Expected: An HTTP/1.1 response without `Connection: close` leaves the connection open (RFC 9112
+# 9.3), at least briefly.
+# Actual: uWSGI closes the connection after every response without announcing it.
 #
 #   HTTP/1.1 200 OK
 #   Content-Length: 2
 #   closed 0.0 s later
 #
-# For a proxy: each connection looks reusable and is dead by the time that it is reused. A proxy
-# that keeps connections loses POSTs to it, unless it learns not to keep these.
+# Behind a proxy: Every connection looks reusable but is closed by the time it is reused. A proxy
+# that pools connections loses POSTs unless it learns not to reuse these.
 set -euo pipefail
 
 work=$(mktemp -d)

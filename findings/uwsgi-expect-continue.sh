@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # uWSGI 2.0.30 (pyuwsgi 2.0.30.post1), --http-socket
 #
-# One would guess: an HTTP/1.1 server answers `Expect: 100-continue` with a 100, as RFC 9110
-# 10.1.1 demands of it, once the application wants the body.
-# What happens: it says nothing, waits 4 s for the body, and closes without an answer.
+# Expected: An HTTP/1.1 server answers `Expect: 100-continue` with a 100 once the application wants
+# the body, as RFC 9110 10.1.1 requires.
+# Actual: uWSGI sends nothing, waits 4 s for the body and closes the connection without a response.
 #
 #   with Expect, and a client that waits to be invited: curl: (52) Empty reply from server
 #   without: read 5
 #
-# For a proxy: curl wants to be invited for uploads over 1 MiB, and waits one second for it; others
-# wait until they are. Whoever passes the expectation on has to invite the client itself when the
-# backend stays silent.
+# Behind a proxy: curl expects a 100 for uploads over 1 MiB and waits one second for it; other
+# clients wait until it arrives. A proxy that forwards the expectation must send the 100 itself if
+# the backend does not.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # uWSGI 2.0.30 (pyuwsgi 2.0.30.post1), --http-socket
 #
-# One would guess: an application that raises is a 500, as with any other WSGI server.
-# What happens: uWSGI logs the traceback and closes the connection without an answer.
+# Expected: An exception in the application produces a 500, as with any other WSGI server.
+# Actual: uWSGI logs the traceback and closes the connection without a response.
 #
 #   curl: (52) Empty reply from server
 #   the log has 1 traceback
 #
-# For a proxy: a mistake in a view is a 502 that blames the backend's connection. A proxy that
-# repeats safe requests which got no answer has the same view fail two or three times over.
+# Behind a proxy: A bug in a view becomes a 502 that blames the backend connection. If the proxy
+# retries unanswered safe requests, the same view fails two or three times.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# Varnish 7.1.1 (as Debian 12 has it)
+# Varnish 7.1.1 (as packaged in Debian 12)
 #
-# One would guess: a cache keeps what it was told to keep, or at most what was found. An answer of
-# 404 that says nothing of caches is asked for anew.
-# What happens: it is kept for two minutes, as a page would be. So is a redirect (301).
+# Expected: A cache stores what it is told to store, or at most successful responses. A 404 without
+# caching headers is requested again.
+# Actual: The 404 is cached for two minutes, like a page. So is a redirect (301).
 #
 #   200: asked once
 #   301: asked once
 #   404: asked once
 #   503: asked twice
 #
-# For a proxy behind it: while a release goes from backend to backend, one that lacks the new script
-# yet is asked for it once, and then nobody has it for two minutes. Have backends say
-# `Cache-Control: no-store` with a 404.
+# Behind a proxy: If Varnish is in front of the proxy during a rolling release, one request to a
+# backend that does not have the new script yet makes the script unavailable to everyone for two
+# minutes. Have backends send `Cache-Control: no-store` with a 404.
 #
-# It needs apt-get and a C compiler, and changes nothing of what is installed.
+# The script needs apt-get and a C compiler, and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

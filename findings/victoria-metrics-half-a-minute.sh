@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# VictoriaMetrics 1.79.5 (as Debian 12 has it)
+# VictoriaMetrics 1.79.5 (as packaged in Debian 12)
 #
-# One would guess: what has been written can be read, as with Prometheus.
-# What happens: a query about now is answered as of half a minute ago (`-search.latencyOffset`). An
-# export has the data at once.
+# Expected: Data can be queried as soon as it is written, as with Prometheus.
+# Actual: A query for the current time returns the state of half a minute ago
+# (`-search.latencyOffset`). An export includes the data immediately.
 #
 #   exported:         {"metric":{"__name__":"errors_total"},"values":[7]
 #   asked at once:    []
 #   after 35 seconds: "errors_total"
 #
-# For a proxy: a script that gives a new version a hundredth of the requests, looks at its errors for
-# 20 seconds, and then gives it all has looked at the time before. Let it wait half a minute longer.
+# Behind a proxy: A script that sends one percent of requests to a new version, watches its errors
+# for 20 seconds and then sends it all traffic has only seen data from before the change. Have the
+# script wait half a minute longer.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
 # waitress 3.0.2 and daphne 4.2.3
 #
-# One would guess: SIGTERM, as systemd, Docker and Kubernetes send it, stops a server once it has
-# answered what it works on. gunicorn, uvicorn, Hypercorn and granian do that.
-# What happens: both end at once, and cut what runs.
+# Expected: SIGTERM, which systemd, Docker and Kubernetes send, stops a server after it has finished
+# its running requests. gunicorn, uvicorn, Hypercorn and granian behave this way.
+# Actual: Both servers exit immediately and abort running requests.
 #
 #   waitress: no answer
 #   daphne: no answer
 #
-# For a proxy: each restart is as many 502s as there were requests, and whether they were carried
-# out nobody knows. Drain such a server in the proxy, and stop it when nothing runs there any more.
+# Behind a proxy: Each restart causes a 502 for every running request, and it is unknown whether
+# those requests were processed. Drain such a server in the proxy, and stop it once no requests are
+# running.
 set -euo pipefail
 
 work=$(mktemp -d)

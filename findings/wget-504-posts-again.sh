@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # GNU Wget 1.25.0 (conda-forge)
 #
-# One would guess: `wget --post-data` sends a POST once, whatever the answer.
-# What happens: a 504, as a proxy gives it when a backend takes too long, is a reason to send it
-# again, up to 20 times by default. So is a connection that ends without an answer.
+# Expected: `wget --post-data` sends a POST once, regardless of the response.
+# Actual: After a 504, which a proxy returns when a backend is too slow, Wget sends the POST again,
+# up to 20 times by default. It does the same if the connection closes without a response.
 #
 #   502: 1 POST
 #   503: 1 POST
 #   504: 20 POSTs
 #   no answer: 20 POSTs
 #
-# For a proxy: a job of cron that asks for a report, an import or a payment by wget works until it
-# takes longer than the proxy's timeout. From then on it runs 20 times, many of them at once. Call
-# with `--tries=1`, and give such paths a longer timeout.
+# Behind a proxy: A cron job that uses wget to trigger a report, an import or a payment works until
+# it exceeds the proxy's timeout. From then on it runs 20 times, often concurrently. Pass
+# `--tries=1`, and give such paths a longer timeout.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
-# zsync 0.6.2 (as Debian 12 has it; AppImages and disk images are updated by it), asking WhiteNoise
-# 6.12.0, aiohttp 3.14.5, Flask 3.1.3 and Tornado 6.6.2
+# zsync 0.6.2 (as packaged in Debian 12; used to update AppImages and disk images), as a client of
+# WhiteNoise 6.12.0, aiohttp 3.14.5, Flask 3.1.3 and Tornado 6.6.2
 #
-# One would guess: zsync works with any server that can send a part of a file.
-# What happens: it asks for several parts at once, once more than one place has changed. These
-# servers answer all of the file, or 416, and zsync gives up, with most of the file there already.
+# Expected: zsync works with any server that supports range requests.
+# Actual: If the file has changed in more than one place, zsync requests several ranges at once.
+# These servers return the whole file or a 416, and zsync gives up although it already has most of
+# the file.
 #
 #   one change:  whitenoise: updated, aiohttp: updated, flask: updated, tornado: updated
 #   two changes: whitenoise: failed, aiohttp: failed, flask: failed, tornado: failed
 #
-# For a proxy: small updates go well in a test, and larger ones fail. Have a web server send such
-# files: nginx and Apache send several parts. Accord's `files` send the first, and zsync asks for
-# the others.
+# Behind a proxy: Small updates succeed in a test, but larger ones fail. Serve such files from a web
+# server: nginx and Apache send multiple ranges. Accord's `files` sends the first range, and zsync
+# then requests the others.
 #
-# It needs apt-get, and changes nothing of what is installed.
+# The script needs apt-get and does not change the installed packages.
 set -euo pipefail
 
 work=$(mktemp -d)
