@@ -510,7 +510,9 @@ class Assembly:
         """Commit the current parts as edition `number`. Raise OurError if they are incomplete."""
         changed, self._changed = self._changed, set()
         if CONFIG not in self._parts or VERDICTS not in self._parts:
-            raise OurError(f"config snapshot {number} was committed before it was complete")
+            raise OurError(
+                f"config snapshot {number} was committed before it was complete; this is a bug"
+            )
         self.number = number
         return EditionChange(
             number=number,

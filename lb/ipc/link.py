@@ -161,7 +161,8 @@ class Channel:
         data = json.dumps({"kind": kind, **fields}, separators=(",", ":")).encode()
         if len(data) > MESSAGE_BYTES_MAX or len(fds) > MESSAGE_FDS_MAX:
             raise OurError(
-                f"the {kind!r} message is too large: {len(data)} bytes and {len(fds)} file "
+                f"the internal {kind!r} message is too large: {len(data)} bytes and "
+                f"{len(fds)} file "
                 "descriptors"
             )
         try:
@@ -287,7 +288,10 @@ class Frame:
         head = json.dumps({"kind": self.kind, **self.fields}, separators=(",", ":")).encode()
         length = _FRAME.size - 4 + len(head) + len(self.body)
         if length > FRAME_BYTES_MAX:
-            raise OurError(f"the {self.kind!r} frame is too large ({length} bytes)")
+            raise OurError(
+                f"the {self.kind!r} frame is too large ({length} bytes) to pass between "
+                "Accord's processes"
+            )
         return b"".join((_FRAME.pack(length, len(head)), head, self.body))
 
 
@@ -305,7 +309,10 @@ class Framer:
         while len(buffer) - start >= _FRAME.size:
             length, head_length = _FRAME.unpack_from(buffer, start)
             if length > FRAME_BYTES_MAX or head_length > length:
-                raise OurError(f"invalid frame length of {length} bytes")
+                raise OurError(
+                    "malformed message between Accord's processes: invalid frame length "
+                    f"of {length} bytes"
+                )
             end = start + 4 + length
             if len(buffer) < end:
                 break

@@ -80,7 +80,9 @@ class SharedTables:
         self._view = memoryview(mapped)
         size = len(self._view)
         if size < _FIRST:
-            raise ValueError("the data is too short for a shared table")
+            raise ValueError(
+                "the data is too short for a shared table (memory that the workers share)"
+            )
         magic, places, self._salt = _HEADER.unpack_from(self._view)
         if magic != MAGIC or size != _FIRST + places * _PLACE.size or places & (places - 1):
             raise ValueError("the shared table has an unsupported format")

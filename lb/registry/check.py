@@ -253,8 +253,9 @@ def _check_ttl(ttl: float) -> Refusal | None:
     sound = type(ttl) in (int, float) and (ttl == 0 or TTL_MIN <= ttl <= TTL_MAX)
     if not sound:
         return _invalid(
-            f"ttl must be from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease",
-            "renew the lease at intervals of one third of the ttl",
+            f"ttl must be from {TTL_MIN} to {TTL_MAX} seconds, or 0 for no lease (the "
+            "backend never expires)",
+            "renew the backend's registration at intervals of one third of the ttl",
         )
     return None
 

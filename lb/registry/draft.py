@@ -179,7 +179,7 @@ def require_room(registry: Registry, drafts: Collection[Draft], gone: Collection
     if new and len(registry.upstreams) + new - len(gone) > UPSTREAMS_MAX:
         raise JudgedError(
             Code.TOO_MANY,
-            f"the registry would exceed the limit of {UPSTREAMS_MAX} upstreams",
+            f"the cluster state would exceed the limit of {UPSTREAMS_MAX} upstreams",
             "use `lb upstream remove` to remove upstreams that are no longer in any config file",
         )
 

@@ -248,7 +248,7 @@ def _check_take(command: TakeLock) -> Refusal | None:
     if type(command.ttl) not in (int, float) or not TTL_MIN <= command.ttl <= TTL_MAX:
         return _invalid(
             f"the ttl of a lock must be from {TTL_MIN} s to {TTL_MAX // 3600} h",
-            "renew the lease at intervals of one third of the ttl",
+            "renew the lock at intervals of one third of the ttl",
         )
     if type(command.wait) not in (int, float) or not 0 <= command.wait <= WAIT_SECONDS_MAX:
         return _invalid(f"the wait for a lock must not exceed {WAIT_SECONDS_MAX // 60} minutes")

@@ -230,7 +230,7 @@ def _renew(draft: Draft, key: str) -> None:
     if before.ttl is None:
         raise JudgedError(
             Code.NOT_FOUND,
-            f"backend {key} has no lease to renew",
+            f"backend {key} has no lease to renew because it has no ttl",
             'register the backend again with a "ttl"',
         )
     draft.put(key, _leased(draft, before, before.ttl))
@@ -459,7 +459,7 @@ def _remove_upstream(registry: Registry, command: RemoveUpstream) -> tuple[Regis
 def _unknown_upstream(command: Command) -> JudgedError:
     return JudgedError(
         Code.NOT_FOUND,
-        f"upstream {command.upstream} does not exist in the registry",
+        f"upstream {command.upstream} does not exist in the registry (the cluster's backend list)",
         "to create an upstream, add it to the config file and run `lb reload`",
     )
 

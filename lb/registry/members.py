@@ -66,5 +66,5 @@ def _read(context: bytes, revision: int) -> tuple[str, str, Changed]:
         return plain["name"], plain["address"], stamp
     except (KeyError, ValueError, TypeError, RecursionError) as error:
         raise UnknownCommandError(
-            f"the membership change has an invalid context ({error!r})"
+            f"cannot read the member details in a cluster membership change ({error!r})"
         ) from error

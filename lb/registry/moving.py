@@ -38,7 +38,7 @@ def refuse_moved(registry: Registry) -> Reply:
     """Build the reply that refuses a write to a registry that has moved."""
     refusal = Refusal(
         Code.MOVED,
-        f"the registry has moved to {registry.moved}",
+        f"the cluster state has moved to {registry.moved}",
         "set cluster.store to the new location on each instance and run `lb reload`, or cancel the "
         "migration with `lb store migrate --undo`",
     )

@@ -154,7 +154,9 @@ def _read(plain: Any, level: int) -> Registry:
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise _bad(f"a field is missing or has the wrong type ({error!r})") from error
     if len(content.upstreams) > UPSTREAMS_MAX:
-        raise JudgedError(Code.TOO_MANY, f"the registry can have at most {UPSTREAMS_MAX} upstreams")
+        raise JudgedError(
+            Code.TOO_MANY, f"the cluster state can have at most {UPSTREAMS_MAX} upstreams"
+        )
     return content
 
 

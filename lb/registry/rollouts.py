@@ -162,10 +162,16 @@ def _vote(registry: Registry, command: VoteOnRollout, stamp: Changed) -> tuple[R
     if rollout.stage is not Stage.VOTING or rollout.votes.get(voter) is not None:
         return _unchanged(registry)  # The rollout is already decided, or this is a duplicate vote.
     if voter not in rollout.votes:
-        raise JudgedError(Code.INVALID, f"{voter} is not a voter for {name_of(rollout)}")
+        raise JudgedError(
+            Code.INVALID,
+            f"{voter} is not a voter for {name_of(rollout)}: it was not asked to validate "
+            "that config",
+        )
     if command.says is None and not command.no and voter == rollout.offered.by.member:
         raise JudgedError(
-            Code.INVALID, "the instance that proposes a rollout must report its backends"
+            Code.INVALID,
+            "the instance that proposes a rollout must report its backends (those that "
+            "the new config defines)",
         )
     votes = {**rollout.votes, voter: Vote(command.no, command.digest)}
     rollout = replace(rollout, votes=votes, says=command.says or rollout.says)
@@ -340,7 +346,8 @@ def _check_offer(command: OfferRollout) -> None:
     )
     _require(
         command.by.member in voters and len(voters) <= VOTERS_MAX and all(map(is_name, voters)),
-        "a rollout's voters must include the instance that proposes it",
+        "a rollout's voters (the instances that validate the new config) must include "
+        "the instance that proposes it",
     )
 
 

@@ -77,6 +77,6 @@ def check_shares(route: str, said: Sequence[tuple[str, float]]) -> Refusal | Non
         return Refusal(
             Code.INVALID,
             f"the percentages add up to {sum(shares) * 100:g}%",
-            "they must add up to 100%",
+            "the percentages must add up to 100%",
         )
     return None

@@ -78,7 +78,7 @@ def registry_from_plain(plain: Plain) -> Registry:
     """Build a registry from its JSON form. Raise ValueError if it needs a newer version."""
     if (level := plain.get("level", 1)) > LEVEL:
         raise ValueError(
-            f"the registry has feature level {level}, but this version supports up to {LEVEL}"
+            f"the cluster state has feature level {level}, but this version supports up to {LEVEL}"
         )
     return from_plain(Registry, plain)
 

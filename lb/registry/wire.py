@@ -29,7 +29,7 @@ class UnknownCommandError(OperatorError):
 
     def __init__(self, why: str) -> None:
         super().__init__(
-            f"the log holds a command that this version cannot read: {why}",
+            f"the cluster log holds a command that this version cannot read: {why}",
             "upgrade this instance to the version that the rest of the cluster runs",
         )
 

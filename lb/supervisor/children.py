@@ -246,7 +246,8 @@ def no_first_process(error: OSError) -> StartError:
     cure = "free memory, or raise the process limit (TasksMax or ulimit -u)"
     if isinstance(error, PermissionError):  # Python is in a home directory, usually root's.
         cure = (
-            f"this user may not execute {sys.executable}: install lb in an accessible directory, "
+            f"this user may not execute {sys.executable}: install Accord in an accessible "
+            "directory, "
             "such as /opt"
         )
     return StartError(f"cannot start a process: {reason_of(error)}", cure)

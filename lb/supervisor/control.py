@@ -179,7 +179,10 @@ class Control:
             controller.channel.send("reload")
         else:
             self._reload_waits = True
-            log.warning("reload postponed until the controller has restarted")
+            log.warning(
+                "reload postponed until the controller has restarted (the controller is "
+                "the process that loads the config)"
+            )
 
     def tell_workers(self) -> None:
         """Send the state of each worker slot to the controller."""

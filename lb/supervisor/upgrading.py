@@ -144,7 +144,10 @@ class Upgrading:
             report = json.loads(done.stdout.splitlines()[-1])
             build, workers = str(report["build"]), int(report["workers"])
         except (ValueError, KeyError, TypeError):
-            self._fail("the installed version printed an invalid preflight report; reinstall it")
+            self._fail(
+                "the installed version printed an invalid preflight report (its "
+                "self-check before an upgrade); reinstall it"
+            )
             return
         self._workers_wanted = workers or len(self._instance.slots)
         self._start_program(build)

@@ -91,7 +91,9 @@ class Workers:
                 self._supervisor.tell_workers()
                 self.say_serving()
             case kind:
-                log.error("%s sent an unknown message type %r", child.name, kind)
+                log.error(
+                    "%s sent an unknown message type %r to the supervisor process", child.name, kind
+                )
 
     def say_serving(self) -> None:
         """Announce, only once, that all workers are serving."""

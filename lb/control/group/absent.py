@@ -76,7 +76,8 @@ def sign_in(said: Mapping[str, Any], ours: OwnPlace) -> Sign:
     """Derive a diagnosis from the status that a member reports about itself."""
     if said.get("store") and said["store"] != ours.store:
         return Sign(
-            f"the registry was migrated to {said['store']}: set cluster.store to that value on "
+            f"the cluster state was migrated to {said['store']}: set cluster.store to "
+            "that value on "
             "this instance too, and run `lb reload`"
         )
     if trouble := said.get("trouble"):

@@ -73,7 +73,7 @@ class Attachment(Formation):
         replay = await read_snapshot(journal)
         if replay is None:
             raise StoreError(
-                "the store lost data that was just written to it", "check the store's log"
+                "the external store lost data that was just written to it", "check the store's log"
             )
         return replay
 
@@ -91,7 +91,7 @@ class Attachment(Formation):
         if others:
             names = ", ".join(sorted(others))
             raise StoreError(
-                f"the store is empty, but this instance is in a cluster with {names}",
+                f"the external store is empty, but this instance is in a cluster with {names}",
                 "first run `lb store migrate --to URL` on a running instance of that cluster",
             )
         if read is not None and (kept is None or kept.revision < read.revision):
@@ -110,7 +110,8 @@ class Attachment(Formation):
         if identity is not None and identity.standing is MemberStage.MEMBER:
             if identity.group != registry.id:
                 raise StoreError(
-                    f"the store holds cluster {registry.id}, but this instance belongs to cluster "
+                    f"the external store holds cluster {registry.id}, but this instance "
+                    "belongs to cluster "
                     f"{identity.group}",
                     "check cluster.store; if it is correct, stop this instance, remove "
                     "member.json and raft/ from its data_dir, and start it again",
@@ -187,7 +188,8 @@ class Attachment(Formation):
 
 def _gone_back(registry: Registry, known: str) -> StoreError:
     return StoreError(
-        f"the store went back to revision {registry.revision}, but {known}: the store was "
+        f"the cluster state in the store went back to revision {registry.revision}, but "
+        f"{known}: the store was "
         "restored from a backup or has lost writes",
         "to keep an instance's data, set cluster.store to a new path in the store and run `lb "
         "reload`, starting with that instance; to keep the store's data, stop one instance, "

@@ -48,7 +48,8 @@ class Comparison:
         if not self.open:
             return ""
         return (
-            f"the registries of {own} and {', '.join(self.others)} differ at revision "
+            f"cluster state mismatch: the registries of {own} and "
+            f"{', '.join(self.others)} differ at revision "
             f"{self.open}, and neither version has a majority of voters: compare the output of "
             "`lb cluster backup` on each member; then stop the incorrect member, remove raft/ "
             "from its data_dir, and start it again"

@@ -194,7 +194,8 @@ class Formation:
             await self.begin_anew(Registry(id=new_group(), level=level or LEVEL, election=rule))
         else:
             log.warning(
-                "the cluster log is missing: bootstrapping again from the last good registry"
+                "the cluster log is missing: bootstrapping again from the last good "
+                "registry (this instance's saved copy of the cluster state)"
             )
             await self.begin_anew(after_disaster(kept, self._group.wall()))
 

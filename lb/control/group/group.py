@@ -253,7 +253,9 @@ class Group:
             security.adopt(security_of(config))
         before, self._store = self._store, _store_of(config)
         if self._store != before and self.trouble is None:
-            log.info("registry location changed: now using %s", config.store or "the embedded log")
+            log.info(
+                "cluster state location changed: now using %s", config.store or "the embedded log"
+            )
             self.formation = Attachment(self) if config.store else Formation(self)
             self._look_anew()
 
@@ -424,9 +426,7 @@ class Group:
         Stop using the log. Save what is readable as the last good registry, which outlives it.
         """
         if not await self.routed.salvage(await asyncio.to_thread(self.files.salvage)):
-            why += (
-                "; before you do, save its registry to another disk with `lb cluster backup FILE`"
-            )
+            why += "; first, save the cluster state on another disk with `lb cluster backup FILE`"
         self._give_up("damaged", why)
 
     def _give_up(self, state: str, detail: str) -> None:

@@ -99,7 +99,9 @@ class LeaderCalls:
             await replica.confirm()
             backend = leased()
         gone = RefusedError(
-            "not-found", f"{upstream} has no leased backend {key}", "register the backend again"
+            "not-found",
+            f"{upstream} has no leased backend {key} (a backend registered with a ttl)",
+            "register the backend again",
         )
         if backend is None:
             raise gone

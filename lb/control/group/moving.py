@@ -42,10 +42,10 @@ async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str
     """
     config, moved = group.config(), group.member().registry.moved
     if to == (OWN_LOGS if config is None or config.store is None else config.store):
-        raise RefusedError("conflict", f"the registry is already stored in {to}")
+        raise RefusedError("conflict", f"the cluster state is already stored in {to}")
     if moved and to not in ("", moved):  # Some instances may have switched already.
         hint = "run `lb store migrate --undo` first"
-        raise RefusedError("conflict", f"the registry was migrated to {moved}", hint)
+        raise RefusedError("conflict", f"the cluster state was migrated to {moved}", hint)
     if to == OWN_LOGS or (not to and moved in ("", OWN_LOGS)):
         return await _stop_writing(group, to, by)
     place = to or moved
@@ -117,7 +117,7 @@ async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -
                 "--to members`",
             )
         raise StoreError(
-            "the destination already holds a cluster's registry, at revision "
+            "the destination already holds a cluster's state, at revision "
             f"{replay.registry.revision}",
             "specify a different path after the servers, for example etcd://10.0.0.9/lb/two",
         )

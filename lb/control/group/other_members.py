@@ -34,12 +34,12 @@ LEVEL_SECONDS_MAX = 3.0  # How long to wait for upgraded members to report their
 LEVEL_EVERY = 0.1
 REMOVED = "removed:"  # Prefix of the rejection message that a removed member receives.
 RUNS_ON = (
-    "the instance was removed from the cluster but is still running with an outdated registry; "
+    "the instance was removed from the cluster but is still running with an outdated backend list; "
     "stop it, and to rejoin, remove raft/ from its data_dir and start it again"
 )
 ABSENT = (
     "the instance is listed in cluster.members but is not in the cluster; if it was removed and "
-    "is still running, its registry is outdated, so stop it or make it rejoin; if it no longer "
+    "is still running, its backend list is outdated, so stop it or make it rejoin; if it no longer "
     "exists, remove it from cluster.members"
 )
 
@@ -122,7 +122,8 @@ class OtherMembers:
         if found.outvoted:
             names = ", ".join(found.others)
             why = (
-                f"this member's registry differs from that of most voters ({names}) at revision "
+                f"this member's cluster state differs from that of most voters ({names}) "
+                "at revision "
                 f"{found.outvoted}: a disk was restored to an older state, or this is a bug that "
                 "you should report"
             )
@@ -154,7 +155,9 @@ class OtherMembers:
             await replica.confirm()  # Another member may just have applied entries sooner.
             if (known := self._newest_known()) > replica.registry.revision:
                 log.error(
-                    "a member has seen revision %d, which is missing from the cluster log", known
+                    "the cluster may have lost changes: a member has seen revision %d of "
+                    "the cluster state, which is missing from the cluster log",
+                    known,
                 )
                 by = By(member=group.name, source="group")
                 await group.propose(Renumber(by=by, at=group.wall(), told=known))

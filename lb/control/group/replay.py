@@ -127,7 +127,7 @@ def decode_batch(data: bytes) -> Batch:
             items.append(Item(ItemKind(kind), body[at - length : at], term))
     except (struct.error, ValueError) as error:
         raise CannotApplyError(
-            f"the store holds an entry that this version does not support: {error}",
+            f"the external store holds an entry that this version does not support: {error}",
             "upgrade this instance, or check that cluster.store is correct",
         ) from None
     return Batch(writer, number, tuple(items))

@@ -581,7 +581,7 @@ class Replica:
         if task.cancelled() or (error := task.exception()) is None:
             return
         self._loop.call_exception_handler(
-            {"message": "a snapshot failed; this is a bug", "exception": error}
+            {"message": "a snapshot of the cluster state failed; this is a bug", "exception": error}
         )
         # Later entries would otherwise be applied to the wrong state.
         self.halt(

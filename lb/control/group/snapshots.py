@@ -110,7 +110,10 @@ class Snapshots:
         self.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler(
-                {"message": "a snapshot failed; this is a bug", "exception": error}
+                {
+                    "message": "a snapshot of the cluster state failed; this is a bug",
+                    "exception": error,
+                }
             )
 
     def _compact(self, *, keep: bool) -> None:

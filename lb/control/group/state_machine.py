@@ -98,7 +98,7 @@ class StateMachine:
             applied = self._apply(entry)
         except (UnknownCommandError, BadChangeError) as error:
             raise CannotApplyError(
-                f"log entry {entry.index} is not supported by this version: {error}",
+                f"cluster log entry {entry.index} is not supported by this version: {error}",
                 "upgrade this instance",
             ) from error
         if entry.index <= self._replayed_to:
@@ -151,4 +151,6 @@ def decode_state(data: bytes) -> Registry:
     try:
         return registry_from_plain(orjson.loads(unpack(data[1:], STATE_BYTES_MAX)))
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise BadStateError(f"the snapshot does not contain a valid registry: {error!r}") from error
+        raise BadStateError(
+            f"the snapshot does not contain a valid cluster state: {error!r}"
+        ) from error

@@ -172,7 +172,10 @@ class PeerConnection(asyncio.Protocol):
             for kind, body in self._reader.feed(data):
                 act = self._acts.get(kind)
                 if act is None:
-                    raise Refusal("garbage", f"unexpected frame of type {kind}")
+                    raise Refusal(
+                        "garbage",
+                        f"the peer violated the cluster protocol: unexpected frame of type {kind}",
+                    )
                 self.last_heard_at = self.last_byte
                 act(body)
                 if self.is_closed():
@@ -283,7 +286,10 @@ class PeerConnection(asyncio.Protocol):
         name = method.encode()
         assert len(name) <= METHOD_CHARS_MAX, "the method name must fit into the frame header"
         if len(body) > BODY_BYTES_MAX - _CALL.size - METHOD_CHARS_MAX:
-            raise OurError(f"the {method} call is too large ({len(body)} bytes)")
+            raise OurError(
+                f"the {method} call is too large ({len(body)} bytes) to send to another "
+                "cluster member"
+            )
         if self.state is not State.OPEN:
             raise PeerUnreachable(f"the connection to {self.where} is closed")
         if len(self._calls) >= CALLS_MAX or self.waiting + len(body) > QUEUE_BYTES_MAX:
@@ -301,7 +307,12 @@ class PeerConnection(asyncio.Protocol):
         body = orjson.dumps(result)
         if len(body) + _NUMBER.size > BODY_BYTES_MAX:
             self.fail_call(
-                number, CallRefused("too-large", f"the response is too large ({len(body)} bytes)")
+                number,
+                CallRefused(
+                    "too-large",
+                    f"the response is too large ({len(body)} bytes) to send to another "
+                    "cluster member",
+                ),
             )
         elif self.waiting + len(body) > QUEUE_BYTES_MAX:
             self.end(Refusal("slow", "the peer is not reading the responses to its calls"))

@@ -105,5 +105,7 @@ class FrameReader:
     def _judged(self, data: bytes | bytearray, start: int) -> int:
         (length,) = _LENGTH.unpack_from(data, start)
         if not 1 <= length <= 1 + self._body_max:
-            raise BadFrameError(f"invalid frame length of {length} bytes")
+            raise BadFrameError(
+                f"the peer sent a malformed cluster message: invalid frame length of {length} bytes"
+            )
         return int(length)

@@ -216,7 +216,8 @@ class _Side:
             raise Refusal(
                 "same-member",
                 f"{claim.name} has the same member ID as {ours.claim.name}",
-                "one of the two data_dirs is a copy: empty it, and restart its instance to rejoin",
+                "one of the two data_dirs is a copy: empty the copied directory, and "
+                "restart its instance to rejoin",
             )
         newest = min(claim.protocol[1], ours.claim.protocol[1])
         if newest < max(claim.protocol[0], ours.claim.protocol[0]):

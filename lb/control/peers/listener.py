@@ -34,7 +34,10 @@ NO_DESCRIPTOR_PAUSE: Final = 1.0
 SEGMENT_BYTES: Final = 1220  # A TCP MSS that fits any path; some silently drop larger packets.
 
 _FULL: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
-COPIED: Final = "one of the two data_dirs is a copy: empty it, and restart its instance to rejoin"
+COPIED: Final = (
+    "one of the two data_dirs is a copy: empty the copied directory, and restart its "
+    "instance to rejoin"
+)
 LATELY: Final = 10.0  # Seconds for which a duplicate is reported; it retries about every second.
 
 

@@ -248,7 +248,7 @@ class Peers:
         if expected is not None and (peer.member, peer.name) != expected:
             member, name = expected
             if peer.name == name and not peer.is_member:
-                raise Refusal("no-member", f"{name} has not finished joining")
+                raise Refusal("no-member", f"{name} has not finished joining the cluster")
             raise Refusal(
                 "somebody-else",
                 f"{connection.where} is member {peer.name} (ID {peer.member:x}), but {name} (ID "
@@ -265,7 +265,10 @@ class Peers:
                     "to move an instance to another cluster, stop it, remove raft/ from its "
                     "data_dir, and start it again",
                 )
-            raise Refusal("no-member", f"{(ours if peer.is_member else peer).name} has not joined")
+            raise Refusal(
+                "no-member",
+                f"{(ours if peer.is_member else peer).name} has not joined the cluster yet",
+            )
         if self._is_second(connection):
             raise self.copies.refuse(peer.name)
         callers = sum(each.purpose is Purpose.CALLS and not each.dialled for each in self._all)
@@ -317,7 +320,7 @@ class Peers:
             detail = f"{connection.ours.name} does not support the call {method[:64]!r}"
             connection.fail_call(number, CallRefused("unknown-method", detail))
         elif self._running >= RUNNING_MAX:
-            detail = f"too many calls are in progress (limit {RUNNING_MAX})"
+            detail = f"too many calls are in progress between cluster members (limit {RUNNING_MAX})"
             connection.fail_call(number, CallRefused("busy", detail, "try again"))
         else:
             self._running += 1
@@ -508,7 +511,12 @@ class Peers:
         self._running -= 1
         if not done.cancelled() and (bug := done.exception()) is not None:
             log.error("handling the peer call %s failed; this is a bug", method, exc_info=bug)
-            connection.fail_call(number, CallRefused("bug", f"{method} failed; see the log"))
+            connection.fail_call(
+                number,
+                CallRefused(
+                    "bug", f"{method} failed; see the log of the member that handled the call"
+                ),
+            )
 
     # Connection monitoring
 

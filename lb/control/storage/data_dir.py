@@ -154,7 +154,7 @@ def _open_lock(directory: Path, *, serving: bool) -> int:
             os.close(descriptor)
             raise StartError(
                 f"{name} belongs to another user and is not writable",
-                f"chown -R {os.geteuid()} {directory}",
+                f"run: chown -R {os.geteuid()} {directory}",
             )
     return descriptor
 

@@ -135,7 +135,7 @@ def _with_descriptor(take: Callable[[], T]) -> T:
             if error.errno not in NO_DESCRIPTOR:
                 raise
             if not told:
-                why = "raise LimitNOFILE, or fs.file-max"
+                why = "raise LimitNOFILE in the systemd unit, or the fs.file-max sysctl"
                 log.error(
                     "the cluster log is waiting for a free file descriptor (%s): %s",
                     error.strerror,

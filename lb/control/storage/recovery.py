@@ -69,7 +69,11 @@ def read_log(files: FileSystem, path: str, *, condemned: bool = False) -> FoundL
     segments = _read_segments(files, path, names)
     if not segments:
         if left := [name for name in names if snapshot_position(name)]:
-            raise DamagedLog(f"{path}/{left[-1]}", 0, "found a snapshot, but its log is missing")
+            raise DamagedLog(
+                f"{path}/{left[-1]}",
+                0,
+                "found a snapshot of the cluster state, but its log is missing",
+            )
         raise NoLogError(f"there is no log in {path}")
     replay = Replay()
     for segment in segments:
@@ -154,7 +158,7 @@ def _choose_snapshot(
             except DamagedLog as also:
                 notes.append(str(also))
                 continue
-            notes.append(f"{damage}; used {name} and the log after it")
+            notes.append(f"{damage}; used {name} and the log after it to recover the cluster state")
             return snapshot
         raise
 

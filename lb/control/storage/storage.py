@@ -479,7 +479,7 @@ class Storage:
         except (OSError, StorageFailedError) as error:
             self.close()
             raise StartError(
-                f"the log in {self.path} cannot be used: {reason_of(error)}",
+                f"the cluster log in {self.path} cannot be used: {reason_of(error)}",
                 "free disk space, or make the directory writable for this user",
             ) from error
         except BaseException:
@@ -491,7 +491,7 @@ class Storage:
             self._lock = self._files.lock(f"{self.path}/{LOCK_FILE}")
         except BlockingIOError:
             raise StartError(
-                f"the log in {self.path} is in use",
+                f"the cluster log in {self.path} is in use",
                 "stop the other instance that uses this data_dir",
             ) from None
 

@@ -112,7 +112,7 @@ class StorageThread:
         if why:
             log.error(
                 "the disk of node.data_dir %s: this instance cannot apply changes until the disk "
-                "recovers; traffic is still served with the last known registry",
+                "recovers; traffic is still served with the last known backend list",
                 why,
             )
         else:

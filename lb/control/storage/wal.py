@@ -293,7 +293,11 @@ def _read_header(name: str, data: bytes) -> SegmentHeader:
     if seq == 0 or header.encode() != sector:
         raise DamagedLog(name, 0, "header checksum mismatch")
     if segment_name(number) != name.rpartition("/")[2]:
-        raise DamagedLog(name, 0, f"the header identifies the file as segment {number}")
+        raise DamagedLog(
+            name,
+            0,
+            f"the log file has the wrong name: the header identifies the file as segment {number}",
+        )
     if len(data) > size:
         raise DamagedLog(name, size, f"the file is larger than its original size of {size} bytes")
     return header
@@ -313,7 +317,8 @@ def _check_follows(segment: Segment, before: Segment) -> None:
         raise DamagedLog(
             before.name,
             before.end,
-            f"the segment ends with frame {before.link.seq}, but {name} continues from frame "
+            "the log files do not line up: the segment ends with frame "
+            f"{before.link.seq}, but {name} continues from frame "
             f"{header.before.seq}",
         )
 
@@ -326,17 +331,26 @@ def _read_frame(segment: Segment, data: bytes, salt: int) -> Frame | Torn | None
         rest = data[offset:]
         if rest.count(0) == len(rest):
             return None
-        return _torn(segment, data, salt, offset + SECTOR, "the frame's first sector is missing")
+        return _torn(
+            segment,
+            data,
+            salt,
+            offset + SECTOR,
+            "a log record was only partly written: the frame's first sector is missing",
+        )
     if len(sector) < FRAME_HEAD:
         return Torn(offset, len(data), "the frame header is truncated")
     head = _read_frame_head(sector, salt)
     if head is None:
-        raise DamagedLog(segment.name, offset, "frame header checksum mismatch")
+        raise DamagedLog(
+            segment.name, offset, "a log record is corrupt: frame header checksum mismatch"
+        )
     if (head.seq, head.before) != (before.seq + 1, before.crc):
         raise DamagedLog(
             segment.name,
             offset,
-            f"found frame {head.seq} where frame {before.seq + 1} was expected",
+            f"log records are out of sequence: found frame {head.seq} where frame "
+            f"{before.seq + 1} was expected",
         )
     return _read_body(segment, data, salt, head)
 
@@ -346,19 +360,29 @@ def _read_body(segment: Segment, data: bytes, salt: int, head: _FrameHead) -> Fr
     offset = segment.end
     stop = offset + padded(FRAME_HEAD + head.length)
     if stop > segment.header.size:
-        raise DamagedLog(segment.name, offset, "a frame is longer than its segment")
+        raise DamagedLog(
+            segment.name, offset, "a stored record (frame) extends past the end of the log file"
+        )
     if stop > len(data):
         return Torn(offset, len(data), "the frame is truncated")
     body = data[offset + FRAME_HEAD : stop]
     if checksum(body, salt) != head.body_crc:
         if _zero_sectors(data[offset:stop]) <= head.zero_sectors:
-            raise DamagedLog(segment.name, offset, "frame checksum mismatch")
-        return _torn(segment, data, salt, stop, "a sector of the frame is missing")
+            raise DamagedLog(
+                segment.name, offset, "a log record is corrupt: frame checksum mismatch"
+            )
+        return _torn(
+            segment,
+            data,
+            salt,
+            stop,
+            "a log record was only partly written: a sector of the frame is missing",
+        )
     try:
         records = tuple(decode_records(body[: head.length]))
     except (ValueError, struct.error) as error:
         raise DamagedLog(
-            segment.name, offset, f"a complete frame has invalid contents: {error}"
+            segment.name, offset, f"a fully written log record has invalid contents: {error}"
         ) from None
     return Frame(head.seq, offset, stop - offset, head.crc, records)
 
@@ -405,7 +429,9 @@ def decode_records(body: bytes) -> Iterable[Record]:
             _, index, term, entry_kind, length = _ENTRY.unpack_from(body, at)
             at += _ENTRY.size
             if at + length > len(body):
-                raise ValueError(f"entry {index} is longer than its frame")
+                raise ValueError(
+                    f"entry {index} is longer than its frame (the log record that contains it)"
+                )
             yield Entry(index, term, EntryKind(entry_kind), body[at : at + length])
             at += length
         elif kind == 3:
@@ -463,7 +489,9 @@ class Replay:
     def finish(self) -> tuple[HardState, SnapMeta]:
         """Return the final hard state and snapshot mark. Raise ValueError if data is missing."""
         if self.hard is None or self.mark is None:
-            raise ValueError("the log holds neither a vote nor a term")
+            raise ValueError(
+                "the log holds neither a vote nor a term, so its leader election state is missing"
+            )
         mark, last = self.mark, self.mark.index
         if self.entries:
             if self.entries[0].index > mark.index + 1:

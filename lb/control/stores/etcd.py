@@ -173,7 +173,8 @@ class EtcdJournal:
                 return Saved(said["position"], b"".join(parts), int(kvs[0]["mod_revision"]))
             if said["name"] == seen:  # A different name means that the snapshot was replaced.
                 raise StoreError(
-                    "parts of the snapshot in etcd are missing", "restore etcd from a backup"
+                    "parts of the cluster state snapshot in etcd are missing",
+                    "restore etcd from a backup",
                 )
             seen = said["name"]
         return None

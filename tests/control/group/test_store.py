@@ -113,7 +113,7 @@ def test_files_of_another_user_are_reported(
     with pytest.raises(StartError, match="raft belongs to another user") as caught:
         lock_data_dir(tmp_path)
 
-    assert caught.value.hint == f"chown -R {os.geteuid()} {tmp_path}"
+    assert caught.value.hint == f"run: chown -R {os.geteuid()} {tmp_path}"
 
 
 def test_startup_waits_for_an_exiting_process(tmp_path: Path) -> None:

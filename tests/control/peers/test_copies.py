@@ -29,8 +29,8 @@ async def test_copy_of_a_running_member_is_rejected_everywhere(
         await until(lambda: 2 in copy.peers.refusals)
         await until(lambda: not copy.reaches(b))
         assert copy.peers.refusals[2].code == "second"
-        assert "is a copy: empty it" in caplog.text
-        assert "is a copy: empty it" in copy.peers.refusals[2].hint
+        assert "is a copy: empty the copied directory" in caplog.text
+        assert "is a copy: empty the copied directory" in copy.peers.refusals[2].hint
         assert "rejected a second process that claims to be a" in b.peers.copies.refused_lately()
         assert a.peers.copies.refused_lately() == ""
         assert not copy.peers.send(2, message(1, 2))
