@@ -101,7 +101,7 @@ class BasicAuth(Plugin["BasicAuth.Config"]):
 
         def __post_init__(self) -> None:
             if bool(self.file) == bool(self.users):
-                raise ValueError("exactly one of file and users must be set")
+                raise ValueError("exactly one of `file` and `users` must be set")
             if self.file and not os.path.isabs(self.file):
                 raise ValueError(f"file must be an absolute path, but is {self.file}")
             if _REALM.fullmatch(self.realm) is None:

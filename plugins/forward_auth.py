@@ -124,7 +124,9 @@ class ForwardAuth(Plugin["ForwardAuth.Config"]):
             return refused
         except TimeoutError:
             return self._without_answer(
-                req, f"the checks of both forms of the path took over {TIMEOUT_MAX_S:g} s"
+                req,
+                "the authorization checks of the two possible interpretations of the path took "
+                f"over {TIMEOUT_MAX_S:g} s",
             )
         finally:
             self._running -= 1

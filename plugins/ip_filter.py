@@ -38,9 +38,9 @@ class IpFilter(Plugin["IpFilter.Config"]):
 
         def __post_init__(self) -> None:
             if not self.allow and not self.deny:
-                raise ValueError("no addresses are configured; set allow, deny or both")
+                raise ValueError("no addresses are configured; set `allow`, `deny` or both")
             if len(self.allow) + len(self.deny) > NETWORKS_MAX:
-                raise ValueError(f"allow and deny must list at most {NETWORKS_MAX:,} networks")
+                raise ValueError(f"`allow` and `deny` must list at most {NETWORKS_MAX:,} networks")
             if not 400 <= self.status <= 599:
                 raise ValueError("status must be between 400 and 599")
 

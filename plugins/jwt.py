@@ -482,7 +482,7 @@ async def _body_of(url: str) -> bytes:
             session.get(url, allow_redirects=False) as response,
         ):
             if response.status != 200:
-                raise ValueError(f"{url} answers {response.status}")
+                raise ValueError(f"{url} returned status {response.status}")
             return await body_of(response, FILE_BYTES_MAX)
     except TimeoutError:
         raise ValueError(f"{url} did not respond within {FETCH_S:g} s") from None

@@ -77,7 +77,8 @@ class Mirror(Plugin["Mirror.Config"]):
                 raise ValueError(f"max_concurrent must be between 1 and {AT_ONCE_MAX}")
             if self.max_concurrent * self.body_max > HELD_BYTES_MAX:
                 raise ValueError(
-                    f"max_concurrent times body_max must be at most {HELD_BYTES_MAX >> 20}MiB"
+                    "max_concurrent multiplied by body_max must be at most "
+                    f"{HELD_BYTES_MAX >> 20}MiB"
                 )
             if not 0 < self.timeout <= 60:
                 raise ValueError("timeout must be greater than 0 and at most 60s")

@@ -402,7 +402,7 @@ class Oidc(Plugin["Oidc.Config"]):
             said = content[:SAID_BYTES_MAX].decode("latin-1")
             if secret := self.config.client_secret:  # Some providers echo the request.
                 said = said.replace(secret, "***").replace(quote_plus(secret), "***")
-            raise ValueError(f"{url} answers {answer.status}: {said[:200]}")
+            raise ValueError(f"{url} returned status {answer.status}: {said[:200]}")
         found = _read_json(content)
         if not isinstance(found, dict):
             raise ValueError(f"{url} returned an unexpected response")

@@ -48,7 +48,7 @@ class Redirect(Plugin["Redirect.Config"]):
             try:
                 groups = re.compile(self.match or "").groups
             except re.error as error:
-                raise ValueError(f"match is not a regular expression: {error}") from None
+                raise ValueError(f"`match` is not a regular expression: {error}") from None
             if self.to is not None:
                 _check_target(self.to, -1 if self.match is None else groups)
 
@@ -92,10 +92,9 @@ def _check_target(to: str, groups: int) -> None:
             raise ValueError(f"{{{name}}} is not a valid placeholder; use one of {known}")
     if not _RELATIVE.match(to) and not _ABSOLUTE.match(to):
         raise ValueError(
-            "`to` must start with a single / or with http:// or https:// and a host;"
-            " other"
-            " placeholders must follow the / after the host, or clients could choose"
-            " the host"
+            "the redirect target `to` must start with a single / (a path) or with http:// or "
+            "https:// and a host (a URL); in a URL, put placeholders such as {path} after the "
+            "host, so that clients cannot choose the host"
         )
     if re.search(r"\\(?![0-9])", to) or ("\\" in to and groups < 0):
         raise ValueError("a backslash in `to` must refer to a group of `match`, such as \\1")

@@ -136,8 +136,9 @@ def run(proxy: int, admin: int, first_toy: int, *, group: bool) -> int:
     fixed = {first + index for first in (proxy, admin) for index in range(len(names))}
     if len(fixed) < 2 * len(names) or max(fixed) > 65535:
         raise StartError(
-            "the demo's port ranges overlap or exceed 65535: in a demo cluster, --port and"
-            " --admin-port each need three consecutive ports",
+            "cannot start the demo with these values of --port and --admin-port: a demo "
+            "cluster uses three consecutive ports starting at each value, and all six "
+            "ports must be different and at most 65535",
             "choose ports below 65534 that are at least ten apart",
         )
     peers = free_ports(admin + 10, len(names), taken=fixed) if group else (0,)

@@ -29,7 +29,11 @@ CREATED, BOOKMARK, CLOSED = "created", "bookmark", "closed"  # All other events 
 @output_option
 @click.option("-f", "--follow", is_flag=True, help="Print new events as they happen, until Ctrl-C.")
 @click.option(
-    "--from", "first", type=click.IntRange(0), metavar="N", help="Registry revision to start from."
+    "--from",
+    "first",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Revision (sequence number of a cluster change) at which to start listing events.",
 )
 @click.option(
     "--since",

@@ -255,7 +255,7 @@ def renumber() -> None:
       lb cluster bump-revision
     """
     plain = _act("POST", "/v1/cluster/bump-revision", {})
-    answer(plain, f"bumped the registry to revision {plain['revision']}")
+    answer(plain, f"bumped the cluster state to revision {plain['revision']}")
 
 
 def is_well(plain: dict[str, Any]) -> bool:

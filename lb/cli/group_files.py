@@ -40,8 +40,9 @@ def backup(file: str) -> None:
     plain = find_admin().get("/v1/cluster/backup").plain
     if plain.get("rollouts") == []:
         say(
-            "rollouts were left out because no token was sent; back up rollout.toml from the"
-            " data_dir separately"
+            "configs deployed with `lb rollout apply` are not in this backup: rollouts "
+            "were left out because no token was sent; back up rollout.toml from the "
+            "data_dir separately"
         )
     if file == "-":
         print_json(plain)
@@ -81,11 +82,15 @@ def restore(file: str, dry_run: bool, yes: bool) -> None:
         done = (
             "nothing was changed: this was a dry run"
             if changes
-            else "the registry already matches the backup"
+            else "nothing to restore: the cluster state already matches the backup"
         )
         answer({"changes": changes, "dry_run": dry_run}, done)
         return
-    confirm(f"This replaces the registry with the contents of {file}: {_count(kept)}.", yes)
+    confirm(
+        "This replaces the cluster state (backends and other runtime changes) with the "
+        f"contents of {file}: {_count(kept)}.",
+        yes,
+    )
     plain = write("POST", "/v1/cluster/restore", kept, seconds=RESTORE_SECONDS_MAX).plain
     told = [f"restored (revision {plain['revision']})"]
     if kept.get("locks"):

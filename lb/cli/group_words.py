@@ -103,9 +103,9 @@ def _well(plain: dict[str, Any]) -> Iterator[str]:
     spare = plain.get("failure_tolerance", (len(voters) - 1) // 2)
     match len(voters):
         case 0 if plain.get("store"):
-            yield f"the registry is stored in {plain['store']}"
+            yield f"the cluster state is stored in {plain['store']}"
         case 0 | 1:
-            yield "one voter: the registry is available only while that voter is running"
+            yield "one voter: the cluster state is available only while that voter is running"
         case 2:
             yield "two voters: the cluster cannot tolerate a failure; add a third voter"
         case count:

@@ -195,13 +195,14 @@ def print_reload(plain: dict[str, Any], dry_run: bool) -> None:
         say(f"warning: {line}")
     for each in plain.get("stale", []):
         say(
-            f"{each['upstream']}: {each['backend']} was skipped because this config file is older"
-            " than the registry (stale-file)"
+            f"{each['upstream']}: {each['backend']} was skipped because this config file "
+            "is older than the cluster's backend list (stale-file)"
         )
     for each in plain.get("differs", []):
         say(
-            f"{each['upstream']}: {each['backend']} differs from the registry, and this file has"
-            " not been applied here before; to apply it, run `lb config sync`"
+            f"{each['upstream']}: {each['backend']} differs from the cluster's backend "
+            "list, which takes precedence the first time that an instance loads a config "
+            "file; to apply the file, run `lb config sync`"
         )
     for each in plain.get("refused", []):
         say(f"refused: {each['upstream']} keeps its backends: {each.get('detail', each['reason'])}")

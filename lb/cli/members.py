@@ -132,7 +132,8 @@ write_options = all_of(
     query(
         "--if-match",
         metavar="REVISION",
-        help="Apply the change only if the target has not changed since this revision.",
+        help="Apply the change only if the target has not changed since this revision (the "
+        "change number that write commands print).",
     ),
     note_option,
 )
@@ -259,8 +260,8 @@ def remove_upstream(upstream: str) -> None:
     "--ttl",
     type=DURATION,
     help=(
-        "Lease duration, such as 15s. The backend is removed unless its lease is renewed within"
-        " this time."
+        "Time to live, such as 15s. The backend is removed unless its registration "
+        "(lease) is renewed within this time."
     ),
 )
 @click.option(
@@ -323,8 +324,8 @@ def add(upstream: str, address: str, name: str | None, new: bool, **words: Any) 
     "--ttl",
     type=DURATION,
     help=(
-        "Lease duration, such as 15s. The backend is removed unless its lease is renewed within"
-        " this time."
+        "Time to live, such as 15s. The backend is removed unless its registration "
+        "(lease) is renewed within this time."
     ),
 )
 @click.option(

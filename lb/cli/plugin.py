@@ -140,7 +140,9 @@ def check(file: str, settings: str) -> None:
         for sort, name in others:
             if name not in registered_in(module, sort):
                 raise PluginError(
-                    f"{name} is declared in the file, but loading the file does not register it",
+                    f"{name} cannot be used: its registration appears in the plugin file "
+                    "but did not run when the file was imported; register it at the top "
+                    "level of the file",
                     file=file,
                 )
         cls = class_of(found.as_plain(), names[0]) if names else None

@@ -45,7 +45,8 @@ def rollout() -> None:
 @click.option(
     "--confirm-within",
     type=DURATION,
-    help="Revert the rollout automatically unless `lb rollout confirm` is run within this time.",
+    help="Restore the previous config automatically unless `lb rollout confirm` is run "
+    "within this time.",
 )
 @query(
     "--force",
@@ -92,7 +93,7 @@ def apply(file: str, confirm_within: float | None) -> None:
 @admin_options
 @output_option
 def status() -> None:
-    """Show the active rollout and which instances use it.
+    """Show which config was deployed to the whole cluster, and which instances use it.
 
     The exit status is 1 if an instance does not use the active rollout.
 

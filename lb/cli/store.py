@@ -16,7 +16,7 @@ SECONDS_MAX = 25.0
 
 @click.group(cls=CommandGroup)
 def store() -> None:
-    """Migrate the cluster's registry to or from an external store.
+    """Move the cluster state to or from an external store such as etcd.
 
     \b
     Examples:
@@ -52,9 +52,9 @@ def store() -> None:
 )
 @note_option
 def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
-    """Move a running cluster's registry to an external store, or back to the embedded log.
+    """Move the cluster state to an external store such as etcd, or back to the members' disks.
 
-    The registry is the replicated record of backends and their state. After it is copied, update
+    The cluster state consists of the backends and other runtime data. After it is copied, update
     cluster.store in each instance's config file and reload the instance.
 
     Until then, writes are refused and the instances keep routing with their current backends.
@@ -78,7 +78,8 @@ def migrate(to: str | None, undo: bool, password_file: str | None) -> None:
     done = f'next, on each instance: set store = "{to}" in [cluster] and run `lb reload`'
     if undo:
         done = (
-            f"migration cancelled: the registry stays where it is, at revision {plain['revision']}"
+            "migration cancelled: the cluster state stays where it is, at revision "
+            f"{plain['revision']}"
         )
     elif to == "members":
         done = (

@@ -128,7 +128,10 @@ class Lb(LazyGroup):
         ),
         "upstream": ("members:upstream", "List, show, export or remove upstreams."),
         "backend": ("members:backend", "Add, change, drain or remove backends at runtime."),
-        "store": ("store:store", "Migrate the cluster's registry to or from an external store."),
+        "store": (
+            "store:store",
+            "Move the cluster state to or from an external store such as etcd.",
+        ),
         "cluster": (
             "group:group",
             "Inspect the cluster, manage its members, and back up or recover it.",

@@ -256,7 +256,12 @@ class Acme:
     async def _order_alone(self, name: str, account: Account, why: str) -> None:
         """Order without the cluster lock if there is no time left to wait for it."""
         if self._may_go_alone(name):
-            log.warning("%s: requesting the certificate without the cluster lock: %s", name, why)
+            log.warning(
+                "%s: requesting the certificate without the cluster lock, so another "
+                "instance may request it too: %s",
+                name,
+                why,
+            )
             await self._order(name, account)
 
     def _may_go_alone(self, name: str) -> bool:

@@ -99,8 +99,9 @@ class FileMemory:
                 path,
                 {},
                 disk,
-                f"cannot load {path}: {reason}; the record of the last-applied config is lost; "
-                "run `lb config sync` to make the registry match the config file",
+                f"cannot load {path}: {reason}; the record of the last-applied config is "
+                "lost; run `lb config sync` to make the cluster's backend list match the "
+                "config file",
             )
 
     def last_said(self, upstream: str, registry: Registry, member: str) -> SaidList | None:

@@ -62,8 +62,8 @@ async def plan_room(
     for member, said in (await ask()).items():
         if not isinstance(names := said.get("upstreams"), list):
             log.warning(
-                "cannot evict unused upstreams from the registry: member %s did not report which "
-                "upstreams it uses",
+                "cannot evict unused upstreams from the registry (the cluster's backend "
+                "list) to free space: member %s did not report which upstreams it uses",
                 member,
             )
             return []
@@ -80,6 +80,7 @@ async def make_room(store: Store, removals: Sequence[RemoveUpstream]) -> None:
                 raise reply
     if removals:
         log.info(
-            "evicted %d unused upstreams from the registry to free space for new ones",
+            "evicted %d unused upstreams from the registry (the cluster's backend list) "
+            "to free space for new ones",
             len(removals),
         )

@@ -141,7 +141,8 @@ class Reloader:
             if loaded.rollout is not None and loaded.rollout.strays:
                 raise RefusedError(
                     "rollout-active",
-                    f"{self._in_force.path} changes settings that the active rollout overrides",
+                    f"{self._in_force.path} changes settings that the active rollout "
+                    "overrides (a rollout is a config deployed to all instances)",
                     "apply the change with `lb rollout apply`, or run `lb rollout detach` first",
                 )
             changes, config = await self._compared_with(loaded.config)
@@ -172,7 +173,10 @@ class Reloader:
         if self._in_force.loaded.rollout is not None:
             hint = "run `lb rollout rollback` to restore the previous config on all instances"
             raise RefusedError(
-                "rollout-active", "cannot undo a reload while a rollout is active", hint
+                "rollout-active",
+                "cannot undo a reload while a rollout is active: this instance uses the "
+                "config from `lb rollout apply`",
+                hint,
             )
         if self._in_force.undone and not self._before:
             what = "the last reload has already been undone"
@@ -460,14 +464,15 @@ def _tell(outcome: FileOutcome) -> None:
         )
     for each in outcome.stale():
         log.warning(
-            "upstream %s: ignored the config file entry for %s because the registry has a newer "
-            "change",
+            "upstream %s: ignored the config file entry for %s because the cluster's "
+            "backend list has a newer change",
             *(each["upstream"], each["backend"]),
         )
     for each in outcome.differs():
         log.warning(
-            "upstream %s: %s differs from the registry, which takes precedence when a config file "
-            "is first loaded; run `lb config sync` to make the registry match the file",
+            "upstream %s: %s differs from the registry (the cluster's backend list), "
+            "which takes precedence when a config file is first loaded; run `lb config "
+            "sync` to make the registry match the file",
             *(each["upstream"], each["backend"]),
         )
     for warning in outcome.warnings:

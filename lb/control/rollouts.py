@@ -131,7 +131,7 @@ class Rollouts:
                     log.debug("operation postponed: %s", error.message)
                     self._loop.call_later(AGAIN_SECONDS, self._woken.set)
                 except (AccordError, OSError) as error:
-                    log.error("cannot process rollouts at the moment: %s", error)
+                    log.error("cannot process cluster-wide config rollouts now: %s", error)
                     self._loop.call_later(TROUBLE_SECONDS, self._woken.set)
                 await self._woken.wait()
         finally:

@@ -105,8 +105,8 @@ class Worker:
 
     def _orphaned(self) -> None:
         log.warning(
-            "the supervisor has exited: no longer accepting connections, finishing in-flight "
-            "requests"
+            "the supervisor has exited, so this worker process is stopping: no longer "
+            "accepting connections, finishing in-flight requests"
         )
         # Start draining, because a new supervisor needs to bind the same ports.
         self._inbox.put_nowait(({"kind": "drain", "seconds": self._drain, "followed": False}, []))

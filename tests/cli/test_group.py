@@ -88,7 +88,7 @@ def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
 @pytest.mark.parametrize(
     ("plain", "says"),
     [
-        (group(members=[member("a")]), "one voter: the registry is available only while"),
+        (group(members=[member("a")]), "one voter: the cluster state is available only while"),
         (group("alone", quorum=True, members=[]), "one voter"),
         (group(failure_tolerance=0), "3 voters: the cluster can tolerate 0 failures"),
         (group(members=[member("a"), member("b")]), "cannot tolerate a failure"),
@@ -140,7 +140,7 @@ def test_each_state_has_a_description(plain: dict[str, Any], says: str) -> None:
 @pytest.mark.parametrize(
     ("state", "says"),
     [
-        ("ok", "the registry is stored in etcd://10.0.0.9"),
+        ("ok", "the cluster state is stored in etcd://10.0.0.9"),
         ("forming", "not registered in etcd://10.0.0.9 yet"),
         ("no-quorum", "etcd://10.0.0.9 is unavailable"),
     ],

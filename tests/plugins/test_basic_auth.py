@@ -409,9 +409,9 @@ def test_htpasswd_default_hash_is_accepted_with_a_warning(
 @pytest.mark.parametrize(
     ("config", "says"),
     [
-        ({}, "exactly one of file and users"),
-        ({"users": {}}, "exactly one of file and users"),
-        ({"users": USERS, "file": "/x"}, "exactly one of file and users"),
+        ({}, "exactly one of `file` and `users`"),
+        ({"users": {}}, "exactly one of `file` and `users`"),
+        ({"users": USERS, "file": "/x"}, "exactly one of `file` and `users`"),
         ({"file": "users"}, "must be an absolute path"),
         ({"users": {"a": "secret"}}, "users.a: the hash is neither bcrypt nor argon2"),
         ({"users": {"a": "$apr1$x$y"}}, "htpasswd -B"),

@@ -382,7 +382,7 @@ async def test_sessions_survive_a_provider_outage(
         provider.up = True
         assert (await other.log_in(provider)).got.status == 302
         stopped(fresh)
-    assert "/.well-known/openid-configuration answers 503" in caplog.text
+    assert "/.well-known/openid-configuration returned status 503" in caplog.text
 
 
 async def test_concurrent_requests_share_one_discovery_fetch() -> None:

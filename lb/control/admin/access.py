@@ -191,7 +191,7 @@ class Access:
             raise ApiProblem(
                 "unauthorized",
                 "the token is not valid",
-                "it may have been changed or removed from admin.tokens",
+                "the token may have been changed or removed from admin.tokens",
             )
         self._wrong.note_good(address, token)
         return token

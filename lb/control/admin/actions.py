@@ -99,7 +99,10 @@ class Actions:
         key = known_key(upstream, entry_of(self._instance, upstream), request.match_info["backend"])
         to = only(await read_object(request), "to").get("to")
         if to not in WORDS:
-            raise ApiProblem("bad-request", f"to must be one of {', '.join(WORDS)}")
+            raise ApiProblem(
+                "bad-request",
+                f'the field "to" in the request body must be one of {", ".join(WORDS)}',
+            )
         by = by_of(request, self._instance)
         who = f" (by {by.token or by.source}{f': {by.note}' if by.note else ''})"
         self._instance.force(upstream, key, to, who)

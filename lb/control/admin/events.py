@@ -200,10 +200,11 @@ class EventStream:
 DETAILS = {
     "slow": "the client is reading events too slowly",
     "compacted": (
-        "the next events are no longer retained: read the current state, then resume from its "
-        "revision"
+        "this event stream fell behind, and the next events are no longer retained: "
+        "read the current state, then resume from its revision"
     ),
-    "reset": "the registry was replaced: read the current state, then resume from its revision",
+    "reset": "the cluster state was replaced, so this event stream cannot continue: read "
+    "the current state, then resume from its revision",
     "no-leader": (
         "this instance has lost contact with the cluster leader and receives no new events"
     ),
@@ -349,7 +350,8 @@ class Events:
             )
         else:
             detail = (
-                f"revision {wanted} does not exist yet; the registry is at revision {log.newest}"
+                f"revision {wanted} does not exist yet; the cluster state is at revision "
+                f"{log.newest}"
             )
         raise ApiProblem(
             "compacted",

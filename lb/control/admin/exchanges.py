@@ -57,8 +57,8 @@ class Exchanges:
             "not-found",
             f"no record of request {id_[:80]} was found"
             + (f"; these members could not be reached: {silent}" if silent else ""),
-            "each worker remembers its last 2,000 requests; if access_log.output is off, only "
-            "failed ones",
+            "each worker remembers its last 2,000 requests; if access_log.output is off, "
+            "it remembers only failed ones",
         )
 
     async def told(self, _: object, params: Plain) -> Plain:

@@ -90,7 +90,7 @@ def question_in(body: Mapping[str, Any]) -> Question:
         if not isinstance(text, str):
             raise ApiProblem("bad-request", f"{name} must be a string")
     if not texts["method"] or not texts["url"]:
-        raise ApiProblem("bad-request", "method and url are required")
+        raise ApiProblem("bad-request", 'the fields "method" and "url" are required')
     return Question(**texts, headers=_headers_in(body.get("headers", ())))
 
 

@@ -189,7 +189,7 @@ class GroupActions:
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise ApiProblem(
                 "bad-request",
-                f"the body is not a valid registry backup ({error!r})",
+                f"the request body is not a valid backup of the cluster state ({error!r})",
                 "create one with `lb cluster backup`",
             ) from None
         if is_anonymous(request):  # Restored rollouts take effect without a vote.
@@ -218,7 +218,7 @@ def check_anonymous_rollout(text: str) -> None:
         tree = tomllib.loads(text)
     except (TypeError, ValueError, AttributeError, RecursionError):
         raise ApiProblem(
-            "config-invalid", "the rollout is not valid TOML", "see `lb check`"
+            "config-invalid", "the config file in the rollout is not valid TOML", "see `lb check`"
         ) from None
     if setting := next(privileged_settings(tree), ""):
         raise token_required(f"this rollout could disclose the daemon's secrets ({setting})")
@@ -256,7 +256,7 @@ def without_us(standing: GroupStanding, own: str) -> Plain:
     if not voters and standing.quorum:
         ok, reason = (
             True,
-            "the log is in an external store, so this instance is not needed for a quorum",
+            "the cluster log is in an external store, so this instance is not needed for a quorum",
         )
     elif ok:
         reason = f"{left} of {len(voters)} voters stay up, and a quorum needs {needed}"

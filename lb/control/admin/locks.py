@@ -157,7 +157,8 @@ class Locks:
         if "token" not in request.query:
             raise ApiProblem(
                 "bad-request",
-                "releasing a lock requires its fencing token",
+                "releasing a lock requires its fencing token, the number that was "
+                "returned when the lock was acquired",
                 "add ?token=N, or force the release with `lb lock break`",
             )
         return await self._release(request, token=token_in(request.query["token"]))

@@ -121,7 +121,8 @@ PARAMETERS: dict[str, Json] = {
     ),
     "consistent": _query(
         "consistent",
-        "Confirm with the leader that the registry data is current. Returns 503 without a quorum.",
+        "Confirm with the leader that this instance's copy of the cluster state is "
+        "current. Returns 503 without a quorum.",
     ),
     "view": _query(
         "view",

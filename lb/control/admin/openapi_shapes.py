@@ -172,8 +172,8 @@ SCHEMAS: dict[str, Json] = {
             ttl={
                 **DURATION,
                 "description": (
-                    "Lease duration, at least 5s. The backend is removed unless the lease is "
-                    "renewed in time."
+                    "Time to live, at least 5s. The backend is removed unless its "
+                    "registration (lease) is renewed in time."
                 ),
             },
         ),

@@ -138,7 +138,9 @@ class Reads:
         rows, since = (request.query.get(name, "") for name in ("limit", "since"))
         if not all(map(_is_number, (rows or "1", since or "1"))):
             raise ApiProblem(
-                "bad-request", "limit and since must be numbers", "since is a Unix time in seconds"
+                "bad-request",
+                "the query parameters ?limit and ?since must be numbers",
+                "?since is a Unix time in seconds",
             )
         found = self._instance.changes(float(since or 0), min(int(float(rows or 200)), CHANGES_MAX))
         return respond({"changes": found})

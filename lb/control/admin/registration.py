@@ -36,14 +36,17 @@ def judge_place(request: web.Request, caller: Caller, registry: Registry) -> Non
             f"allowed upstreams: {', '.join(caller.upstreams)}",
         )
     if flag(request, "force"):
-        raise not_allowed("a register token must not use ?force", "remove ?force from the request")
+        raise not_allowed(
+            'a token with the role "register" must not use ?force', "remove ?force from the request"
+        )
     entry = registry.upstreams.get(upstream)
     text = request.match_info["backend"]
     backends = entry.backends if entry is not None else {}
     there = backends.get(text) or backends.get(canonical_key(text))
     if there is not None and there.ttl is None:
         raise not_allowed(
-            f'"{text}" has no lease, and a register token can only manage backends with a lease',
+            f'"{text}" has no lease (ttl), and a token with the role "register" can only '
+            "manage backends with a lease",
             "the backend was added by an operator or by the config file",
         )
 
@@ -51,7 +54,10 @@ def judge_place(request: web.Request, caller: Caller, registry: Registry) -> Non
 def judge_fields(caller: Caller, fields: Fields) -> None:
     """Reject a backend that has no TTL, or a weight above the token's limit."""
     if not fields.ttl:
-        raise not_allowed("a register token must set a ttl", 'add "ttl": "15s"')
+        raise not_allowed(
+            'a token with the role "register" must set a ttl (time to live) on the backend',
+            'add "ttl": "15s"',
+        )
     if fields.weight is not None and fields.weight > caller.weight_max:
         raise not_allowed(
             f'the token "{caller.token}" allows a weight of at most {caller.weight_max}',

@@ -412,7 +412,7 @@ def _state(body: Mapping[str, Any]) -> State | None:
     if value is None:
         return None
     if value not in STATES:
-        raise ApiProblem("bad-request", f"state must be one of {', '.join(STATES)}")
+        raise ApiProblem("bad-request", f"the backend's state must be one of {', '.join(STATES)}")
     return State(value)
 
 
