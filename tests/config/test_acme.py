@@ -26,7 +26,7 @@ def test_acme_certificate_need_not_exist_yet(folder: Folder) -> None:
     ]
 
 
-def test_unused_acme_section_is_not_serialized(
+def test_unused_section_is_not_serialized(
     folder: Folder,
 ) -> None:
     """An older version may take over after a downgrade, and would reject an unknown table."""

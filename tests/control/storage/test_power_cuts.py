@@ -1,10 +1,10 @@
 """
-Acknowledged data survives a power cut between any two system calls.
+Acknowledged data survives a power cut between any two system calls (hazard 22).
 
-One script appends, overwrites, rotates segments, takes and receives snapshots, and compacts (hazard
-22). It runs once per system call, with the power cut before that call. The disk must then hold
-everything acknowledged, and all or nothing of the step in progress. The same sweep is then applied
-to the recovery at startup.
+One script appends, overwrites, rotates segments, takes and receives snapshots, and compacts. It
+runs once per system call, with the power cut before that call. The disk must then hold everything
+acknowledged, and all or nothing of the step in progress. The same sweep is then applied to the
+recovery at startup.
 """
 
 from __future__ import annotations
