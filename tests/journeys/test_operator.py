@@ -45,7 +45,9 @@ def test_metrics_show_loop_lag_open_connections_and_checks(
     assert 0 <= seen["lb_health_check_seconds", backends[0].address, "app"] < 5
 
 
-def test_one_log_line_is_written_for_each_attempt_to_reload(daemon: Make, backends: list[Backend]) -> None:
+def test_one_log_line_is_written_for_each_attempt_to_reload(
+    daemon: Make, backends: list[Backend]
+) -> None:
     one = daemon(config_of(backends)).start()
 
     one.write(config_of(backends[:1], "wieght = 1\npanick = 2"))
