@@ -113,7 +113,7 @@ def _until_it_ends(instance: Admin, place: Cursor) -> str:
         if error.status != 503:
             raise
         return error.message
-    raise AssertionError("the event stream must end with an exception")
+    raise AssertionError("internal error: the event stream ended without reporting a reason")
 
 
 def _show(instance: Admin, first: int) -> None:

@@ -81,7 +81,7 @@ class SharedTables:
         size = len(self._view)
         if size < _FIRST:
             raise ValueError(
-                "the data is too short for a shared table (memory that the workers share)"
+                "the memory that workers share for plugin tables is too short to hold a table"
             )
         magic, places, self._salt = _HEADER.unpack_from(self._view)
         if magic != MAGIC or size != _FIRST + places * _PLACE.size or places & (places - 1):

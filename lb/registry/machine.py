@@ -149,7 +149,9 @@ def _draft(registry: Registry, command: Command) -> Draft:
             speech = file_view.Speech(said_by_key(command.said), command.version, stamp)
             draft.take(file_view.take_whole(draft.view, speech), stamp)
         case _:
-            raise AssertionError(f"no way to apply {command.kind}")
+            raise AssertionError(
+                f"internal error: the registry has no handler for the command {command.kind}"
+            )
     return draft
 
 

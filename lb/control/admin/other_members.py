@@ -58,7 +58,11 @@ class MemberApi:
                 patience = min(max(float(seconds), 0.0), WAIT_ALL_SECONDS_MAX)
                 return {"routed": await self._instance.wait_routed(revision, patience)}
             case _:
-                raise ApiProblem("bad-request", "the routed call requires a revision and seconds")
+                raise ApiProblem(
+                    "bad-request",
+                    "a request to wait for a change must specify a revision and a timeout in"
+                    " seconds",
+                )
 
     async def view(self, _: object, params: Plain) -> Plain:
         """Report this instance's view of an upstream's backends."""

@@ -136,7 +136,8 @@ class IdentityFiles:
             self.write(identity)
         except StartError as error:
             log.error(
-                "cannot record that this member has stopped, so a restart will not detect it: %s",
+                "cannot record on disk that this member has halted, so after a restart it"
+                " will try to take part in the cluster again: %s",
                 error.brief,
             )
         return identity

@@ -299,7 +299,12 @@ def _read_header(name: str, data: bytes) -> SegmentHeader:
             f"the log file has the wrong name: the header identifies the file as segment {number}",
         )
     if len(data) > size:
-        raise DamagedLog(name, size, f"the file is larger than its original size of {size} bytes")
+        raise DamagedLog(
+            name,
+            size,
+            "the log segment is corrupt: segments never grow, but this file is larger"
+            f" than its original size of {size} bytes",
+        )
     return header
 
 
@@ -464,7 +469,8 @@ class Replay:
             case Mark(meta=meta, restart=restart):
                 if self.mark is not None and meta.index < self.mark.index:
                     raise ValueError(
-                        f"the log is out of order: snapshot {meta.index} after {self.mark.index}"
+                        f"the Raft log is out of order: a snapshot at index {meta.index} follows one"
+                        f" at index {self.mark.index}"
                     )
                 self.mark = meta
                 if restart:
@@ -474,7 +480,9 @@ class Replay:
 
     def _take_hard(self, hard: HardState) -> None:
         if self.hard is not None and hard.term < self.hard.term:
-            raise ValueError(f"the log is out of order: term {hard.term} after {self.hard.term}")
+            raise ValueError(
+                f"the Raft log is out of order: term {hard.term} follows term {self.hard.term}"
+            )
         self.hard = hard
 
     def _take_entry(self, entry: Entry, index: int) -> None:
