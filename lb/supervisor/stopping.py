@@ -51,7 +51,7 @@ class Stopping:
                 instance.predecessor_until = min(instance.predecessor_until, until)
         if left := self._predecessor_has():
             log.info(
-                "shutting down: waiting up to %.0f s for clients of the version before the last "
+                "shutting down: waiting up to %.0f s for the old worker processes of the last "
                 "upgrade",
                 left,
             )

@@ -391,8 +391,8 @@ def test_log_may_restart_after_a_snapshot() -> None:
     ("records", "why"),
     [
         ([entry(1), entry(3)], "entry 3 after 1"),
-        ([HardState(3, 0, 0), HardState(2, 0, 0)], "term 2 after 3"),
-        ([mark(5, 1), mark(4, 1)], "snapshot 4 after 5"),
+        ([HardState(3, 0, 0), HardState(2, 0, 0)], "term 2 follows term 3"),
+        ([mark(5, 1), mark(4, 1)], "snapshot at index 4 follows one at index 5"),
         ([entry(5)], "entries 1 to 4 missing"),
         ([mark(3, 1, True), entry(5)], "entries 4 to 4 missing"),
         ([entry(1), HardState(1, 0, 2)], "ends at entry 1, but entry 2 was committed"),

@@ -469,8 +469,8 @@ class Replay:
             case Mark(meta=meta, restart=restart):
                 if self.mark is not None and meta.index < self.mark.index:
                     raise ValueError(
-                        f"the Raft log is out of order: a snapshot at index {meta.index} follows one"
-                        f" at index {self.mark.index}"
+                        f"the Raft log is out of order: a snapshot at index {meta.index} follows"
+                        f" one at index {self.mark.index}"
                     )
                 self.mark = meta
                 if restart:
