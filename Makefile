@@ -17,7 +17,9 @@ again = { echo "Rerunning the failed tests serially:" >&2; \
   $(1) --last-failed --last-failed-no-failures none --maxfail 1 -rA --show-capture no; }
 COMPILED := out/compiled
 # Tests of the compiled modules and some wire tests. Set COMPILED_TESTS=tests/wire for all wire tests.
-COMPILED_TESTS := tests/balance tests/http1 tests/http2 tests/plugins tests/proxy tests/telemetry \
+# test_budget.py subclasses a compiled class, which mypyc forbids; test_client_memory.py covers it.
+COMPILED_TESTS := --ignore tests/http2/test_budget.py \
+  tests/balance tests/http1 tests/http2 tests/plugins tests/proxy tests/telemetry \
   tests/raft tests/registry tests/control/peers/test_frames.py tests/ipc/test_shared_table.py \
   tests/simulator/test_seeds.py::test_invariants_hold_and_every_fault_is_injected \
   tests/wire/test_forward.py tests/wire/test_duties_requests.py tests/wire/test_duties_responses.py \
