@@ -20,13 +20,13 @@ COMPILED := out/compiled
 # test_budget.py subclasses a compiled class, which mypyc forbids; test_client_memory.py covers it.
 COMPILED_TESTS := --ignore tests/http2/test_budget.py \
   tests/balance tests/http1 tests/http2 tests/plugins tests/proxy tests/telemetry \
-  tests/raft tests/registry tests/control/peers/test_frames.py tests/ipc/test_shared_table.py \
+  tests/raft tests/registry tests/cluster/transport/test_frames.py tests/ipc/test_shared_table.py \
   tests/simulator/test_seeds.py::test_invariants_hold_and_every_fault_is_injected \
-  tests/wire/test_forward.py tests/wire/test_duties_requests.py tests/wire/test_duties_responses.py \
+  tests/wire/test_forward.py tests/wire/test_rfc_requests.py tests/wire/test_rfc_responses.py \
   tests/wire/test_retries.py tests/wire/test_plugin_hooks.py tests/wire/test_plugin_failures.py \
-  tests/wire/test_tunnel.py tests/wire/test_logged.py tests/wire/test_connection_reuse.py \
-  tests/wire/test_either_protocol.py tests/wire/test_stages.py tests/wire/test_files.py \
-  tests/wire/test_cache.py tests/wire/test_cache_crowded.py tests/wire/test_cache_strangers.py
+  tests/wire/test_tunnel.py tests/wire/test_access_log.py tests/wire/test_connection_reuse.py \
+  tests/wire/test_both_protocols.py tests/wire/test_response_filters.py tests/wire/test_static_files.py \
+  tests/wire/test_cache.py tests/wire/test_cache_concurrency.py tests/wire/test_cache_privacy.py
 PYTEST_COMPILED := PYTHONSAFEPATH=1 $(COMPILED)/venv/bin/python -m pytest -o cache_dir=$(COMPILED)/cache
 # Output of `make bench`. To keep a table, save it as bench/results/DATE.md.
 RESULT ?= out/bench.md
@@ -66,23 +66,23 @@ simulate: $(VENV)/.installed-dev ## Run the consensus simulator (options: SEED=7
 	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(RULE),--rule $(RULE)) $(if $(LONG),--long)
 
 mutants: $(VENV)/.installed-dev ## Check that the simulator detects bugs injected into the consensus core
-	PYTHONPATH=tests $(BIN)/python -m simulator.hunt
+	PYTHONPATH=tests $(BIN)/python -m simulator.run_mutants
 
 soak: $(VENV)/.installed-dev test-packages soak-packages ## Run the long load and fault injection tests (options: SECONDS=600, SEED=7)
 	PYTHONPATH=tests $(BIN)/python -m soak --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	-PYTHONPATH=tests $(BIN)/python -m soak.reloads  # Informational, so a failure is ignored.
 	$(BIN)/python -m pytest --timeout $(TIMEOUT) -m long
-	PYTHONPATH=tests $(BIN)/python -m soak.group --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
+	PYTHONPATH=tests $(BIN)/python -m soak.cluster --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.drills --seconds $(or $(SECONDS),600) --seed $(or $(SEED),7)
 	CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) -s tests/chaos
-	RELOADS=1000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/journeys/test_faults_processes.py -k many_reloads
+	RELOADS=1000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/e2e/test_faults_processes.py -k many_reloads
 	PYTHONPATH=tests $(BIN)/python -m soak.servers --seed $(or $(SEED),7)
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --clients 1000 --times 6
 	PYTHONPATH=tests $(BIN)/python -m soak.restarts --how upgrade --clients 1000 --times 3
 
 soak-deep: $(VENV)/.installed-dev ## Run the simulator and the fuzzers for a long time (SECONDS=600 each)
 	SIMULATOR_SECONDS=$(or $(SECONDS),600) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/simulator
-	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_plain_head.py
+	WIRE_SECONDS=$(or $(SECONDS),100) WIRE_SEED=$(or $(SEED),7) $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_fuzz.py tests/wire/test_fuzz_nginx.py tests/http1/test_fast_parser.py
 	PLUGIN_EXAMPLES=10000 $(BIN)/python -m pytest --timeout $(TIMEOUT) tests/wire/test_plugin_properties.py
 
 deb: $(VENV)/$(if $(WHEEL),.installed,.installed-dev) $(BIN)/uv ## Build a package for this Debian release into out/ (option: WHEEL=FILE)
@@ -117,10 +117,10 @@ docs: $(VENV)/.installed-dev ## Regenerate the reference pages and the role tabl
 	  PYTHONPATH=tests $(BIN)/python -m reference.$$page || exit 1; \
 	done
 	$(BIN)/python -m lb.config.reference > docs/reference/config.md
-	PYTHONPATH=tests $(BIN)/python -m control.admin.role_tables
+	PYTHONPATH=tests $(BIN)/python -m admin.role_tables
 
 promises: $(VENV)/.installed-dev ## Regenerate the list of interfaces that must stay compatible
-	PYTHONPATH=tests $(BIN)/python -m promises.now
+	PYTHONPATH=tests $(BIN)/python -m compat.current
 	PYTHONPATH=tests $(BIN)/python -m registry.recorded
 
 lock: $(BIN)/uv ## Pin the latest dependency versions in requirements/
@@ -142,10 +142,10 @@ bench: compiled bench-packages ## Compare Accord with nginx, HAProxy and Caddy (
 	done
 
 bench-cluster: $(VENV)/.installed bench-cluster-packages ## Compare a three-instance cluster with etcd (about 6 minutes)
-	$(BIN)/python bench/group.py --out out/group.md
+	$(BIN)/python bench/cluster_vs_etcd.py --out out/group.md
 
 instructions: compiled instructions-packages ## Count the instructions per request in Accord, nginx and HAProxy (about 5 minutes)
-	$(BIN)/python bench/whole_instructions.py
+	$(BIN)/python bench/worker_instructions.py
 
 instructions-own: $(VENV)/.installed instructions-packages ## Count the instructions per request in Accord's own uncompiled code
 	$(BIN)/python bench/instructions.py
@@ -158,7 +158,7 @@ load-short: ## Run a 15-second version of the load test
 	LOAD_SHAPE=soak LOAD_SECONDS=15 LOAD_USERS=28 LOAD_P99_MS_MAX=2000 $(MAKE) load
 
 pictures: $(VENV)/.installed-dev ## Regenerate the dashboard screenshots in docs/pictures
-	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/control/admin/test_dashboard_views.py -k fits
+	LB_PICTURES=$(CURDIR)/docs/pictures $(BIN)/pytest -q tests/admin/test_dashboard_views.py -k fits
 
 clean: ## Remove the virtual environment, caches and build output
 	rm -rf $(VENV) out dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -23,26 +23,29 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 # Only tested mypy versions: a new type error in a later one would prevent compiling.
 COMPILERS: Final = ("mypy>=2.4,<2.6", "setuptools>=65")
-FOLDERS: Final = ("lb/balance", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")  # recursively
+FOLDERS: Final = ("lb/balance", "lb/http", "lb/http1", "lb/http2", "lb/proxy", "lb/telemetry")
 # Other modules on the path of every request.
-ALSO: Final = ("lb/ipc/shared_table.py", "lb/plugin/state.py")
-_SELDOM: Final = "runs once a connection, a tick or an edition, or for few requests"
+ALSO: Final = (
+    "lb/ipc/shared_table.py",
+    "lb/net/cidr.py",
+    "lb/net/ip.py",
+    "lb/plugin/message_state.py",
+)
+_SELDOM: Final = "runs once per connection, timer tick or reload, or for few requests"
 LEFT_OUT: Final = {
-    "lb/balance/compiling.py": "tells the compiler things",
     **dict.fromkeys(
         (
-            "lb/http1/error_pages.py",
-            "lb/http1/proxy_protocol.py",
-            "lb/http1/quiet.py",
-            "lb/http2/engine.py",
+            "lb/http/error_pages.py",
+            "lb/http/long_lived.py",
+            "lb/http2/settings.py",
             "lb/proxy/bodies/buffer_store.py",
             "lb/proxy/backends/ejections.py",
-            "lb/proxy/backends/idle_limit.py",
+            "lb/proxy/backends/idle_estimator.py",
             "lb/proxy/listener.py",
-            "lb/proxy/plugins/plugin_host.py",
-            "lb/proxy/sockets/progress.py",
+            "lb/proxy/plugins/host.py",
+            "lb/proxy/sockets/send_progress.py",
             "lb/proxy/clients/proxy_header.py",
-            "lb/proxy/bodies/splice.py",
+            "lb/proxy/bodies/splice_download.py",
             "lb/proxy/sockets/tls_contexts.py",
             "lb/telemetry/daemon_log.py",
             "lb/telemetry/exposition.py",
@@ -52,21 +55,21 @@ LEFT_OUT: Final = {
         ),
         _SELDOM,
     ),
-    "lb/proxy/sockets/tls.py": "asyncio's own classes are above its, and OpenSSL does the work",
-    "lb/proxy/worker.py": "`python -m` starts source only",
+    "lb/proxy/sockets/tls.py": "it subclasses asyncio's classes, and OpenSSL does the work",
+    "lb/proxy/worker.py": "`python -m` cannot start a compiled module",
 }
 # The modules that every member runs for a cluster write. They form a separate library that keeps
 # its asserts, because a member in an impossible state must stop.
 AGREEING: Final = (
     "lb/raft/*.py",
-    "lb/control/group/driver.py",
-    "lb/control/group/pending.py",
-    "lb/control/peers/frames.py",
+    "lb/cluster/driver.py",
+    "lb/cluster/pending.py",
+    "lb/cluster/transport/frames.py",
     # The command and registry data types are not compiled. A compiled field would reject or coerce
     # a value of the wrong type, whereas `check` must reject the command identically on all members.
-    "lb/registry/draft.py",
-    "lb/registry/machine.py",
-    "lb/registry/wire.py",
+    "lb/registry/upstream_edit.py",
+    "lb/registry/state_machine.py",
+    "lb/registry/codec.py",
 )
 
 

@@ -26,7 +26,7 @@ from compare import (
     load,
     running,
 )
-from programs import (
+from proxy_configs import (
     BenchError,
     Proxy,
     accord,

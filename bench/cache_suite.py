@@ -23,7 +23,7 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from programs import BenchError, free_port, program
+from proxy_configs import BenchError, free_port, program
 
 SUITE = "https://github.com/http-tests/cache-tests"
 COMMIT = "b55b8bda3dbb8c927c04e85bd8d496a8caa3e4ba"

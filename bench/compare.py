@@ -41,9 +41,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from applications import HEADS
 from chart import chart
-from programs import (
+from closed_loop import POSTED
+from proxy_configs import (
     BenchError,
     Proxy,
     accord,
@@ -56,7 +56,7 @@ from programs import (
     nginx,
     program,
 )
-from visitors import POSTED
+from sample_app import HEADS
 
 ROOT = Path(__file__).resolve().parent.parent
 # "accord-pure" is for comparison with another build given by `--lb`.
@@ -351,7 +351,7 @@ def load(
     if size in STREAMS or proxy.scheme == "h2c":
         return stream(proxy, size, seconds)
     if size in DIALOGUES:
-        said, spent = ask_by("visitors.py", proxy, size, seconds)
+        said, spent = ask_by("closed_loop.py", proxy, size, seconds)
         return Turn(said["times"], 0, seconds, 0.0, spent)
     if size == "half":
         return keep_asking(proxy, rate, seconds)
@@ -600,7 +600,7 @@ def start_backends(
         (folder / "100m").write_bytes(bytes(FILE_BYTES))
     if arguments.applications:
         backends = backends[:1]
-        script = Path(__file__).with_name("applications.py")
+        script = Path(__file__).with_name("sample_app.py")
         command = [sys.executable, str(script), str(backends[0])]
     backend = Proxy("backend", command, backends[0], folder / "backend.log")
     stack.enter_context(running(backend, LOAD_CORE, folder))

@@ -34,7 +34,7 @@ from compare import (
     press,
     running,
 )
-from programs import BenchError, Proxy, accord, checkout_lb, free_port, nginx
+from proxy_configs import BenchError, Proxy, accord, checkout_lb, free_port, nginx
 
 VISITS = {
     "first": "1 KiB",

@@ -5,7 +5,7 @@ A GET with twelve headers and its 1 KiB response pass between the client and bac
 including the access log and counters, without any socket I/O. In the `new` case, each request has
 its own connection. In HTTP/2, a hundred requests are in flight on one connection. Valgrind does the
 counting, which resolves changes of less than one percent. The kernel, the event loop and Python's
-startup are excluded; `whole_instructions.py` measures a complete worker.
+startup are excluded; `worker_instructions.py` measures a complete worker.
 
     make instructions-own
 """
@@ -29,11 +29,11 @@ from typing import Any, Final
 
 from hpack import Encoder
 
-from lb.http2.heads import PREFACE, fields_of
+from lb.http2.translate import PREFACE, fields_of
 from lb.ipc.shared_table import SharedTables
 from lb.ipc.shared_table import create as create_tables
 from lb.model import AccessLog, Endpoint, Keepalive, Listener, Upstream, WorkerConfig
-from lb.proxy.backends.backend import ANY
+from lb.proxy.backends.connection import ANY
 from lb.proxy.server import ProxyServer
 from lb.telemetry.metrics import Meters, create_memory
 

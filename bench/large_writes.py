@@ -1,4 +1,4 @@
-"""Controller memory after many writes of the maximum size. One of the measures of `group.py`."""
+"""Controller memory after many writes of the maximum size. One of the measures of `cluster_vs_etcd.py`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import json
 import secrets
 from typing import Final
 
-from programs import BenchError
+from cluster_fixtures import Accord, Trio
+from proxy_configs import BenchError
 from raw_client import Connection, request
 from table import Table
-from trios import Accord, Trio
 
 WRITES: Final = 1_000
 BACKENDS: Final = 64

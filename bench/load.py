@@ -1,7 +1,7 @@
 """
 `make load`: start the demo, run locust against it, write a report, and stop the demo.
 
-A second instance proxies `applications.py` for some of the simulated users.
+A second instance proxies `sample_app.py` for some of the simulated users.
 
 The report is out/load.html and the statistics are in out/load_stats.csv. See locustfile.py for load
 shapes and limits. The environment variable LOCUST names the locust program; by default it is looked
@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from compare import running
-from programs import Proxy, accord, checkout_lb, free_port
+from proxy_configs import Proxy, accord, checkout_lb, free_port
 
 ROOT = Path(__file__).resolve().parent.parent
 OUT = ROOT / "out"
@@ -57,9 +57,9 @@ def wait_ready(demo: subprocess.Popen[bytes], admin: int) -> None:
 
 @contextlib.contextmanager
 def applications() -> Iterator[int]:
-    """Run an instance in front of `applications.py` and yield its port."""
+    """Run an instance in front of `sample_app.py` and yield its port."""
     backend = free_port()
-    script = str(ROOT / "bench/applications.py")
+    script = str(ROOT / "bench/sample_app.py")
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         folder = Path(name)
         command = [sys.executable, script, str(backend)]

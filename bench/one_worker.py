@@ -19,10 +19,10 @@ import uvloop
 
 from lb.config.load import load
 from lb.control.certificates import CertificateStore
-from lb.ipc.edition import TLS
-from lb.ipc.plans import plan, sources_of
+from lb.ipc.config_snapshot import TLS
 from lb.ipc.shared_table import SharedTables
 from lb.ipc.shared_table import create as create_tables
+from lb.ipc.worker_config import plan, sources_of
 from lb.model import Endpoint
 from lb.proxy.listener import Listeners
 from lb.proxy.server import ProxyServer

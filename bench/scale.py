@@ -26,9 +26,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from programs import BenchError, checkout_lb, free_port
+from cluster_fixtures import cpu_of, family
+from proxy_configs import BenchError, checkout_lb, free_port
 from raw_client import Connection, request
-from trios import cpu_of, family
 
 START_SECONDS_MAX = 300.0
 ASK_SECONDS_MAX = 120.0

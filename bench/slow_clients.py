@@ -17,7 +17,7 @@ import threading
 import time
 from pathlib import Path
 
-import programs
+import proxy_configs as programs
 
 SECONDS = 6.0
 STEPS = 60

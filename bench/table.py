@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from trios import Trio
+from cluster_fixtures import Trio
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final
 
-from lb.linux import journal_reads
+from lb.support.linux import journal_reads
 
 
 class ExitCode(IntEnum):

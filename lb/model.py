@@ -3,7 +3,7 @@ The immutable value types that the rest of the code shares.
 
 `lb.config` holds the config schema, with units, source positions and documentation. This module
 holds what a worker needs in order to serve, in seconds, bytes and fractions of 1. Config snapshots
-carry these values as JSON, keyed by field name (see `lb.ipc.edition`).
+carry these values as JSON, keyed by field name (see `lb.ipc.config_snapshot`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Literal
 
-from lb import frozen
+from lb.support import fast_dataclass as frozen
 
 ElectionRule = Literal["raft", "paxos"]  # The cluster's election algorithm.
 

@@ -25,12 +25,13 @@ from typing import Any, ParamSpec
 
 from lb.config.plugin_settings import check
 from lb.errors import OperatorError
-from lb.http1.client_info import ClientInfo, direct
-from lb.http1.head import RequestHead, made_head, read_request_head, read_response_head
-from lb.http1.headers import Headers
-from lb.http1.replies import BODILESS, Reply, body_of, has_body
+from lb.http.client_info import ClientInfo, direct
+from lb.http.headers import Headers
+from lb.http.local_reply import BODILESS, Reply, body_of, has_body
+from lb.http.message import RequestHead, made_head
+from lb.http1.parser import read_request_head, read_response_head
 from lb.plugin.api import Count, Plugin, Request, Response, Result, Table, Transform, Try
-from lb.plugin.code import configure, load, plugin_in
+from lb.plugin.loader import configure, load, plugin_in
 
 __all__ = ["FakeContext", "Got", "Outcome", "Sent", "call", "call_async", "make"]
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import click
 
 from lb import __version__
-from lb.cli.tree import lb
+from lb.cli.root import lb
 from lb.errors import EXIT_CODE_MEANINGS
 
 FILES = """\

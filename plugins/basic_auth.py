@@ -24,8 +24,8 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
-from lb.admission import Admission
-from lb.http1.ip import network_of
+from lb.net.admission import Admission
+from lb.net.ip import network_of
 from lb.plugin import (
     Duration,
     HeaderName,

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from lb.http1.lists import LIST_ITEMS_MAX, list_items
+from lb.http.header_lists import LIST_ITEMS_MAX, list_items
 from lb.plugin import Plugin, Request, Response, Result, Size, Transform, option
 from lb.plugin.external import absent
 

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
-from lb.http1.lists import list_items
+from lb.http.header_lists import list_items
 from lb.plugin import Duration, HeaderName, Plugin, Reply, Request, Response, option, reply
 
 ORIGINS_KEPT_MAX: Final = 1024  # Memoised origin checks.

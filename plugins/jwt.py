@@ -21,9 +21,9 @@ from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Any, Final, Literal
 
-from lb.http1.lists import split_cookies
-from lb.http1.paths import percent_decoded
-from lb.pem import client_context
+from lb.http.header_lists import split_cookies
+from lb.http.paths import percent_decoded
+from lb.net.tls import client_context
 from lb.plugin import Duration, HeaderName, Headers, Plugin, Reply, Request, Secret, option, reply
 from lb.plugin.external import (
     Shared,

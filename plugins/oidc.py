@@ -24,8 +24,8 @@ from html import escape
 from typing import Any, Final
 from urllib.parse import quote_plus, urlencode
 
-from lb.http1.lists import without_cookies
-from lb.http1.paths import percent_decoded
+from lb.http.header_lists import without_cookies
+from lb.http.paths import percent_decoded
 from lb.plugin import (
     Duration,
     HeaderName,

@@ -27,15 +27,15 @@ HERE = Path(__file__).parent
 
 # The first matching directory or file name determines a test's area. The rest are unit tests.
 AREAS = {
-    "chaos": "group chaos",
-    "journeys": "journeys",
-    "test_dashboard.py": "journeys",
-    "test_dashboard_views.py": "journeys",
+    "chaos": "cluster chaos",
+    "e2e": "end to end",
+    "test_dashboard.py": "end to end",
+    "test_dashboard_views.py": "end to end",
     "http2": "wire and fuzz",
     "wire": "wire and fuzz",
-    "test_tidy.py": "house and docs",
-    "test_docs.py": "house and docs",
-    "test_package.py": "house and docs",
+    "test_architecture.py": "project and docs",
+    "test_docs.py": "project and docs",
+    "test_package.py": "project and docs",
 }
 UNITS = "unit and properties"
 LEFT_SECONDS = 10.0
@@ -55,7 +55,17 @@ settings.register_profile("shared", deadline=None, suppress_health_check=[Health
 settings.load_profile("shared")
 
 # Slow files run first, so that no core is idle at the end of a parallel run.
-LONG = ("chaos", "simulator", "journeys", "test_package.py", "test_tidy.py", "control", "wire")
+LONG = (
+    "chaos",
+    "simulator",
+    "e2e",
+    "test_package.py",
+    "test_architecture.py",
+    "admin",
+    "cluster",
+    "control",
+    "wire",
+)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -103,14 +113,14 @@ def belongings() -> set[str]:
     """List all file descriptors, threads and children of this process."""
     found = {f"thread {each.name}" for each in threading.enumerate()}
     # These pipes are pooled permanently.
-    pipes = getattr(sys.modules.get("lb.proxy.bodies.passing"), "_idle", ())
+    pipes = getattr(sys.modules.get("lb.proxy.bodies.splice_upload"), "_idle", ())
     for name in set(os.listdir("/proc/self/fd")) - {str(fd) for pipe in pipes for fd in pipe}:
         with suppress(OSError):  # The descriptor used for the listing is already closed.
             found.add(f"descriptor {name} of {os.readlink(f'/proc/self/fd/{name}')}")
     for path in Path("/proc/self/task").glob("*/children"):
         with suppress(OSError):  # The thread may have exited.
             found.update(f"process {pid}" for pid in path.read_text().split())
-    starter = sys.modules.get("journeys.fork_server")
+    starter = sys.modules.get("e2e.fork_server")
     return found - starter.belongings() if starter else found
 
 

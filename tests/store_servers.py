@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from itertools import cycle
 from pathlib import Path
 
-from journeys.kit import PATIENCE, free_ports, until
+from e2e.harness import PATIENCE, free_ports, until
 
 JAVA = Path("/usr/share/java")
 # TLS needs the second JAR, which Debian omits.

@@ -14,7 +14,7 @@ import jsonschema_rs
 import pytest
 import trustme
 
-from lb.cli.tree import lb
+from lb.cli.root import lb
 from lb.config.doc import json_schema
 from lb.config.load import load
 from reference import decisions

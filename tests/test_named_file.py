@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from lb.linux import memory_file
-from lb.named_file import open_below, read_public
+from lb.support.linux import memory_file
+from lb.support.safe_open import open_below, read_public
 
 
 def test_a_memory_file_is_not_public() -> None:

@@ -18,7 +18,7 @@ import pytest
 from hatchling.build import get_requires_for_build_wheel
 from packaging.requirements import Requirement
 
-from journeys.kit import PATIENCE, ask, free_ports, until
+from e2e.harness import PATIENCE, ask, free_ports, until
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -89,9 +89,7 @@ def test_the_wheel_holds_package_plugins_and_sample(wheel: Path) -> None:
         names = set(archive.namelist())
 
     assert {"lb/__init__.py", "lb/py.typed", "lb/_conf/lb.toml", "lb/_plugins/README.md"} <= names
-    assert any(
-        name.startswith("lb/control/admin/web/") and name.endswith(".html") for name in names
-    )
+    assert any(name.startswith("lb/admin/web/") and name.endswith(".html") for name in names)
     tops = {name.split("/")[0] for name in names}
     assert tops == {"lb", next(top for top in tops if top.endswith(".dist-info"))}
     assert any(name.endswith("/licenses/LICENSE") for name in names)
@@ -111,7 +109,7 @@ def test_build_hook_lists_only_existing_modules() -> None:
     assert not [name for name in hook["LEFT_OUT"] if not (ROOT / name).exists()]
     assert "lb/proxy/exchange.py" in hook["modules"](ROOT)
     agreeing = hook["found"](ROOT, hook["AGREEING"])
-    assert {"lb/raft/node.py", "lb/registry/machine.py"} <= {*agreeing}
+    assert {"lb/raft/node.py", "lb/registry/state_machine.py"} <= {*agreeing}
     assert len(agreeing) >= len(hook["AGREEING"]), "each names something"
 
 

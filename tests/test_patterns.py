@@ -239,7 +239,7 @@ def test_a_superlinear_pattern_is_detected(pattern: str, method: str) -> None:
 def test_named_nested_and_inline_patterns_are_found() -> None:
     found = {
         str(pattern.pattern): methods
-        for source in ("lb/http1/conditional.py", "lb/plugin/api.py")
+        for source in ("lb/http/conditional.py", "lb/plugin/api.py")
         for pattern, methods in patterns_in(ROOT / source)
     }
     assert found["[!-~]{1,128}"] == {"fullmatch"}

@@ -6,18 +6,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from admin_harness import Office
 from click.testing import CliRunner, Result
-from office import Office
 
 from lb import renames
-from lb.cli.tree import lb
+from lb.admin.middleware import as_problem
+from lb.admin.problems import KINDS
+from lb.admin.server import document
+from lb.cli.root import lb
+from lb.cluster.proposals import RefusedError
 from lb.config.doc import keys
 from lb.config.load import ConfigErrors, load
 from lb.config.rollout import KEPT_FILE, Rolled, kept_in
-from lb.control.admin.problems import KINDS
-from lb.control.admin.requests import as_problem
-from lb.control.admin.server import document
-from lb.control.group.store import RefusedError
 from lb.control.parser_process import parsed
 from lb.registry import Code
 from lb.telemetry.access_log_format import TEMPLATE_FIELDS

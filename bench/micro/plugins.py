@@ -20,15 +20,15 @@ import sys
 from time import monotonic, process_time
 from typing import Any, Final
 
-from lb.http1.client_info import direct
-from lb.http1.head import read_request_head, read_response_head
+from lb.http.client_info import direct
+from lb.http1.parser import read_request_head, read_response_head
 from lb.model import Endpoint, Listener, Upstream
 from lb.plugin import Plugin, Request, Response
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.exchange import Exchange
-from lb.proxy.plugins.plugin_chain import Chain, LivePlugin
-from lb.proxy.plugins.plugin_hooks import open_with_plugins
-from lb.proxy.route_stats import RouteStats, WorkerState
+from lb.proxy.plugins.chain import Chain, LivePlugin
+from lb.proxy.plugins.hooks import open_with_plugins
+from lb.proxy.route_context import RouteStats, WorkerState
 from lb.telemetry.metrics import Meters, create_memory
 from lb.testing import FakeContext
 

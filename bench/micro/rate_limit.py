@@ -22,8 +22,9 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from lb.http1.client_info import ClientInfo, direct
-from lb.http1.head import RequestHead, read_request_head
+from lb.http.client_info import ClientInfo, direct
+from lb.http.message import RequestHead
+from lb.http1.parser import read_request_head
 from lb.ipc.shared_table import SharedTables, create
 from lb.plugin import Plugin, Request, Table
 from lb.testing import FakeContext, make

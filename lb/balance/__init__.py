@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from lb.balance.balancer import Balancer, C, Candidate
 from lb.balance.consistent_hash import ConsistentHash
-from lb.balance.guarded import guarded
 from lb.balance.least_requests import LeastRequests
 from lb.balance.peak_ewma import PeakEwma
+from lb.balance.plugin_balancer import guarded
 from lb.balance.random_choice import RandomChoice
 from lb.balance.round_robin import RoundRobin
 from lb.balance.two_choices import TwoChoices

@@ -6,7 +6,7 @@ from collections.abc import Container, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, ClassVar, Generic, Protocol, TypeVar
 
-from lb.balance.compiling import mypyc_attr
+from lb.support.mypyc import mypyc_attr
 
 if TYPE_CHECKING:
     import random

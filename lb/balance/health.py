@@ -1,7 +1,7 @@
 """
 Active health check state, and selection of the endpoints that are eligible for traffic.
 
-This module does no I/O. `lb.control.backends.prober` runs the checks, and workers balance across
+This module does no I/O. `lb.health.prober` runs the checks, and workers balance across
 the eligible endpoints.
 """
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import signal
 
-from lb.cli.tree import lb
+from lb.cli.root import lb
 
 
 def main() -> None:

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from lb.cli.client import write
-from lb.cli.members import tell
-from lb.cli.names import route_names
+from lb.cli.admin_client import write
+from lb.cli.backends import tell
+from lb.cli.completion import route_names
 from lb.cli.options import query
+from lb.cli.root import CommandGroup
 from lb.cli.split import write_options
-from lb.cli.tree import CommandGroup
 from lb.errors import UsageError
 
 

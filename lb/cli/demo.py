@@ -275,7 +275,7 @@ class Keeper:
         return self._failed
 
     async def _start_toy(self, letter: str) -> Process:
-        words = ("lb.cli.toy", letter, str(self._toy_ports[letter]))
+        words = ("lb.cli.demo_backend", letter, str(self._toy_ports[letter]))
         return await _start(*words, stdin=PIPE)
 
     async def _start_instance(self, name: str) -> Process:

@@ -10,12 +10,12 @@ from typing import Any
 
 import click
 
-from lb.cli.client import Admin, ProblemError, UnreachableError, find_admin
+from lb.cli.admin_client import Admin, ProblemError, UnreachableError, find_admin
 from lb.cli.options import admin_options, output_option
 from lb.cli.output import put, say, span, utc_time, wants_json
-from lb.cli.stream import StreamedEvent, StreamEndedError, events_of
-from lb.cli.units import DURATION
-from lb.printable import as_json
+from lb.cli.param_types import DURATION
+from lb.cli.sse import StreamedEvent, StreamEndedError, events_of
+from lb.support.sanitize import as_json
 
 SILENCE_SECONDS_MAX = 60.0  # Read timeout. The server sends bookmarks more often than this.
 AGAIN_SECONDS = (0.2, 1.0, 2.0, 5.0)  # Reconnection backoff.

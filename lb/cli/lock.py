@@ -21,7 +21,7 @@ from typing import Any
 
 import click
 
-from lb.cli.client import (
+from lb.cli.admin_client import (
     SECONDS_MAX,
     Admin,
     ProblemError,
@@ -30,11 +30,11 @@ from lb.cli.client import (
     path_of,
     write,
 )
-from lb.cli.names import lock_names
+from lb.cli.completion import lock_names
 from lb.cli.options import admin_options, note_option, output_option, yes_option
 from lb.cli.output import answer, confirm, print_table, say, span, utc_time
-from lb.cli.tree import CommandGroup
-from lb.cli.units import DURATION, in_units
+from lb.cli.param_types import DURATION, in_units
+from lb.cli.root import CommandGroup
 from lb.errors import AccordError, OperatorError
 
 RENEW_SHARE = 1 / 3  # The renewal interval. All four shares are fractions of the TTL.

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from lb.cli.units import in_units
+from lb.cli.param_types import in_units
 
 F = TypeVar("F", bound=Callable[..., Any])
 

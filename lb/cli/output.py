@@ -14,7 +14,7 @@ import click
 
 from lb.cli.options import said
 from lb.errors import AccordError, OperatorError, UsageError, told
-from lb.printable import as_json, printable
+from lb.support.sanitize import as_json, printable
 
 RICH_COLUMN_EXTRA = 3  # Width that rich's box adds to each column.
 

@@ -13,17 +13,17 @@ import click
 
 from lb.cli.options import CONFIG_HELP, output_option
 from lb.cli.output import answer, print_json, print_table, put, say, wants_json
-from lb.cli.tree import CommandGroup
+from lb.cli.root import CommandGroup
+from lb.config.diagnostics import ConfigErrors
 from lb.config.find import find_config
-from lb.config.kinds import NAME
 from lb.config.load import load
+from lb.config.plugin_refs import uses_in
 from lb.config.plugin_settings import check as check_settings
 from lb.config.plugins import catalogue, problem_of, read
-from lb.config.problem import ConfigErrors
-from lb.config.uses import uses_in
+from lb.config.value_types import NAME
 from lb.errors import OperatorError
 from lb.plugin.api import HOOKS, Plugin, waits
-from lb.plugin.code import PluginError, class_of, described, line_in, module_of, registered_in
+from lb.plugin.loader import PluginError, class_of, described, line_in, module_of, registered_in
 
 SLOW_S = 0.005
 TRIED = (

@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 import click
 
-from lb.cli.client import ProblemError, find_admin, write
+from lb.cli.admin_client import ProblemError, find_admin, write
 from lb.cli.options import admin_options, note_option, output_option, query
 from lb.cli.output import answer, print_table, put, say, span, utc_time
-from lb.cli.tree import CommandGroup
-from lb.cli.units import DURATION, in_units
+from lb.cli.param_types import DURATION, in_units
+from lb.cli.root import CommandGroup
 from lb.config.rollout import joined
 from lb.errors import OperatorError
 

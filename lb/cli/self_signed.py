@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from lb.cli.group_cert import READABLE, dated, key_pem, new_key, pem_of, usage
-from lb.cli.saving import OWNER_ONLY, save
+from lb.cli.atomic_write import OWNER_ONLY, save
+from lb.cli.cluster_cert import READABLE, dated, key_pem, new_key, pem_of, usage
 from lb.errors import OperatorError, told
 
 DAYS = 397  # Browsers reject longer lifetimes.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lb.config.find import DEFAULT_FILES
-from lb.config.permissions import DYNAMIC
+from lb.config.permission_hints import DYNAMIC
 
 UNITS = tuple(
     Path(each, "systemd/system") for each in ("/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib")

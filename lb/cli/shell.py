@@ -11,7 +11,7 @@ from click.shell_completion import BashComplete, FishComplete, ZshComplete
 from lb import __version__
 from lb.cli.options import output_option
 from lb.cli.output import answer
-from lb.ipc.build import is_compiled
+from lb.ipc.build_id import is_compiled
 
 # click's own script uses bash's word splitting, which breaks addresses at each colon.
 BASH = """\

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
-from lb.cli.client import find_admin, path_of, write
+from lb.cli.admin_client import find_admin, path_of, write
+from lb.cli.backends import tell, wait_option
+from lb.cli.completion import route_names
 from lb.cli.events import whose
-from lb.cli.members import tell, wait_option
-from lb.cli.names import route_names
 from lb.cli.options import admin_options, all_of, note_option, output_option
 from lb.cli.output import answer, print_table
-from lb.cli.tree import CommandGroup
+from lb.cli.root import CommandGroup
 from lb.errors import UsageError
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from lb.cli.client import write
+from lb.cli.admin_client import write
 from lb.cli.options import admin_options, note_option, output_option
 from lb.cli.output import answer
-from lb.cli.tree import CommandGroup
+from lb.cli.root import CommandGroup
 from lb.config.secrets import read_file
 from lb.errors import UsageError
 

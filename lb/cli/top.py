@@ -15,11 +15,11 @@ from typing import Final
 
 import click
 
-from lb.cli.client import Admin, find_admin
+from lb.cli.admin_client import Admin, find_admin
 from lb.cli.options import admin_options
-from lb.cli.screen import Act, Line, Screen
+from lb.cli.top_view import Act, Line, Screen
 from lb.errors import AccordError, UsageError
-from lb.printable import printable
+from lb.support.sanitize import printable
 
 EVERY_SECONDS: Final = 1.0
 TICK_MS: Final = 100

@@ -15,15 +15,15 @@ import click
 
 from lb.config.load import load
 from lb.errors import AccordError
-from lb.ipc.build import BUILD
+from lb.ipc.build_id import BUILD
 
 # Importing these finds a broken installation before any running process is disturbed.
 ENTRY_MODULES: Final = (
-    "lb.cli.running",
+    "lb.cli.run",
     "lb.control.__main__",
     "lb.control.controller",
     "lb.proxy.worker",
-    "lb.supervisor.taking_over",
+    "lb.supervisor.upgrade_new",
 )
 
 

@@ -9,11 +9,11 @@ from typing import Annotated, Any
 
 from pydantic import model_validator
 
-from lb.config.kinds import Kind, Text, shown, wrong
-from lb.config.requests import HostPattern
+from lb.config.http_types import HostPattern
+from lb.config.plugin_refs import Carrier
 from lb.config.secrets import PlainSecret
 from lb.config.section import File, Section, Several, String, internal, setting
-from lb.config.uses import Carrier
+from lb.config.value_types import Kind, Text, shown, wrong
 
 
 @dataclass(frozen=True, slots=True)

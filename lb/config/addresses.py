@@ -6,7 +6,7 @@ import ipaddress
 import re
 from dataclasses import dataclass
 
-from lb.http1.ip import unmapped
+from lb.net.ip import unmapped
 
 # URL schemes that other tools use for plain and TLS backends. Used for error hints.
 _PLAIN_SCHEMES = frozenset({"http", "tcp", "h2c", "grpc", "ws"})

@@ -6,11 +6,11 @@ from typing import Annotated
 
 from pydantic import field_validator, model_validator
 
-from lb.config.kinds import Choice, ListenAddress, Whole, shown, wrong
-from lb.config.requests import HostPattern, Network
+from lb.config.http_types import HostPattern, Network
 from lb.config.secrets import TokenText
 from lb.config.section import File, Named, Section, Several, restart, setting
-from lb.registry.check import WEIGHT_MAX
+from lb.config.value_types import Choice, ListenAddress, Whole, shown, wrong
+from lb.registry.validate import WEIGHT_MAX
 
 ROLES = ("read", "register", "write", "admin")
 TOKENS_MAX = 1000

@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from lb.config.environment import names_variables
-from lb.config.judge import is_file_name, is_plugin_file
-from lb.config.positions import PATH_PARTS_MAX, Path
+from lb.config.plugin_refs import OWN as INTERNAL_PREFIX
 from lb.config.rollout import OWN as LOCAL_SECTIONS
-from lb.config.uses import OWN as INTERNAL_PREFIX
+from lb.config.toml_positions import PATH_PARTS_MAX, Path
+from lb.config.validate import is_file_name, is_plugin_file
 
 # Keys that reach outside the text although their type is not a file name.
 _PRIVILEGED: Final[dict[Path, str]] = {

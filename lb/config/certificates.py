@@ -19,13 +19,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import AuthorityInformationAccessOID, NameOID
 
-from lb.config.checks import Finding
-from lb.config.permissions import cure
-from lb.config.positions import Path
+from lb.config.cross_checks import Finding
+from lb.config.permission_hints import cure
 from lb.config.schema import Certificate, Config, GroupTls
+from lb.config.toml_positions import Path
 from lb.errors import OperatorError
-from lb.named_file import excuse, read_named
-from lb.pem import load_pair
+from lb.net.tls import load_pair
+from lb.support.safe_open import excuse, read_named
 
 BYTES_MAX: Final = 1024 * 1024  # Per file. A system CA bundle is about a quarter of this.
 LOOK_AGAIN: Final = 0.25  # seconds between rereads of a mismatched certificate and key

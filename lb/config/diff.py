@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, get_origin
 
-from lb.config import toml
-from lb.config.judge import section_at
+from lb.config import toml_writer as toml
 from lb.config.schema import Config
 from lb.config.secrets import MARKED, unmarked
 from lb.config.section import needs_restart
+from lb.config.validate import section_at
 
 TOKENS = "admin.tokens"
 CODE = "plugins.code"

@@ -10,11 +10,11 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from lb.config import toml
-from lb.config.habits import KEYS
-from lb.config.kinds import Choice, Kind
+from lb.config import toml_writer as toml
+from lb.config.migration_hints import KEYS
 from lb.config.schema import Backend, Config, RouteCache, Section, Target, Use
 from lb.config.section import keys_of, section_in
+from lb.config.value_types import Choice, Kind
 from lb.errors import OperatorError
 
 WIDTH = 88

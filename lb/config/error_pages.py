@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from lb.config.checks import Finding
-from lb.config.positions import Path
+from lb.config.cross_checks import Finding
 from lb.config.schema import Config
-from lb.named_file import read_named, read_public
-from lb.plugin.code import digest_of
+from lb.config.toml_positions import Path
+from lb.plugin.loader import digest_of
+from lb.support.safe_open import read_named, read_public
 
 PAGE_BYTES_MAX: Final = 64 * 1024
 

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Annotated, Final
 from urllib.parse import urlsplit
 
-from lb.config.kinds import Kind, Text, shown, wrong
 from lb.config.section import File, Section, setting
-from lb.http1.ip import client_ip
+from lb.config.value_types import Kind, Text, shown, wrong
+from lb.net.ip import client_ip
 
 SECRETS: Final = "/var/run/secrets/kubernetes.io/serviceaccount"  # mounted in each pod
 

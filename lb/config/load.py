@@ -9,17 +9,17 @@ from operator import eq
 from typing import Any
 
 from lb.config.certificates import check_certificates
-from lb.config.checks import warnings
+from lb.config.cross_checks import warnings
+from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.error_pages import read_pages
-from lb.config.files import ConfigFiles, Draft
 from lb.config.find import find_config, state_directory
-from lb.config.judge import errors_of, files_in, judge, leaks, secrets_in
 from lb.config.plugins import judge_plugins
-from lb.config.problem import ConfigErrors, Problem
 from lb.config.rollout import InPlace, Rolled, digest_of
 from lb.config.schema import Config, Node
 from lb.config.secret_files import read_secrets
-from lb.config.served import unreadable, with_private
+from lb.config.sources import ConfigFiles, Draft
+from lb.config.static_files import unreadable, with_private
+from lb.config.validate import errors_of, files_in, judge, leaks, secrets_in
 
 __all__ = ["ConfigErrors", "Loaded", "Problem", "find_config", "load"]
 

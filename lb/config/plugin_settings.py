@@ -20,13 +20,24 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field, create_model
 from pydantic_core import ErrorDetails, ValidationError
 
-from lb.config.kinds import Choice, Duration, Flag, Kind, OrOne, Served, Share, Size, Text, Whole
-from lb.config.requests import HeaderName, Network, Number, Rate, UrlPath
+from lb.config.http_types import HeaderName, Network, Number, Rate, UrlPath
 from lb.config.secrets import REVEALED, PlainSecret
 from lb.config.section import Section
+from lb.config.value_types import (
+    Choice,
+    Duration,
+    Flag,
+    Kind,
+    OrOne,
+    Served,
+    Share,
+    Size,
+    Text,
+    Whole,
+)
 from lb.plugin import Plugin
-from lb.plugin.code import FAILURES, PluginError, configure, described, hints_of, line_in
-from lb.plugin.kinds import Marked
+from lb.plugin.config_types import Marked
+from lb.plugin.loader import FAILURES, PluginError, configure, described, hints_of, line_in
 
 SECRET_CHARS_MAX: Final = 16_384  # Some secrets are long tokens.
 WHOLE_MAX: Final = 2**53

@@ -24,19 +24,18 @@ from typing import Any, Final
 from pydantic_core import ErrorDetails
 
 from lb.balance import POLICIES
-from lb.config.checks import NOT_SERVED, Finding
-from lb.config.habits import BALANCE
-from lb.config.kinds import NAME, NAME_MAX, nearest, shown, without_password
+from lb.config.cross_checks import NOT_SERVED, Finding
+from lb.config.diagnostics import Problem, excerpt
+from lb.config.migration_hints import BALANCE
+from lb.config.plugin_refs import OWN, Use, leads_into, texts_at, uses_in
 from lb.config.plugin_settings import check, marked_in, secrets_of, section_for
-from lb.config.positions import Path as Place
-from lb.config.problem import Problem, excerpt
 from lb.config.schema import Config
 from lb.config.secrets import without_text
-from lb.config.uses import OWN, Use, leads_into, texts_at, uses_in
+from lb.config.toml_positions import Path as Place
+from lb.config.value_types import NAME, NAME_MAX, nearest, shown, without_password
 from lb.errors import reason_of
-from lb.named_file import read_named, read_public
 from lb.plugin import Plugin
-from lb.plugin.code import (
+from lb.plugin.loader import (
     SOURCE_BYTES_MAX,
     PluginError,
     class_of,
@@ -44,6 +43,7 @@ from lb.plugin.code import (
     rehearsed,
 )
 from lb.renames import PLUGIN_SETTINGS, renamed
+from lb.support.safe_open import read_named, read_public
 
 FILES_MAX: Final = 1000  # in all directories together
 SERVED: Final = ("served", "header_name", "url_path")  # setting types that clients can see

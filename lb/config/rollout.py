@@ -19,7 +19,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from lb.config.positions import ScanError, scan
+from lb.config.toml_positions import ScanError, scan
 
 KEPT_FILE = "rollout.toml"
 OFFERED_FILE = "rollout-offered.toml"  # the candidate during the vote

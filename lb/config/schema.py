@@ -25,30 +25,11 @@ from pydantic import (
     model_validator,
 )
 
-from lb.config import served
+from lb.config import static_files as served
 from lb.config.acme import Acme, Certificate
 from lb.config.admin import Admin, AdminTls, Token
-from lb.config.group import Group, GroupTls
-from lb.config.kinds import (
-    NAME_MAX,
-    ByteRate,
-    Choice,
-    DnsServer,
-    ListenAddress,
-    LogFormat,
-    Name,
-    OrOne,
-    Output,
-    Served,
-    Share,
-    Size,
-    Whole,
-    Workers,
-    shown,
-    wrong,
-)
-from lb.config.kubernetes import Kubernetes
-from lb.config.requests import (
+from lb.config.cluster import Group, GroupTls
+from lb.config.http_types import (
     ErrorStatus,
     HeaderName,
     HostPattern,
@@ -60,6 +41,8 @@ from lb.config.requests import (
     UpgradeToken,
     UrlPath,
 )
+from lb.config.kubernetes import Kubernetes
+from lb.config.plugin_refs import Carrier, Plugins, Use
 from lb.config.secrets import Expected, without_passwords
 from lb.config.section import (
     Bytes,
@@ -85,8 +68,25 @@ from lb.config.upstreams import (
     UpstreamTimeouts,
     UpstreamTls,
 )
-from lb.config.uses import Carrier, Plugins, Use
-from lb.linux import cores
+from lb.config.value_types import (
+    NAME_MAX,
+    ByteRate,
+    Choice,
+    DnsServer,
+    ListenAddress,
+    LogFormat,
+    Name,
+    OrOne,
+    Output,
+    Served,
+    Share,
+    Size,
+    Whole,
+    Workers,
+    shown,
+    wrong,
+)
+from lb.support.linux import cores
 
 __all__ = [
     "AccessLog",

@@ -11,15 +11,15 @@ from typing import Any, TypeVar
 from pydantic_core import PydanticCustomError
 
 from lb.config.admin import Token
-from lb.config.checks import Finding
-from lb.config.group import Group
-from lb.config.kinds import Kind
-from lb.config.permissions import cure
-from lb.config.positions import Path
+from lb.config.cluster import Group
+from lb.config.cross_checks import Finding
+from lb.config.permission_hints import cure
 from lb.config.schema import Acme, Config
 from lb.config.secrets import SHORT, PlainSecret, SharedSecrets, TokenText, read_file, weak
 from lb.config.section import Section
-from lb.named_file import excuse
+from lb.config.toml_positions import Path
+from lb.config.value_types import Kind
+from lb.support.safe_open import excuse
 
 S = TypeVar("S", bound=Section)
 

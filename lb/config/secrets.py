@@ -18,9 +18,9 @@ from typing import Any, Final
 from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
-from lb.config.kinds import HIDDEN, Kind, Text, is_number, without_password, wrong
-from lb.http1.routing import told
-from lb.named_file import read_named
+from lb.config.value_types import HIDDEN, Kind, Text, is_number, without_password, wrong
+from lb.http.routing import told
+from lb.support.safe_open import read_named
 
 REVEALED: Final = {"secrets": "plain"}  # `model_dump` context: include secrets
 MARKED: Final = {"secrets": "marked"}  # `model_dump` context: keyed digests, for diffs

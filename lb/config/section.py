@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar, TypeVar, get_args
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
 
-from lb.config.kinds import Duration, FileName, Flag, Name, OrOne, Share, Size, Text, wrong
+from lb.config.value_types import Duration, FileName, Flag, Name, OrOne, Share, Size, Text, wrong
 
 T = TypeVar("T")
 

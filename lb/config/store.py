@@ -9,8 +9,8 @@ from typing import Final, Literal, cast
 from pydantic import model_validator
 
 from lb.config.addresses import BadAddressError, backend_address
-from lb.config.kinds import Kind, shown, wrong
 from lb.config.section import File, Section, require_pair, setting
+from lb.config.value_types import Kind, shown, wrong
 
 StoreKind = Literal["etcd", "zookeeper", "redis"]
 

@@ -9,16 +9,7 @@ from pydantic import model_validator
 from lb.balance import POLICIES
 from lb.balance.outlier import FAILURES_MAX
 from lb.config.addresses import BadAddressError, backend_address
-from lb.config.kinds import (
-    BackendAddress,
-    Choice,
-    FileName,
-    Text,
-    Whole,
-    shown,
-    wrong,
-)
-from lb.config.requests import BackendHost, OrPlugin, RequestKey, Statuses, UrlPath
+from lb.config.http_types import BackendHost, OrPlugin, RequestKey, Statuses, UrlPath
 from lb.config.section import (
     Bytes,
     Fraction,
@@ -31,6 +22,15 @@ from lb.config.section import (
     Switch,
     require_pair,
     setting,
+)
+from lb.config.value_types import (
+    BackendAddress,
+    Choice,
+    FileName,
+    Text,
+    Whole,
+    shown,
+    wrong,
 )
 from lb.model import BY_HOST
 
@@ -326,7 +326,7 @@ class UpstreamTls(Section):
         "api.internal",
     )
     cert: Annotated[str, FileName(empty=True)] = setting(
-        "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.pem"
+        "", "Client certificate (PEM file) to present to backends (mTLS).", "lb.net.tls"
     )
     key: Annotated[str, FileName(empty=True)] = setting(
         "", "Private key of the client certificate (PEM file).", "lb.key"

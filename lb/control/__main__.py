@@ -24,7 +24,7 @@ def main() -> int:
     parser_process.ask(parser.stdin, words.config, at_start=True)
     gc.disable()  # Imports create no garbage, and collections would take a sixth of the time.
     # Imported after the fork, so that the parser starts sooner and stays small.
-    from lb.control.lives import work  # noqa: PLC0415
+    from lb.control.lifecycle import work  # noqa: PLC0415
 
     # While another thread holds the GIL, each event loop iteration waits this long for it.
     sys.setswitchinterval(SWITCH_SECONDS)

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Final
 
-from lb.control.group.state_machine import Applied
+from lb.cluster.state_machine import Applied
 from lb.control.reloader import in_one_line
 from lb.registry import (
     ApplyFile,

@@ -31,12 +31,12 @@ from lb.config.certificates import (
     read_pair,
 )
 from lb.config.schema import Config
-from lb.control.acme_account import Account, account_of
+from lb.control.acme.account import Account, account_of
 from lb.control.file_watcher import Stamp, stamp_of
-from lb.ipc.edition import TLS
-from lb.ipc.plans import NO_CERTIFICATES, Certificates, ordered_names
+from lb.ipc.config_snapshot import TLS
+from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, ordered_names
 from lb.model import CertificateRef
-from lb.pem import ALPN, HTTP2, client_context, load_pair, new_context
+from lb.net.tls import ALPN, HTTP2, client_context, load_pair, new_context
 
 log = logging.getLogger(__name__)
 

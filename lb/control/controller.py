@@ -22,50 +22,51 @@ from typing import Any
 import orjson
 
 from lb import __version__
+from lb.admin.controller_api import InstanceFacts, WorkerStanding
+from lb.admin.member_views import VIEW_SECONDS_MAX, MemberApi, ask_members
+from lb.admin.middleware import wall_time
+from lb.admin.peer_fields import for_peers
+from lb.admin.server import AdminServer, ProbeServer
 from lb.balance.outlier import Ejected
+from lb.cluster.member import Group
+from lb.cluster.operations import GroupOperations
+from lb.cluster.proposals import RefusedError
+from lb.cluster.transport.peers import Claim, Plain
 from lb.config.schema import Config
-from lb.control import acme, certificates
-from lb.control.admin.instance import InstanceFacts, WorkerStanding
-from lb.control.admin.other_members import VIEW_SECONDS_MAX, MemberApi, ask_members
-from lb.control.admin.peer_fields import for_peers
-from lb.control.admin.requests import wall_time
-from lb.control.admin.server import AdminServer, ProbeServer
+from lb.control import certificates
+from lb.control.acme import renewal as acme
+from lb.control.active_config import PART, ConfigInForce, kept_edition, via_of
 from lb.control.audit import asker, write_down
-from lb.control.backends.admins import KnownAdmins
-from lb.control.backends.dns import DnsClient
-from lb.control.backends.ejections import EjectionDecider
-from lb.control.backends.kubernetes import KubernetesClient
-from lb.control.backends.overrides import Forced, Overrides
-from lb.control.backends.probe import ProbeClient
-from lb.control.backends.prober import Prober, Subjects
-from lb.control.backends.resolver import Resolver, names_of
+from lb.control.backend_sync import FileMemory
 from lb.control.certificates import CertificateStore
-from lb.control.changes import BACK, ChangeHistory
-from lb.control.config_in_force import PART, ConfigInForce, kept_edition, via_of
-from lb.control.file_memory import FileMemory
+from lb.control.change_history import BACK, ChangeHistory
 from lb.control.file_watcher import CHANGED, FileWatcher
-from lb.control.group.group import Group
-from lb.control.group.operations import GroupOperations
-from lb.control.group.store import RefusedError
-from lb.control.group.tasks import RestartingTasks
-from lb.control.isolation import Isolation
-from lb.control.kept_names import KeptNames
-from lb.control.parser import Parser
-from lb.control.peers.peers import Claim, Plain
+from lb.control.parser_client import Parser
 from lb.control.publisher import Publisher, follow
+from lb.control.readiness import Isolation
 from lb.control.reloader import Parts, Reloader, Wait, addresses_of, in_one_line
 from lb.control.rollouts import Rollouts
-from lb.control.storage.data_dir import DataDirLock, lock_data_dir, settle_name
 from lb.control.supervisor_client import SupervisorClient
 from lb.control.worker_links import WorkerLinks
+from lb.discovery.address_cache import KeptNames
+from lb.discovery.admin_guard import KnownAdmins
+from lb.discovery.dns import DnsClient
+from lb.discovery.kubernetes import KubernetesClient
+from lb.discovery.resolver import Resolver, names_of
 from lb.errors import AccordError
-from lb.ipc import link
+from lb.health.ejections import EjectionDecider
+from lb.health.overrides import Forced, Overrides
+from lb.health.probe import ProbeClient
+from lb.health.prober import Prober, Subjects
+from lb.ipc import channel as link
+from lb.ipc.channel import Message
 from lb.ipc.child import SupervisorLink
-from lb.ipc.collector import no_collections
-from lb.ipc.edition import Composer, Edition, Sources
+from lb.ipc.config_snapshot import Composer, Edition, Sources
 from lb.ipc.endpoints import KUBERNETES, Barred, Resolved, barred
-from lb.ipc.link import Message
 from lb.registry import BackendEntry, By, Registry, UpstreamEntry
+from lb.storage.data_dir import DataDirLock, lock_data_dir, settle_name
+from lb.support.gc_control import no_collections
+from lb.support.tasks import RestartingTasks
 from lb.telemetry import daemon_log
 
 log = logging.getLogger(__name__)
@@ -84,7 +85,7 @@ DISK_FAILED = (
 
 
 class Controller:
-    """Owns all control plane components, and implements `control.admin.instance.Instance`."""
+    """Owns all control plane components, and implements `admin.controller_api.Instance`."""
 
     def __init__(self, config_path: str, parser: Parser) -> None:
         self._path = config_path

@@ -18,8 +18,8 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
+from lb.config.diagnostics import ConfigErrors
 from lb.config.load import Loaded, is_same
-from lb.config.problem import ConfigErrors
 from lb.config.rollout import InPlace
 from lb.config.secret_files import secret_files
 from lb.errors import AccordError

@@ -25,14 +25,14 @@ from pathlib import Path
 from typing import IO, Any, NoReturn
 
 from lb.config import rollout
+from lb.config.diagnostics import Problem
 from lb.config.load import ConfigErrors, Loaded, load
-from lb.config.problem import Problem
 from lb.config.schema import Config
 from lb.config.secrets import REVEALED
-from lb.ipc.build import build_on_disk
+from lb.ipc.build_id import build_on_disk
 from lb.ipc.forked import Forked
-from lb.linux import keep_descriptors, memory_file
 from lb.renames import reports_rename
+from lb.support.linux import keep_descriptors, memory_file
 
 PARSE_SECONDS_MAX = 30.0
 PATIENCE = 10.0  # Seconds to wait for a certificate and key to match while being replaced.

@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from lb.control.admin.requests import wall_time
-from lb.ipc.edition import Composer, Edition, Sources, digest, pack
+from lb.admin.middleware import wall_time
+from lb.ipc.config_snapshot import Composer, Edition, Sources, digest, pack
 from lb.registry import Registry
 
 UNLIVE_MAX = 2  # Maximum unacknowledged config snapshots per worker.

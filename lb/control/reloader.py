@@ -20,15 +20,15 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
+from lb.cluster.proposals import RefusedError, Store
 from lb.config.diff import ConfigDiff, diff, security_changes
-from lb.config.live import live_differences
+from lb.config.drift import live_differences
 from lb.config.load import Loaded, is_same
 from lb.config.schema import Config, Group
 from lb.config.section import Section, needs_restart
 from lb.config.store import STORE_KEYS
-from lb.control.backends.resolver import Resolver
-from lb.control.config_in_force import ConfigInForce
-from lb.control.file_memory import (
+from lb.control.active_config import ConfigInForce
+from lb.control.backend_sync import (
     FileMemory,
     FileOutcome,
     FileSays,
@@ -38,11 +38,11 @@ from lb.control.file_memory import (
     propose_all,
     try_all,
 )
-from lb.control.file_splits import end_overtaken, written_at
-from lb.control.group.store import RefusedError, Store
 from lb.control.publisher import Publisher
-from lb.control.registry_room import Ask, make_room, plan_room
+from lb.control.split_reset import end_overtaken, written_at
 from lb.control.supervisor_client import SupervisorClient
+from lb.control.upstream_eviction import Ask, make_room, plan_room
+from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError
 from lb.registry import ApplyFile, By, Registry, RemoveUpstream, whole_plain
 

@@ -18,21 +18,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from lb.config.load import ConfigErrors, Loaded, says_instead
-from lb.config.rollout import KEPT_FILE, OFFERED_FILE, Rolled, kept_in
-from lb.control.file_memory import FileSays
-from lb.control.group.group import Group
-from lb.control.group.store import (
+from lb.cluster.member import Group
+from lb.cluster.proposals import (
     NoQuorum,
     NotStored,
     RefusedError,
     UnknownOutcome,
     refuse,
 )
-from lb.control.parser import Parser
-from lb.control.peers.peers import SILENCE
+from lb.cluster.transport.peers import SILENCE
+from lb.config.load import ConfigErrors, Loaded, says_instead
+from lb.config.rollout import KEPT_FILE, OFFERED_FILE, Rolled, kept_in
+from lb.control.backend_sync import FileSays
+from lb.control.parser_client import Parser
 from lb.control.reloader import Reloader
-from lb.control.storage.atomic_file import Disk, UnsettledError
 from lb.errors import AccordError, reason_of
 from lb.registry import (
     By,
@@ -45,6 +44,7 @@ from lb.registry import (
     apply,
 )
 from lb.registry.rollouts import REASON_LENGTH_MAX, VOTE_SECONDS_MAX, unsettled
+from lb.storage.atomic_file import Disk, UnsettledError
 
 log = logging.getLogger(__name__)
 

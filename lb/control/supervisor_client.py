@@ -8,11 +8,11 @@ import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from lb.control.admin.instance import WorkerStanding
+from lb.admin.controller_api import WorkerStanding
 from lb.errors import OperatorError, StartError
-from lb.ipc import link
+from lb.ipc import channel as link
+from lb.ipc.channel import Message
 from lb.ipc.endpoints import backends_of
-from lb.ipc.link import Message
 from lb.telemetry.metrics import Name, Reading
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 import orjson
 
-from lb.control.backends.ejections import EjectionDecider
 from lb.control.publisher import Publisher
-from lb.ipc import link
-from lb.ipc.link import Frame, FrameStream
+from lb.health.ejections import EjectionDecider
+from lb.ipc import channel as link
+from lb.ipc.channel import Frame, FrameStream
 
 SILENT_SECONDS: Final = 1.0  # Delay from a link closing to replacing a worker that still runs.
 ANSWER_SECONDS_MAX: Final = 1.0  # A slower worker is busy, and is left out of the result.

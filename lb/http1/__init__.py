@@ -1,1 +1,1 @@
-"""HTTP/1.1 parsing, framing, forwarding and generated responses, as pure functions on bytes."""
+"""HTTP/1.1 parsing, framing and serialisation (RFC 9112), as pure functions on bytes."""

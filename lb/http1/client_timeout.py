@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from lb.http1.head import field_values
+from lb.http.message import field_values
 
 _GRPC: Final = b"grpc-timeout"  # Also used by gRPC-Web.
 _GRPC_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}

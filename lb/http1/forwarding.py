@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from lb.http1.client_info import ClientInfo
+from lb.http.client_info import ClientInfo
+from lb.http.header_policy import DROPPED_FROM_REQUEST, folded, tells_who
+from lb.http.message import RequestFields, RequestHead, ResponseFields, ResponseHead
 from lb.http1.framing import LAST_CHUNK, Octets
-from lb.http1.head import RequestFields, RequestHead, ResponseFields, ResponseHead
-from lb.http1.identity import DROPPED_FROM_REQUEST, folded, tells_who
 
 COUNTS_HOPS: Final = frozenset({b"TRACE", b"OPTIONS"})  # RFC 9110 7.6.2
 # Fields for framing, routing, authentication or content metadata must precede the content (RFC 9110

@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, Protocol
 
-from lb.http1.head import RequestFields, ResponseFields
+from lb.http.message import RequestFields, ResponseFields
 
 if TYPE_CHECKING:
     from mypy_extensions import i64

@@ -26,8 +26,9 @@ from lb.http2.events import (
     SettingsReceived,
     TrailersReceived,
 )
+from lb.http2.flow_control import Promises
 from lb.http2.hpack import Decoder, Field, HpackError
-from lb.http2.sending import (
+from lb.http2.sender import (
     ACK,
     DATA,
     END_HEADERS,
@@ -51,7 +52,6 @@ from lb.http2.sending import (
     Sender,
 )
 from lb.http2.stream import UNKNOWN, Stream, check_trailers, request_length, response_length
-from lb.http2.windows import Promises
 
 ODD_MAX: Final = 1000  # frames that make no progress, since the last one that did
 ACKNOWLEDGEMENTS_MAX: Final = 100  # unwritten SETTINGS and PING acknowledgements

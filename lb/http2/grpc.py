@@ -11,9 +11,9 @@ from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
-from lb.http1.head import RequestHead, field_values
-from lb.http1.replies import Reply, body_of
-from lb.http2.heads import Fields
+from lb.http.local_reply import Reply, body_of
+from lb.http.message import RequestHead, field_values
+from lb.http2.translate import Fields
 
 HEALTH_WATCH: Final = b"/grpc.health.v1.Health/Watch"
 UNKNOWN: Final = 2

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from lb.http2.engine import BACKEND_STREAMS_MAX
+from lb.http2.settings import BACKEND_STREAMS_MAX
 
 RESETS_MAX = 100  # Not Final: tests patch it.
 RESETS_MIN: Final = 8  # The limit is not lowered below this for a backend that tolerates fewer.

@@ -7,8 +7,8 @@ from collections import deque
 from typing import Final
 
 from lb.http2.events import Headers
+from lb.http2.flow_control import FIRST_WINDOW
 from lb.http2.hpack import Field
-from lb.http2.windows import FIRST_WINDOW
 
 # When this many bytes of one body are queued for the peer, the body's source is paused.
 QUEUED_MAX: Final = 32 * 1024

@@ -19,9 +19,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from lb.errors import OperatorError, UsageError, told
-from lb.ipc.build import BUILD
+from lb.ipc.build_id import BUILD
+from lb.ipc.channel import BEAT, SPARE_FDS, Channel, Message
 from lb.ipc.event_loop import EventLoop
-from lb.ipc.link import BEAT, SPARE_FDS, Channel, Message
 
 FOR_THE_SUPERVISOR = (
     signal.SIGHUP,

@@ -12,7 +12,7 @@ from collections.abc import Container, Iterator, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from lb.ipc.reach import is_within
+from lb.ipc.dial_policy import is_within
 from lb.model import HTTPS, State, endpoint_id
 
 if TYPE_CHECKING:

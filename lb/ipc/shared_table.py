@@ -30,7 +30,7 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Final
 
-from lb.linux import memory_file, seal
+from lb.support.linux import memory_file, seal
 
 PLACES_MAX: Final = 262_144  # 4 MiB. Pages use no memory until they are written.
 KNOWN_MAX: Final = 8_192  # Keys per table whose slot a worker caches.

@@ -1,9 +1,9 @@
 """The public API for plugin authors. `lb.plugin.api` explains how to write a plugin."""
 
 from lb.balance import Balancer, Candidate
-from lb.http1.headers import Headers
-from lb.http1.networks import Networks
-from lb.http1.replies import Reply
+from lb.http.headers import Headers
+from lb.http.local_reply import Reply
+from lb.net.cidr import Networks
 from lb.plugin.api import (
     API,
     Context,
@@ -17,7 +17,7 @@ from lb.plugin.api import (
     Watcher,
     reply,
 )
-from lb.plugin.kinds import (
+from lb.plugin.config_types import (
     Duration,
     HeaderName,
     Network,
@@ -30,7 +30,7 @@ from lb.plugin.kinds import (
     UrlPath,
     option,
 )
-from lb.plugin.registered import balancer, health_check
+from lb.plugin.extensions import balancer, health_check
 
 __all__ = [
     "API",

@@ -34,17 +34,17 @@ from logging import Logger
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from lb.errors import ClientError
-from lb.http1.head import cookie_value, field_values
-from lb.http1.headers import FRAMING_OF_RESPONSES, Headers, can_be_field
-from lb.http1.paths import normalise, plainest
-from lb.http1.replies import BODILESS, Reply
-from lb.plugin.state import RequestState, ResponseState
+from lb.http.headers import FRAMING_OF_RESPONSES, Headers, can_be_field
+from lb.http.local_reply import BODILESS, Reply
+from lb.http.message import cookie_value, field_values
+from lb.http.paths import normalise, plainest
+from lb.plugin.message_state import RequestState, ResponseState
 
 if TYPE_CHECKING:
     import random
 
-    from lb.http1.client_info import ClientInfo
-    from lb.http1.head import RequestHead, ResponseFields
+    from lb.http.client_info import ClientInfo
+    from lb.http.message import RequestHead, ResponseFields
 
 API: Final = 1  # A plugin whose `Plugin.api` differs from this is rejected.
 

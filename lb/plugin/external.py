@@ -17,9 +17,9 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
-from lb.http1.headers import Headers, can_be_field
-from lb.named_file import read_named
-from lb.pem import client_context
+from lb.http.headers import Headers, can_be_field
+from lb.net.tls import client_context
+from lb.support.safe_open import read_named
 
 if TYPE_CHECKING:
     from aiohttp import ClientResponse, ClientSession

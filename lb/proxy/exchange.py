@@ -27,7 +27,7 @@ from enum import Enum
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.balance.blame import LOWEST_STATUS, Blame, whose
+from lb.balance.attribution import LOWEST_STATUS, Blame, whose
 from lb.balance.missed_deadlines import is_missed
 from lb.balance.outlier import STATUS
 from lb.balance.retry import (
@@ -40,10 +40,13 @@ from lb.balance.retry import (
     judge,
 )
 from lb.errors import OurError
-from lb.http1.client_info import ClientInfo
+from lb.http.client_info import ClientInfo
+from lb.http.conditional import is_of_another, wanting_all
+from lb.http.error_pages import on_page
+from lb.http.local_reply import NO_BACKEND, Reply, body_of, ends_events, has_body
+from lb.http.long_lived import may_be_late
+from lb.http.message import RequestHead, ResponseHead, field_values
 from lb.http1.client_timeout import client_timeout
-from lb.http1.conditional import is_of_another, wanting_all
-from lb.http1.error_pages import on_page
 from lb.http1.forwarding import (
     IDEMPOTENT,
     WITHOUT_CONTENT,
@@ -52,32 +55,23 @@ from lb.http1.forwarding import (
     request_trailers,
 )
 from lb.http1.framing import BodyReader, Octets
-from lb.http1.head import (
-    RequestHead,
-    ResponseHead,
-    counted,
-    field_values,
-    status_of_call,
-    with_fields,
-)
-from lb.http1.quiet import may_be_late
-from lb.http1.replies import NO_BACKEND, Reply, body_of, ends_events, has_body
+from lb.http1.parser import counted, status_of_call, with_fields
 from lb.http2.grpc import converses
-from lb.http2.heads import with_underscored
+from lb.http2.translate import with_underscored
 from lb.model import site_in
-from lb.pem import HTTP2
-from lb.proxy.accesslog import FLUSH_LINES
-from lb.proxy.backends.backend import ANY, Backend, Opening
-from lb.proxy.backends.idle_limit import REST_S
-from lb.proxy.backends.logins import Logins
+from lb.net.tls import HTTP2
+from lb.proxy.access_log import FLUSH_LINES
+from lb.proxy.backends.connection import ANY, Backend, Opening
+from lb.proxy.backends.idle_estimator import REST_S
+from lb.proxy.backends.pinned import Logins
 from lb.proxy.bodies.buffer import BufferedResponse, buffered
 from lb.proxy.bodies.request_body import RequestBody
 from lb.proxy.bodies.tunnel import Tunnel
 from lb.proxy.clients.client import Client
-from lb.proxy.clients.gone import GONE
-from lb.proxy.recent import FAILED_STATUS
-from lb.proxy.route_stats import RouteStats, WorkerState
-from lb.proxy.running import RunningExchange
+from lb.proxy.clients.null_client import GONE
+from lb.proxy.exchange_interface import RunningExchange
+from lb.proxy.recent_requests import FAILED_STATUS
+from lb.proxy.route_context import RouteStats, WorkerState
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
@@ -87,8 +81,8 @@ if TYPE_CHECKING:
     from lb.proxy.backends.endpoint import LiveEndpoint
     from lb.proxy.backends.pool import Awaited
     from lb.proxy.backends.upstream import LiveUpstream, Waiting
-    from lb.proxy.bodies.stages import ResponseStage
-    from lb.proxy.plugins.plugin_hooks import PluginHooks
+    from lb.proxy.bodies.filters import ResponseStage
+    from lb.proxy.plugins.hooks import PluginHooks
 
 # How long one side must keep the other waiting to be blamed for its leaving. A client that
 # disconnects after waiting this long counts as "abandoned" for the backend; a backend that closes

@@ -13,10 +13,10 @@ from math import inf
 from time import monotonic
 from typing import Any, Final
 
-from lb.http1.replies import Reply
-from lb.proxy.clients.client_http1 import ClientConnection
-from lb.proxy.clients.crowding import make_room, waiting
-from lb.proxy.clients.parting import Parting
+from lb.http.local_reply import Reply
+from lb.proxy.clients.drain import Parting
+from lb.proxy.clients.http1 import ClientConnection
+from lb.proxy.clients.idle_eviction import make_room, waiting
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
 from lb.proxy.server import SERVERS_A_QUEUE, ProxyServer
 from lb.proxy.sockets.tls import TlsTransport

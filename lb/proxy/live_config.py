@@ -12,28 +12,28 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.outlier import Ejection
-from lb.http1.networks import Networks
-from lb.http1.routing import Kind, Router
+from lb.http.routing import Kind, Router
 from lb.http2.grpc import HEALTH_WATCH
 from lb.model import Endpoint, Health, Listener, Route, Upstream, WorkerConfig
+from lb.net.cidr import Networks
 from lb.plugin import Table
-from lb.proxy.accesslog import AccessLogWriter
+from lb.proxy.access_log import AccessLogWriter
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
 from lb.proxy.cache.cache import WorkerCache
-from lb.proxy.clients.blocks import Blocks, cut_blocked
-from lb.proxy.files.folders import Folders
-from lb.proxy.plugins.plugin_host import PluginHost
-from lb.proxy.purges import Purges
-from lb.proxy.route_stats import RouteStats, WorkerState
+from lb.proxy.cache.purges import Purges
+from lb.proxy.clients.blocklist import Blocks, cut_blocked
+from lb.proxy.plugins.host import PluginHost
+from lb.proxy.route_context import RouteStats, WorkerState
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls_contexts import ServerTls
+from lb.proxy.static.roots import Folders
 from lb.telemetry.metrics import Name
 
 if TYPE_CHECKING:
-    from lb.proxy.clients.client_http1 import ClientConnection
-    from lb.proxy.clients.client_http2 import Http2Connection
+    from lb.proxy.clients.http1 import ClientConnection
+    from lb.proxy.clients.http2 import Http2Connection
 
 KEEP_SERIES_EVERY_S: Final = 30.0
 SEEN_AT_ONCE = 250  # Maximum upstreams for every tick to visit all. Not Final: tests patch it.

@@ -9,33 +9,34 @@ from time import monotonic
 from typing import Final
 
 from lb.errors import ClientError
-from lb.http1.client_info import ClientInfo, behind
+from lb.http.client_info import ClientInfo, behind
+from lb.http.local_reply import Reply
+from lb.http.message import RequestFields, RequestHead, cookie_value, field_values
+from lb.http.paths import ACME_QUESTION, normalise
+from lb.http.routing import Kind, Match, host_in, pick_share
+from lb.http.target import split_absolute
 from lb.http1.forwarding import COUNTS_HOPS, loops
-from lb.http1.head import RequestFields, RequestHead, cookie_value, field_values
-from lb.http1.ip import UNIX
-from lb.http1.paths import ACME_QUESTION, normalise
-from lb.http1.replies import Reply
-from lb.http1.routing import Kind, Match, host_in, pick_share
-from lb.http1.start_lines import asked_for, split_absolute
-from lb.linux import give_back_freed_memory
+from lb.http1.start_lines import asked_for
 from lb.model import Listener
+from lb.net.ip import UNIX
 from lb.plugin import Table
 from lb.proxy.bodies.buffer_store import BufferSpace
-from lb.proxy.clients.blocks import BLOCKED, SAID, is_blocked
+from lb.proxy.clients.blocklist import BLOCKED, SAID, is_blocked
 from lb.proxy.clients.client import Client, Server
-from lb.proxy.clients.client_http1 import ClientConnection
-from lb.proxy.clients.client_http2 import Http2Connection
 from lb.proxy.clients.connection_limits import ConnectionLimits
-from lb.proxy.clients.proxies_in_front import ProxiesInFront
+from lb.proxy.clients.http1 import ClientConnection
+from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.clients.proxy_header import ProxyHeaderReader
+from lb.proxy.clients.untrusted_proxies import ProxiesInFront
 from lb.proxy.exchange import Exchange
 from lb.proxy.live_config import LiveConfig, Place, hash_key_of
 from lb.proxy.overload import Descriptors, Load
-from lb.proxy.plugins.plugin_chain import Chain
-from lb.proxy.plugins.plugin_hooks import open_with_plugins
-from lb.proxy.route_stats import RouteStats, WorkerState
+from lb.proxy.plugins.chain import Chain
+from lb.proxy.plugins.hooks import open_with_plugins
+from lb.proxy.route_context import RouteStats, WorkerState
 from lb.proxy.sockets.tls import TlsTransport
 from lb.proxy.sockets.tls_contexts import ServerTls
+from lb.support.linux import give_back_freed_memory
 from lb.telemetry.metrics import Meters
 
 # Above this fraction of a listener's connection limit, blocked clients cannot connect.

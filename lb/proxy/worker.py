@@ -17,17 +17,18 @@ import socket
 import sys
 from collections import deque
 
-from lb.ipc import child, link
+from lb.ipc import channel as link
+from lb.ipc import child
+from lb.ipc.channel import Frame, FrameStream, Message
 from lb.ipc.child import SupervisorLink
-from lb.ipc.collector import no_collections
-from lb.ipc.edition import Assembly, EditionChange, unpack
-from lb.ipc.link import Frame, FrameStream, Message
+from lb.ipc.config_snapshot import Assembly, EditionChange, unpack
 from lb.ipc.shared_table import SharedTables
-from lb.linux import keep_freed_memory
+from lb.proxy.cache.purges import Scope
 from lb.proxy.listener import Listeners
-from lb.proxy.purges import Scope
 from lb.proxy.server import ProxyServer
 from lb.proxy.sockets.tls_contexts import quiet_names
+from lb.support.gc_control import no_collections
+from lb.support.linux import keep_freed_memory
 from lb.telemetry import daemon_log
 from lb.telemetry.metrics import Meters
 

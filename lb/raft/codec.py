@@ -12,7 +12,7 @@ import struct
 from typing import Final
 
 from lb.errors import AccordError
-from lb.raft.members import LEARNERS_MAX, VOTERS_MAX
+from lb.raft.membership import LEARNERS_MAX, VOTERS_MAX
 from lb.raft.messages import (
     ConfState,
     Entry,

@@ -22,14 +22,14 @@ from collections.abc import Collection
 from typing import Any
 
 from lb.model import ElectionRule
-from lb.raft.following import Following
-from lb.raft.ledger import Ledger, PassedOver
+from lb.raft.config import Config
+from lb.raft.follower import Following
 from lb.raft.log import Compacted, Log
-from lb.raft.members import VOTERS_MAX
+from lb.raft.membership import VOTERS_MAX
 from lb.raft.messages import Message, MessageType, Role
 from lb.raft.progress import chunk_of
 from lb.raft.quorum import Verdict, size, tally
-from lb.raft.settings import Config
+from lb.raft.state import Ledger, PassedOver
 
 
 def next_term(rule: ElectionRule, term: int, member: int, voters: Collection[int]) -> int:

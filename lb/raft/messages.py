@@ -11,7 +11,7 @@ from enum import Enum, IntEnum
 from typing import Final
 
 from lb.errors import AccordError
-from lb.frozen import dataclass
+from lb.support.fast_dataclass import dataclass
 
 NOBODY: Final = 0
 ENTRY_OVERHEAD: Final = 24  # bytes added to an entry's data size, for framing and size limits

@@ -18,12 +18,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from lb.raft import election
-from lb.raft.calls import Calls
-from lb.raft.following import Following
-from lb.raft.leading import Leadership
-from lb.raft.ledger import Ledger, PassedOver
+from lb.raft.config import Config
+from lb.raft.election_timer import Patience
+from lb.raft.follower import Following
+from lb.raft.leader import Leadership
 from lb.raft.log import LogView
-from lb.raft.members import BadChangeError, ConfChange
+from lb.raft.membership import BadChangeError, ConfChange
 from lb.raft.messages import (
     NOBODY,
     TRANSFER,
@@ -41,10 +41,10 @@ from lb.raft.messages import (
     SoftState,
     Status,
 )
-from lb.raft.patience import Patience
+from lb.raft.pending import Calls
 from lb.raft.quorum import Verdict
-from lb.raft.reads import Read
-from lb.raft.settings import Config
+from lb.raft.read_index import Read
+from lb.raft.state import Ledger, PassedOver
 
 if TYPE_CHECKING:
     import random

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from lb.frozen import dataclass
 from lb.raft.log import Log
 from lb.raft.messages import HardState, Message, MessageType, Persist
+from lb.support.fast_dataclass import dataclass
 
 # The maximum number of messages waiting for the disk. Further messages are dropped, which the
 # protocol tolerates like network loss.

@@ -16,7 +16,7 @@ Suggested reading order:
 """
 
 from lb.registry.blocks import BlockClient
-from lb.registry.clocks import LeaderClocks
+from lb.registry.codec import UnknownCommandError, decode_command, encode_command
 from lb.registry.commands import (
     ApplyFile,
     BackendChange,
@@ -46,13 +46,11 @@ from lb.registry.commands import (
     level_of,
 )
 from lb.registry.locks import EndLocks, ReleaseLock, TakeLock
-from lb.registry.machine import apply
 from lb.registry.members import change_member, encode_member, made_by, member_named
-from lb.registry.moving import MoveRegistry
-from lb.registry.plain import from_plain, to_plain, whole_plain
+from lb.registry.migration import MoveRegistry
 from lb.registry.purges import PurgeCache
-from lb.registry.renumbering import Renumber, beyond
 from lb.registry.restore import needed_of
+from lb.registry.revision_bump import Renumber, beyond
 from lb.registry.rollouts import (
     EndRollout,
     ExpireRollout,
@@ -60,8 +58,11 @@ from lb.registry.rollouts import (
     VoteOnRollout,
     about_rollout,
 )
+from lb.registry.serialize import from_plain, to_plain, whole_plain
 from lb.registry.splits import SetSplit
 from lb.registry.state import Registry, registry_from_plain, state_hash
+from lb.registry.state_machine import apply
+from lb.registry.timers import LeaderClocks
 from lb.registry.values import (
     LEVEL,
     Asker,
@@ -82,7 +83,6 @@ from lb.registry.values import (
     View,
     said_by_key,
 )
-from lb.registry.wire import UnknownCommandError, decode_command, encode_command
 
 __all__ = [
     "LEVEL",

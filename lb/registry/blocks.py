@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import ClassVar
 
-from lb.frozen import dataclass, replace
 from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
 from lb.registry.state import Registry
 from lb.registry.values import Block, Changed
+from lb.support.fast_dataclass import dataclass, replace
 
 BLOCKS_MAX = 10_000
 BLOCK_SECONDS_MAX = 30 * 86_400.0

@@ -13,9 +13,8 @@ from dataclasses import field, fields
 from enum import StrEnum
 from typing import Any, ClassVar, Literal
 
-from lb.frozen import dataclass
 from lb.model import ElectionRule, State
-from lb.registry.plain import Plain, from_plain, to_plain
+from lb.registry.serialize import Plain, from_plain, to_plain
 from lb.registry.values import (
     LEVEL,
     BackendEntry,
@@ -24,6 +23,7 @@ from lb.registry.values import (
     SaidList,
     digest,
 )
+from lb.support.fast_dataclass import dataclass
 
 IfMatch = tuple[int, ...] | Literal["*"] | None
 Due = tuple[str, str, int]  # (upstream, backend key, lease generation)
@@ -147,7 +147,7 @@ class ApplyFile(Command):
 
     `remembered` is None if the instance has no record of its previous file. `said` is None if the
     file declares the upstream without listing backends, in which case the command only creates the
-    upstream. See `lb.registry.file_view`.
+    upstream. See `lb.registry.file_merge`.
     """
 
     kind: ClassVar[str] = "apply-file"

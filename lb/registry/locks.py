@@ -6,7 +6,7 @@ The wait queue is replicated, so waiters are served in order across leader chang
 token is the revision at which the lock was acquired. A resource that rejects tokens lower than the
 highest it has seen is safe from a holder that does not know its lock has expired.
 
-The leader's expiry timers are in `lb.registry.clocks`.
+The leader's expiry timers are in `lb.registry.timers`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import ClassVar, Final
 
-from lb.frozen import dataclass, replace
-from lb.registry.check import SHOWN_LENGTH_MAX, TTL_MAX, TTL_MIN, is_name, is_text
 from lb.registry.commands import LEASES, Code, Command, Outcome, Refusal, Reply
 from lb.registry.state import Registry
+from lb.registry.validate import SHOWN_LENGTH_MAX, TTL_MAX, TTL_MIN, is_name, is_text
 from lb.registry.values import Asker, By, Lock
+from lb.support.fast_dataclass import dataclass, replace
 
 LOCKS_MAX = 20_000
 WAITING_MAX = 256  # Per lock.

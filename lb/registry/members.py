@@ -1,7 +1,7 @@
 """
 Records the names and addresses of cluster members in the registry.
 
-`lb.raft.members` validates membership changes and uses them to count votes. This module only
+`lb.raft.membership` validates membership changes and uses them to count votes. This module only
 records them, for operators and for members that need each other's addresses.
 """
 
@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import json
 
-from lb.frozen import replace
-from lb.registry.plain import from_plain, to_plain
+from lb.registry.codec import UnknownCommandError
+from lb.registry.serialize import from_plain, to_plain
 from lb.registry.state import Registry
 from lb.registry.values import REMOVED_MAX, By, Changed, Member
-from lb.registry.wire import UnknownCommandError
+from lb.support.fast_dataclass import replace
 
 NOTE_LENGTH_MAX = 200  # Notes are truncated because a membership entry has a small size limit.
 

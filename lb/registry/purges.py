@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from typing import ClassVar
 
-from lb.frozen import dataclass, replace
 from lb.model import PURGES_MAX
-from lb.registry.check import HOST_LENGTH_MAX, is_name
 from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
 from lb.registry.state import Registry
+from lb.registry.validate import HOST_LENGTH_MAX, is_name
 from lb.registry.values import Purge
+from lb.support.fast_dataclass import dataclass, replace
 
 TAGS_MAX = 100  # Per command.
 TAG_LENGTH_MAX = 256

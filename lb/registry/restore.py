@@ -14,14 +14,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from lb.frozen import replace
 from lb.registry.blocks import BLOCKS_MAX, check_block
-from lb.registry.check import check_entry, check_said, is_name
 from lb.registry.commands import Code, Restore
-from lb.registry.draft import WRITTEN_FIELDS, Draft, JudgedError
-from lb.registry.renumbering import beyond
+from lb.registry.revision_bump import beyond
 from lb.registry.splits import SPLITS_MAX, check_shares
 from lb.registry.state import Registry, registry_from_plain
+from lb.registry.upstream_edit import WRITTEN_FIELDS, Draft, JudgedError
+from lb.registry.validate import check_entry, check_said, is_name
 from lb.registry.values import (
     PAST_VIEWS_MAX,
     UPSTREAMS_MAX,
@@ -34,6 +33,7 @@ from lb.registry.values import (
     UpstreamEntry,
     View,
 )
+from lb.support.fast_dataclass import replace
 
 # These fields are never restored, so they are omitted to keep the log entry small.
 UNNEEDED = ("answers", "locks", "purges", "removed")

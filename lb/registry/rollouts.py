@@ -16,12 +16,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import ClassVar
 
-from lb.frozen import dataclass, replace
-from lb.registry import file_view
-from lb.registry.check import check_said, is_name, is_text
+from lb.registry import file_merge as file_view
 from lb.registry.commands import ROLLOUTS, BackendChange, Code, Command, Outcome, Reply
-from lb.registry.draft import Draft, JudgedError, require_enough, require_room
 from lb.registry.state import Registry
+from lb.registry.upstream_edit import Draft, JudgedError, require_enough, require_room
+from lb.registry.validate import check_said, is_name, is_text
 from lb.registry.values import (
     DIGEST_LENGTH,
     ROLLOUTS_MAX,
@@ -37,6 +36,7 @@ from lb.registry.values import (
     said_by_key,
 )
 from lb.renames import public_name
+from lb.support.fast_dataclass import dataclass, replace
 
 VOTE_SECONDS_MAX = 20.0  # Deadline for all votes.
 CONFIG_BYTES_MAX = 1024 * 1024  # The same as the limit for a config file.

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
-from lb.frozen import dataclass, replace
-from lb.registry.check import SHOWN_LENGTH_MAX, is_name
 from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
 from lb.registry.state import Registry
+from lb.registry.validate import SHOWN_LENGTH_MAX, is_name
 from lb.registry.values import Changed, Split
+from lb.support.fast_dataclass import dataclass, replace
 
 SPLITS_MAX = 4_096
 SHARES_MAX = 64  # Per route.

@@ -6,10 +6,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import field
 from typing import Annotated, Any
 
-from lb.frozen import dataclass, replace
 from lb.model import ElectionRule
-from lb.registry.answers import Answers
-from lb.registry.plain import Plain, from_plain, to_plain
+from lb.registry.idempotency import Answers
+from lb.registry.serialize import Plain, from_plain, to_plain
 from lb.registry.values import (
     LEVEL,
     Block,
@@ -23,6 +22,7 @@ from lb.registry.values import (
     digest_of_pieces,
     encode,
 )
+from lb.support.fast_dataclass import dataclass, replace
 
 PIECE_LEVELS = 4  # Nesting depth at which one chunk is a single backend of an upstream.
 

@@ -16,9 +16,9 @@ from dataclasses import field
 from enum import StrEnum
 from typing import Annotated, Any
 
-from lb.frozen import dataclass
 from lb.model import State
-from lb.registry.plain import to_plain
+from lb.registry.serialize import to_plain
+from lb.support.fast_dataclass import dataclass
 
 UPSTREAMS_MAX = 10_000
 BACKENDS_MAX = 10_000  # Per upstream.
@@ -66,7 +66,7 @@ class BackendEntry:
     Attributes:
         ttl: If set, the backend is leased and expires after this many seconds without a renewal.
         suspect: The lease ran out, but the mass-expiry guard retained the backend. See
-            `lb.registry.expiry`.
+            `lb.registry.lease_expiry`.
         lease: The lease generation, which is never reused. An expiry names the generation, so it
             cannot end a newer lease.
         until: The wall-clock time at which a temporary override ends.

@@ -22,7 +22,8 @@ from collections.abc import Callable, Sequence
 import uvloop
 
 from lb.errors import OperatorError, StartError, reason_of
-from lb.ipc.build import BUILD
+from lb.ipc.build_id import BUILD
+from lb.ipc.channel import Message
 from lb.ipc.child import (
     FOR_THE_SUPERVISOR,
     open_standard_ones,
@@ -30,18 +31,17 @@ from lb.ipc.child import (
     take_descriptors,
     tell,
 )
-from lb.ipc.link import Message
-from lb.linux import REFUSED
 from lb.supervisor.children import RUNNING, Child, silent_after_beat
-from lb.supervisor.control import Control
+from lb.supervisor.controller import Control
 from lb.supervisor.fork_server import ForkServer
-from lb.supervisor.instance import Instance, Phase
-from lb.supervisor.orphans import take_orphans
-from lb.supervisor.service import ServiceManager, given_sockets, is_watched
-from lb.supervisor.stopping import Stopping
-from lb.supervisor.taking_over import TakingOver
-from lb.supervisor.upgrading import Upgrading
+from lb.supervisor.reaper import take_orphans
+from lb.supervisor.shutdown import Stopping
+from lb.supervisor.state import Instance, Phase
+from lb.supervisor.systemd import ServiceManager, given_sockets, is_watched
+from lb.supervisor.upgrade_new import TakingOver
+from lb.supervisor.upgrade_old import Upgrading
 from lb.supervisor.workers import Workers
+from lb.support.linux import REFUSED
 from lb.telemetry import daemon_log
 
 log = logging.getLogger(__name__)

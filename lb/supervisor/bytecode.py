@@ -15,6 +15,7 @@ from importlib.machinery import SourceFileLoader
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path
 
+CONTROLLER_PACKAGES = ("storage", "discovery", "health", "cluster", "admin", "control")
 # (package, file pattern) pairs. A package that is missing or unused does no harm.
 IMPORTED_LAST = (
     ("aiohttp", "*.py"),
@@ -22,7 +23,7 @@ IMPORTED_LAST = (
     ("dns", "*.py"),
     ("prometheus_client", "*.py"),
     ("lb", "raft/*.py"),
-    ("lb", "control/**/*.py"),
+    *(("lb", f"{name}/**/*.py") for name in CONTROLLER_PACKAGES),
 )
 
 

@@ -16,11 +16,11 @@ from enum import Enum
 from pathlib import Path
 
 from lb.errors import StartError, reason_of
-from lb.ipc import link
+from lb.ipc import channel as link
+from lb.ipc.channel import Channel, Message
 from lb.ipc.child import FOR_THE_SUPERVISOR
 from lb.ipc.forked import Forked
-from lb.ipc.link import Channel, Message
-from lb.linux import process_descriptor
+from lb.support.linux import process_descriptor
 
 log = logging.getLogger(__name__)
 

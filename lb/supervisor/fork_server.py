@@ -26,12 +26,15 @@ from pathlib import Path
 from typing import NoReturn
 
 from lb.ipc.forked import Forked
-from lb.linux import adopt_orphans, keep_descriptors, limit_arenas, show_as
 from lb.supervisor import bytecode
 from lb.supervisor.children import RUNNING, Process, environment, program, signals_held_back
+from lb.support.linux import adopt_orphans, keep_descriptors, limit_arenas, show_as
 
 WORKER = "lb.proxy.worker"  # Most children are workers, so this is imported before forking.
-SHARED = ("lb.ipc.edition", "lb.plugin.code")  # These import most of the controller's needs too.
+SHARED = (
+    "lb.ipc.config_snapshot",
+    "lb.plugin.loader",
+)  # These import most of the controller's needs too.
 PATIENCE = 30.0  # seconds for one fork, including a preceding import
 WORDS_BYTES_MAX = 64 * 1024
 STDIN, STDOUT, STDERR = 0, 1, 2

@@ -2,7 +2,7 @@
 The protocol between the old and the new supervisor during an in-place upgrade.
 
 The old supervisor starts the new one as a child with a channel, so they use the ordinary message
-format (`lb.ipc.link`). The two may be different versions. Fields may be added but must never change
+format (`lb.ipc.channel`). The two may be different versions. Fields may be added but must never change
 meaning; any other change must increment `PROTOCOL`.
 
     new -> old   hello     protocol
@@ -36,8 +36,8 @@ import socket
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from lb.ipc import link
-from lb.ipc.link import Message
+from lb.ipc import channel as link
+from lb.ipc.channel import Message
 from lb.supervisor.sockets import Held, Sockets
 
 PROTOCOL = 1

@@ -6,10 +6,10 @@ import functools
 import logging
 from typing import TYPE_CHECKING
 
-from lb.ipc import link
-from lb.ipc.link import Message
+from lb.ipc import channel as link
+from lb.ipc.channel import Message
 from lb.supervisor.children import Child, ChildStage, say_end, say_no_process
-from lb.supervisor.instance import Instance, Phase, Slot
+from lb.supervisor.state import Instance, Phase, Slot
 
 if TYPE_CHECKING:
     from lb.supervisor import Supervisor

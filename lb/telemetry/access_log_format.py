@@ -30,7 +30,7 @@ import orjson
 from lb.errors import OperatorError
 from lb.model import AccessLog
 from lb.renames import ACCESS_LOG_FIELDS, renamed
-from lb.telemetry.quick_lines import (
+from lb.telemetry.fast_json_log import (
     HIDDEN,
     PLAIN,
     VERSIONS,

@@ -18,7 +18,7 @@ from functools import lru_cache
 import orjson
 
 from lb.errors import OperatorError
-from lb.printable import printable
+from lb.support.sanitize import printable
 from lb.telemetry.line_writer import LineWriter
 
 LEVELS = {

@@ -23,7 +23,7 @@ from select import PIPE_BUF
 from threading import Thread
 from time import monotonic
 
-from lb.linux import journal_reads
+from lb.support.linux import journal_reads
 
 QUEUE_PIECES_MAX = 1_024  # of up to PIPE_BUF bytes each, so 4 MiB for a stalled reader
 CLOSE_SECONDS = 1.0  # how long `close` waits for the thread to flush its queue

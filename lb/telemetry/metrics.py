@@ -32,11 +32,11 @@ from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from lb.errors import OurError
-from lb.linux import memory_file, seal
+from lb.support.linux import memory_file, seal
 from lb.telemetry.metric_names import FAMILIES, MICRO, MetricType
 
 if TYPE_CHECKING:
-    from lb.telemetry.tally import Tally
+    from lb.telemetry.local_counters import Tally
 
 # Histogram bucket bounds, in seconds. This is not typed as a fixed-length tuple, which mypyc would
 # unbox and box again for each search.

@@ -16,7 +16,7 @@ from lb.balance import Balancer, make
 from lb.balance.least_requests import TURNS_SAVED_MAX
 from lb.balance.peak_ewma import DECAY_S
 from lb.balance.round_robin import lay_out_turns
-from lb.http1.routing import pick_share
+from lb.http.routing import pick_share
 from lb.model import Route
 
 # --- round_robin ------------------------------------------------------------------------------

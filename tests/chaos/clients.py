@@ -18,8 +18,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from chaos.judging import CALLS_OF_A_KEY_MAX, Told, Watched, note_of
-from journeys.kit import connection_to
+from chaos.checkers import CALLS_OF_A_KEY_MAX, Told, Watched, note_of
+from e2e.harness import connection_to
 from simulator.histories import NEVER, Call, End, History, Kind
 
 UPSTREAMS = ("u0", "u1", "u2", "u3")

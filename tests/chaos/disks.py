@@ -12,7 +12,7 @@ import os
 import struct
 from pathlib import Path
 
-from journeys.kit import ROOT
+from e2e.harness import ROOT
 
 RECORD = struct.Struct("!QIH")
 

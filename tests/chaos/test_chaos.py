@@ -15,9 +15,9 @@ import pytest
 
 from chaos.disks import Power
 from chaos.proxy import Proxy
-from chaos.running import CONFIG, FAULTS, Crowd, Goal, Outcome, behind_a_bad_network, run
-from journeys.group_kit import Group
-from journeys.kit import until
+from chaos.runner import CONFIG, FAULTS, Crowd, Goal, Outcome, behind_a_bad_network, run
+from e2e.cluster_harness import Group
+from e2e.harness import until
 from versions.record import archives, unpacked
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))

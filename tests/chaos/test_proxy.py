@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from chaos.proxy import Link, Proxy
-from journeys.kit import PATIENCE, until
+from e2e.harness import PATIENCE, until
 
 HELLO = b"hello"
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from office import Office, office_in
+from admin_harness import Office, office_in
 
 
 @pytest.fixture(autouse=True)

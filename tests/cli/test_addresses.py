@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from fake_admin import fake_admin
 
-from cli.kit import run
-from lb.cli.client import admin_address
-from lb.cli.peek import Named, foreign, named_by_config, named_in
+from cli.harness import run
+from lb.cli.admin_address import Named, foreign, named_by_config, named_in
+from lb.cli.admin_client import admin_address
 
 
 @pytest.mark.parametrize(

@@ -6,12 +6,12 @@ import tomllib
 from typing import Any
 
 import pytest
+from admin_harness import Office
 from click.testing import Result
 from fake_admin import fake_admin
-from office import Office
 
-from cli.kit import json_of, run
-from lb.cli import members
+from cli.harness import json_of, run
+from lb.cli import backends as members
 
 
 def test_upstreams_are_listed_and_shown(office: Office) -> None:

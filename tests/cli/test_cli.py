@@ -14,18 +14,18 @@ from typing import Any
 
 import click
 import pytest
+from admin_harness import PATIENCE, Office, office_in
 from fake_admin import Page, fake_admin
-from office import PATIENCE, Office, office_in
 
-from cli.kit import json_of, run
-from control.admin.scene import exchange
+from admin.dashboard_fixture import exchange
+from cli.harness import json_of, run
 from lb import __version__
-from lb.cli.client import Admin, UnreachableError, exit_status_of, find_admin
-from lb.cli.instance import print_reload
+from lb.admin.middleware import wall_time
+from lb.cli.admin_client import Admin, UnreachableError, exit_status_of, find_admin
+from lb.cli.lifecycle import print_reload
 from lb.cli.output import span
-from lb.cli.tree import LazyGroup, lb
-from lb.cli.units import DURATION
-from lb.control.admin.requests import wall_time
+from lb.cli.param_types import DURATION
+from lb.cli.root import LazyGroup, lb
 from lb.model import Health
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -321,7 +321,7 @@ def test_stop_waits_for_a_remote_instance_to_exit(pid: int) -> None:
 def test_stop_waits_for_a_local_process_to_exit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("lb.cli.instance.STOP_MARGIN", 0.0)
+    monkeypatch.setattr("lb.cli.lifecycle.STOP_MARGIN", 0.0)
     (tmp_path / "lb").write_text("import sys; print(flush=True); sys.stdin.read()")
     words = [sys.executable, str(tmp_path / "lb"), "run"]
     with fake_admin() as fake, subprocess.Popen(words, stdin=-1, stdout=-1) as one:

@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 from fake_admin import FakeAdmin, fake_admin
 
-from control.admin import scene
-from lb.cli.tree import lb
+from admin import dashboard_fixture as scene
+from lb.cli.root import lb
 
 ROOT = Path(__file__).resolve().parents[2]
 LINE = '#!/bin/sh\nPYTHONPATH="{root}" exec "{python}" -m lb.cli "$@"\n'

@@ -12,8 +12,8 @@ from fake_admin import FakeAdmin, fake_admin
 
 from lb.cli import events
 from lb.cli.events import lines_of
-from lb.cli.stream import StreamedEvent
-from lb.cli.tree import lb
+from lb.cli.root import lb
+from lb.cli.sse import StreamedEvent
 
 
 @pytest.fixture

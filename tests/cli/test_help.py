@@ -8,7 +8,7 @@ import shlex
 import click
 import pytest
 
-from lb.cli.tree import LazyGroup
+from lb.cli.root import LazyGroup
 from reference.cli import PAGE, commands, help_of, page
 
 COMMANDS = {each.command_path: each for each in commands()}
@@ -26,7 +26,7 @@ def test_every_command_has_an_example(path: str) -> None:
 def test_examples_have_valid_options_and_arguments(path: str) -> None:
     context = COMMANDS[path]
     if isinstance(context.command, click.Group):
-        return  # tests/cli/test_advice.py checks the names of their commands and options.
+        return  # tests/cli/test_suggested_commands.py checks the names of their commands and options.
     for example in help_of(context.command)[1]:
         if example.startswith(path):
             words = shlex.split(re.split(r" (?:\||&&|>) ", example.removeprefix(path))[0])

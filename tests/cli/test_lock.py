@@ -10,13 +10,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from admin_harness import Office, office_in
 from click.testing import CliRunner, Result
 from fake_admin import fake_admin
-from office import Office, office_in
 
 from lb.cli import lock
-from lb.cli.tree import lb
-from lb.control.group.store import NoQuorum
+from lb.cli.root import lb
+from lb.cluster.proposals import NoQuorum
 from lb.registry import By, TakeLock
 
 NAME = "nightly"

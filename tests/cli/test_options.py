@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from lb.cli.tree import lb
+from lb.cli.root import lb
 
 
 def commands(group: click.Group, path: str = "lb") -> Iterator[tuple[str, click.Command]]:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from cli.kit import run
+from cli.harness import run
 from lb.cli import service_user
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root may be somebody else")

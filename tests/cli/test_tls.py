@@ -11,7 +11,7 @@ import trustme
 from click.testing import CliRunner, Result
 from fake_admin import FakeAdmin, fake_admin
 
-from lb.cli.tree import lb
+from lb.cli.root import lb
 
 
 @pytest.fixture(scope="module")

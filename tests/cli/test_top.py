@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from fake_admin import FakeAdmin, fake_admin
 
-from control.admin import scene
-from journeys.kit import until
-from lb.cli.screen import Screen
+from admin import dashboard_fixture as scene
+from e2e.harness import until
+from lb.cli.top_view import Screen
 
 SHOP_1 = "/v1/upstreams/shop/backends/shop-1"
 SHOP_2 = "/v1/upstreams/shop/backends/shop-2"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.ipc.build import BUILD
+from lb.ipc.build_id import BUILD
 
 VALID = """
 [node]

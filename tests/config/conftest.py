@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from config.kit import Folder
+from config.harness import Folder
 
 
 @pytest.fixture

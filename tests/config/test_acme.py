@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 
 PLAIN = '[listener.plain]\naddress = ":80"\nupstream = "app"\n'
 GROUP = '[cluster]\nlisten = "127.0.0.1:9901"\nmembers = { a = "127.0.0.1:9901" }\n'

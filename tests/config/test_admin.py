@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 from lb.config.diff import diff
 from lb.config.doc import show
 from lb.config.schema import Config

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 from lb.config import plugins
 from lb.config.load import ConfigErrors, load
-from lb.plugin.code import PluginError
+from lb.plugin.loader import PluginError
 
 GOOD = """\
 from dataclasses import dataclass, field
@@ -322,7 +322,7 @@ def test_permissions_are_checked_on_the_opened_file(
     for each in (ours, theirs):
         each.write_text("")
     theirs.chmod(0o666)
-    monkeypatch.setattr("lb.named_file._open_now", lambda _, flags: os.open(theirs, flags))
+    monkeypatch.setattr("lb.support.safe_open._open_now", lambda _, flags: os.open(theirs, flags))
 
     with pytest.raises(PluginError, match="this file is writable by other users"):
         plugins.read(str(ours))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 from lb.config.diff import diff
 
 ROUTE = '[route.a]\nupstream = "app"\n'

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from config.kit import SMALLEST, Folder
-from lb.config import toml
+from config.harness import SMALLEST, Folder
+from lb.config import toml_writer as toml
 from lb.config.doc import describe, json_schema, keys, show
 from lb.config.reference import page
 from lb.config.sample import sample

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from config.kit import Folder
+from config.harness import Folder
 from lb.config.doc import show
 from lb.config.error_pages import PAGE_BYTES_MAX
 from lb.config.schema import Config

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 from lb.config.kubernetes import SECRETS
 
 

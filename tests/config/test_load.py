@@ -8,13 +8,13 @@ from time import process_time
 
 import pytest
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 from lb.balance import POLICIES
-from lb.config import files
-from lb.config.files import Draft
+from lb.config import sources as files
+from lb.config.diagnostics import PROBLEMS_MAX
 from lb.config.load import ConfigErrors, find_config, load
-from lb.config.problem import PROBLEMS_MAX
 from lb.config.schema import Config
+from lb.config.sources import Draft
 from lb.errors import UsageError
 
 

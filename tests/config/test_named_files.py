@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from config.kit import Folder
+from config.harness import Folder
 
 NAMED = {
     "include": 'include = "{file}"',

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from config.kit import SMALLEST, Folder
-from lb.ipc.build import BUILD
+from config.harness import SMALLEST, Folder
+from lb.ipc.build_id import BUILD
 
 ROOT = Path(__file__).resolve().parents[2]
 PLUGIN = """

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 from lb.config.doc import show
 from lb.config.load import Loaded
 from lb.config.secrets import MARKED

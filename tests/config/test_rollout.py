@@ -6,7 +6,7 @@ import tomllib
 
 import pytest
 
-from config.kit import SMALLEST, Folder
+from config.harness import SMALLEST, Folder
 from lb.config.load import ConfigErrors, Loaded, load
 from lb.config.rollout import Rolled, digest_of, joined, kept_in, without_own
 

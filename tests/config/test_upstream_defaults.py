@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from config.kit import Folder
+from config.harness import Folder
 from lb.config.diff import diff
 from lb.config.schema import Config
 from lb.config.secrets import REVEALED

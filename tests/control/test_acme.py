@@ -14,11 +14,15 @@ import pytest
 from acme import errors
 from requests import Response
 
-from control.group.test_replica import until
-from journeys.kit import PATIENCE
+from cluster.test_raft_replica import until
+from e2e.harness import PATIENCE
+from lb.admin.middleware import wall_time
+from lb.cluster.member import Group
 from lb.config.certificates import Pair
 from lb.config.schema import Config
-from lb.control.acme import (
+from lb.control.acme.account import Account, account_of
+from lb.control.acme.order import in_words
+from lb.control.acme.renewal import (
     Acme,
     Failure,
     RefusedByAuthorityError,
@@ -26,11 +30,7 @@ from lb.control.acme import (
     is_due,
     most_urgent,
 )
-from lb.control.acme_account import Account, account_of
-from lb.control.acme_order import in_words
-from lb.control.admin.requests import wall_time
 from lb.control.certificates import CertificateStore
-from lb.control.group.group import Group
 from lb.registry import Asker, By, Code, Lock, Outcome, Refusal, Reply, TakeLock
 
 NOW, DAY = 1_764_000_000.0, 86_400.0

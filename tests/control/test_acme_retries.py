@@ -9,9 +9,9 @@ from functools import partial
 
 import pytest
 
-from control.test_acme_lies import NAME, Liar, Said, answer, liar, question_for
-from lb.control import acme_order
-from lb.control.acme_order import Retrying, outcome
+from control.test_acme_invalid_responses import NAME, Liar, Said, answer, liar, question_for
+from lb.control.acme import order as acme_order
+from lb.control.acme.order import Retrying, outcome
 
 __all__ = ["liar"]
 

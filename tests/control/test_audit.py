@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from lb.cluster.state_machine import Applied, StateMachine
 from lb.control import audit
 from lb.control.audit import LINE_MAX, SEVERAL, line_of, write_down
-from lb.control.group.state_machine import Applied, StateMachine
 from lb.model import State
-from lb.raft.members import ConfChange, MemberChange
+from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import Entry, EntryKind
 from lb.registry import (
     ApplyFile,
@@ -48,10 +48,10 @@ from lb.registry import (
     encode_member,
     to_plain,
 )
+from lb.registry.codec import encode_command
 from lb.registry.commands import COMMANDS
-from lb.registry.wire import encode_command
 from lb.telemetry.daemon_log import FIELDS, Lines
-from registry.kit import intents_due
+from registry.harness import intents_due
 
 OPS = By(token="ops", member="b", source="api", note="rack 7 moves")
 AT = 1_764_000_000.0

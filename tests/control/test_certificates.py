@@ -17,10 +17,10 @@ from lb.config.certificates import BadCertificateError, read_bundle, read_pair
 from lb.config.load import load
 from lb.config.schema import Config
 from lb.config.schema import Health as Check
-from lb.control.backends.probe import ProbeClient, ProbeResult, Subject
 from lb.control.certificates import CertificateStore
-from lb.ipc.edition import Composer, Sources, decode_config, pack
-from lb.ipc.plans import Certificates, plan
+from lb.health.probe import ProbeClient, ProbeResult, Subject
+from lb.ipc.config_snapshot import Composer, Sources, decode_config, pack
+from lb.ipc.worker_config import Certificates, plan
 from lb.model import CertificateRef, ListenerTls
 from lb.registry import Registry
 

@@ -12,13 +12,13 @@ import pytest
 
 from lb.config.load import load
 from lb.config.schema import Config
-from lb.control.backends.overrides import Overrides
-from lb.control.backends.probe import Subject
-from lb.control.backends.prober import Subjects
 from lb.control.controller import Controller
 from lb.control.publisher import Publisher
-from lb.ipc.edition import Composer
-from lb.ipc.link import make_channel
+from lb.health.overrides import Overrides
+from lb.health.probe import Subject
+from lb.health.prober import Subjects
+from lb.ipc.channel import make_channel
+from lb.ipc.config_snapshot import Composer
 from lb.registry import By, Fields, PutBackend, Registry, UpstreamEntry, apply
 from lb.telemetry.metrics import create_memory
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from lb.admin.middleware import wall_time
+from lb.config.diagnostics import ConfigErrors, Problem
 from lb.config.load import Loaded, load
-from lb.config.problem import ConfigErrors, Problem
 from lb.config.schema import Config
-from lb.control.admin.requests import wall_time
 from lb.control.file_watcher import INTERVAL, LOOKS_TILL_AGAIN, FileWatcher
 from lb.errors import OperatorError
 

@@ -10,7 +10,15 @@ import pytest
 
 from lb.config.schema import Config
 from lb.control.publisher import UNLIVE_MAX, Publisher
-from lb.ipc.edition import Assembly, Composer, Edition, EditionChange, Sources, digest, unpack
+from lb.ipc.config_snapshot import (
+    Assembly,
+    Composer,
+    Edition,
+    EditionChange,
+    Sources,
+    digest,
+    unpack,
+)
 from lb.model import Health
 from lb.registry import Registry
 

@@ -13,24 +13,25 @@ from typing import Any
 
 import pytest
 
-from control.group.small_stores import FileStore
+from cluster.fake_stores import FileStore
+from lb.cluster.proposals import NotStored, RefusedError
 from lb.config.load import ConfigErrors, Loaded, load
 from lb.config.rollout import InPlace
 from lb.config.schema import Config
-from lb.control import registry_room
 from lb.control import reloader as reloaders
-from lb.control.backends.dns import DnsAnswer, NoSuchNameError
-from lb.control.backends.resolver import Resolver
-from lb.control.config_in_force import ConfigInForce
-from lb.control.file_memory import FileMemory
-from lb.control.group.store import NotStored, RefusedError
-from lb.control.parser import Parser
+from lb.control import upstream_eviction as registry_room
+from lb.control.active_config import ConfigInForce
+from lb.control.backend_sync import FileMemory
+from lb.control.parser_client import Parser
 from lb.control.publisher import Publisher
 from lb.control.reloader import RELOADS_MAX, Parts, Reloader, keep_restart_keys
 from lb.control.supervisor_client import SupervisorClient
+from lb.discovery.dns import DnsAnswer, NoSuchNameError
+from lb.discovery.resolver import Resolver
 from lb.errors import OperatorError, StartError
-from lb.ipc.edition import Assembly, Composer, Sources
-from lb.registry import By, Command, PatchBackend, PutBackend, Reply, draft
+from lb.ipc.config_snapshot import Assembly, Composer, Sources
+from lb.registry import By, Command, PatchBackend, PutBackend, Reply
+from lb.registry import upstream_edit as draft
 from lb.registry.commands import Fields
 
 FILE = """

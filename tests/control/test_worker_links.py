@@ -11,7 +11,7 @@ import pytest
 from lb.control import worker_links
 from lb.control.publisher import Publisher
 from lb.control.worker_links import WorkerLinks
-from lb.ipc import link
+from lb.ipc import channel as link
 
 
 class NoPublisher:

@@ -20,7 +20,7 @@ from lb.http1.framing import (
     request_body,
     response_body,
 )
-from lb.http1.head import read_request_fields, read_response_fields
+from lb.http1.parser import read_request_fields, read_response_fields
 
 
 def read(body: BodyReader, octets: bytes, cuts: list[int]) -> tuple[bytes, bytes | None]:

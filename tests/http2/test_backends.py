@@ -13,11 +13,11 @@ from h2.errors import ErrorCodes
 from h2.events import RequestReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
-from http2.kit import connect, frame, say, speaking
+from http2.harness import connect, frame, say, speaking
 from lb.model import Endpoint, Keepalive, Upstream, UpstreamTimeouts
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.sockets.deadlines import NEVER
-from wire.kit import (
+from wire.harness import (
     DEADLINE_S,
     Connection,
     Origin,
@@ -27,8 +27,8 @@ from wire.kit import (
     response,
     until,
 )
-from wire.tls_kit import BACKEND, MATERIAL, secure, tls_origin
-from wire.tls_kit import upstream as tls_upstream
+from wire.tls_harness import BACKEND, MATERIAL, secure, tls_origin
+from wire.tls_harness import upstream as tls_upstream
 
 # Connecting includes waiting for a test thread's SETTINGS, which is slow on a busy machine.
 PATIENT = UpstreamTimeouts(connect=30.0)

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from http2.kit import PREFACE, SETTINGS, frame
+from http2.harness import PREFACE, SETTINGS, frame
 from lb.http2.budget import (
     PROGRESS_BYTES_MIN,
     READER_BYTES,
@@ -20,9 +20,8 @@ from lb.http2.budget import (
 )
 from lb.http2.codes import ErrorCode
 from lb.http2.connection import ACKNOWLEDGEMENTS_MAX, UNWRITTEN_MAX, Connection
-from lb.http2.engine import CLIENT_ENTRIES_MAX, with_client
 from lb.http2.events import ConnectionClosed, RequestReceived
-from lb.http2.sending import (
+from lb.http2.sender import (
     DATA,
     END_HEADERS,
     END_STREAM,
@@ -33,6 +32,7 @@ from lb.http2.sending import (
     WINDOW,
     EngineError,
 )
+from lb.http2.settings import CLIENT_ENTRIES_MAX, with_client
 
 KIB = 1024
 GET = b"\x82\x86\x84\x01\x01a"

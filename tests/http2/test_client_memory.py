@@ -13,16 +13,16 @@ from time import monotonic
 import pytest
 from h2.settings import SettingCodes
 
-from http2.kit import PREFACE, SETTINGS, Client, connect, frame
+from http2.harness import PREFACE, SETTINGS, Client, connect, frame
 from http2.test_budget import GET, KIB, Frames
 from lb.http2.budget import PROGRESS_BYTES_MIN, UNCOUNTED_BYTES_MAX, Budget
 from lb.http2.codes import ErrorCode
-from lb.http2.engine import RESETS
-from lb.http2.sending import DATA, END_HEADERS, END_STREAM, HEADERS, PING, RESET
+from lb.http2.sender import DATA, END_HEADERS, END_STREAM, HEADERS, PING, RESET
+from lb.http2.settings import RESETS
 from lb.model import ListenerTimeouts, Respond, Route
-from lb.proxy.clients.client_http2 import Http2Connection
+from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.sockets.http2_socket import BACKLOG_MAX
-from wire.kit import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
+from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 LARGE = 200_000

@@ -12,12 +12,12 @@ from time import monotonic
 import pytest
 from h2.settings import SettingCodes
 
-from http2.kit import PREFACE, SETTINGS, Client, connect, frame
+from http2.harness import PREFACE, SETTINGS, Client, connect, frame
 from lb.model import Buffer, ListenerLimits, ListenerTimeouts, Route, Upstream
-from lb.proxy.clients import client_http2
-from lb.proxy.clients.client_http2 import Http2Connection
-from lb.proxy.route_stats import HELD_BYTES_MAX
-from wire.kit import (
+from lb.proxy.clients import http2 as client_http2
+from lb.proxy.clients.http2 import Http2Connection
+from lb.proxy.route_context import HELD_BYTES_MAX
+from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Connection,
@@ -28,7 +28,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.tls_kit import connected, serving, trusting
+from wire.tls_harness import connected, serving, trusting
 
 BIG = b"x" * 300_000
 

@@ -10,13 +10,13 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import RequestReceived
 
-from http2.kit import speaking
-from http2.test_blame import ask, standing, upstream
+from http2.harness import speaking
+from http2.test_attribution import ask, standing, upstream
 from lb.balance.missed_deadlines import EVIDENCE_S, MissedDeadlines, is_missed
 from lb.balance.retry import Failure
 from lb.http1.client_timeout import client_timeout
 from lb.model import Retries
-from wire.kit import Connection, Origin, Proxy, answering, response, until
+from wire.harness import Connection, Origin, Proxy, answering, response, until
 
 SHORT = (b"connect-timeout-ms", b"20")
 LONG = (b"connect-timeout-ms", b"600000")

@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 from hpack import Encoder
 
-from http2.kit import PREFACE, SETTINGS, connect, frame
+from e2e.harness import ROOT, Daemon
+from http2.harness import PREFACE, SETTINGS, connect, frame
 from http2.test_clients import answer
-from journeys.kit import ROOT, Daemon
-from lb.http2.engine import with_backend
 from lb.http2.events import DataReceived, StreamClosed
+from lb.http2.settings import with_backend
 from lb.model import ListenerTimeouts, Respond, Route
-from lb.proxy.route_stats import HELD_BYTES_MAX
-from wire.clients_kit import backend
-from wire.kit import LISTENER, Connection, Origin, Proxy, read_all, response, until
+from lb.proxy.route_context import HELD_BYTES_MAX
+from wire.clients_harness import backend
+from wire.harness import LISTENER, Connection, Origin, Proxy, read_all, response, until
 from wire.test_slow_attacks import CONFIG, FASTER_IS_NOISE_S, p99
 
 DATA, HEADERS, RESET, SETTING, PING, GOAWAY, WINDOW, CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9

@@ -14,13 +14,13 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import RequestReceived
 
-from http2.kit import say, speaking
+from http2.harness import say, speaking
 from lb.config.schema import Health
-from lb.control.backends.probe import ProbeClient, ProbeResult, Subject
+from lb.health.probe import ProbeClient, ProbeResult, Subject
 from lb.model import Buffer, Endpoint, ListenerLimits, Upstream, UpstreamTimeouts
 from lb.proxy.clients import client
-from wire.kit import LISTENER, Origin, Proxy, answering, response, until
-from wire.plugin_kit import hooked
+from wire.harness import LISTENER, Origin, Proxy, answering, response, until
+from wire.plugin_harness import hooked
 
 UPSTREAM = Upstream(
     "app", protocol="h2", timeouts=UpstreamTimeouts(30.0, response_header=0.5, stall=0.5)

@@ -8,11 +8,11 @@ import tracemalloc
 import hpack
 import pytest
 
-from http2.kit import SETTINGS, frame
-from lb.http2.engine import HEAD_BYTES_MAX, with_backend
+from http2.harness import SETTINGS, frame
 from lb.http2.events import ResponseReceived, StreamClosed
 from lb.http2.hpack import WORK_MAX, Decoder, HpackError
-from lb.http2.sending import END_HEADERS, FRAME_BYTES_MAX, HEADERS, MORE
+from lb.http2.sender import END_HEADERS, FRAME_BYTES_MAX, HEADERS, MORE
+from lb.http2.settings import HEAD_BYTES_MAX, with_backend
 
 GET = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"a")]
 OK = b"\x88"

@@ -15,15 +15,15 @@ from h2.errors import ErrorCodes
 from h2.events import RequestReceived, StreamReset
 from h2.settings import SettingCodes
 
-from http2.kit import connect, frame, say, speaking
+from http2.harness import connect, frame, say, speaking
 from lb.http2.resets import FORGOTTEN_S, RESETS_MAX, Resets
 from lb.model import Route, Upstream, UpstreamTimeouts
-from lb.proxy.backends.backend_http2 import INTERIM_BYTES_MAX, PIECE_MIN
+from lb.proxy.backends.http2 import INTERIM_BYTES_MAX, PIECE_MIN
 from lb.proxy.backends.http2_pool import Http2Pool
-from lb.proxy.clients.client_http2 import Http2Connection
+from lb.proxy.clients.http2 import Http2Connection
 from lb.proxy.exchange import Exchange
-from wire.ends import CLIENTS
-from wire.kit import DEADLINE_S, LISTENER, Connection, Origin, Proxy, until
+from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, until
+from wire.peers import CLIENTS
 
 H2 = Upstream("app", protocol="h2", timeouts=UpstreamTimeouts(connect=30.0))
 BATCH = 40
@@ -157,7 +157,7 @@ def test_dead_connections_are_abandoned_despite_short_client_deadlines(
     protocol: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No request waits as long as DOUBT_S. One dead connection retires all three."""
-    monkeypatch.setattr("lb.proxy.backends.backend_http2.DOUBT_S", 0.5)
+    monkeypatch.setattr("lb.proxy.backends.http2.DOUBT_S", 0.5)
     waiting = threading.Barrier(3, timeout=DEADLINE_S)
     dead: list[int] = []
     served: list[int] = []
@@ -210,7 +210,7 @@ def test_connection_that_allows_no_more_streams_is_closed() -> None:
 def test_a_slow_response_alone_does_not_retire_a_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("lb.proxy.backends.backend_http2.DOUBT_S", 0.0)
+    monkeypatch.setattr("lb.proxy.backends.http2.DOUBT_S", 0.0)
     backend = Guarded()
     with (
         Origin(backend.script) as origin,

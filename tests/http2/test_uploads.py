@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from journeys.kit import Daemon, until
-from lb.http2.engine import with_backend
+from e2e.harness import Daemon, until
 from lb.http2.events import StreamClosed
+from lb.http2.settings import with_backend
 from lb.model import Buffer, Upstream, UpstreamLimits
-from lb.proxy.route_stats import HELD_BYTES_MAX
-from wire.kit import DEADLINE_S, Connection, Origin, Proxy, answering, response
+from lb.proxy.route_context import HELD_BYTES_MAX
+from wire.harness import DEADLINE_S, Connection, Origin, Proxy, answering, response
 
 MIB = 1024 * 1024
 CLIENTS, EACH = 10, 100

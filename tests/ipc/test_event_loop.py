@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 import trustme
 
-from control.peers.kit import (
+from cluster.transport.harness import (
     PATIENCE,
     anybody,
     instances,
@@ -25,8 +25,8 @@ from control.peers.kit import (
     until,
     with_secret,
 )
-from lb.control.peers.handshake import Purpose
-from lb.control.peers.peers import PeerUnreachable
+from lb.cluster.transport.handshake import Purpose
+from lb.cluster.transport.peers import PeerUnreachable
 
 CA = trustme.CA()
 SERVER = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

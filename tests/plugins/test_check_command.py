@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from lb.cli.tree import lb
+from lb.cli.root import lb
 
 FOLDER = Path(__file__).parents[2] / "plugins"
 HASH = "$2b$04$SN0izNPKYBm.w1ANKU/gtOCxF.wHhjOIKNLdcdspW8IdyLAGJ7LDm"  # The bcrypt hash of `x`.

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import OperatorError
-from lb.plugin.code import load
+from lb.plugin.loader import load
 from lb.testing import FakeContext, call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "ip_filter.py"

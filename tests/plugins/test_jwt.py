@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import OperatorError
-from lb.http1.lists import COOKIES_MAX
+from lb.http.header_lists import COOKIES_MAX
 from lb.testing import FakeContext, call, make
-from plugins.jwt_kit import (
+from plugins.jwt_harness import (
     PLUGIN,
     SECRET,
     From,

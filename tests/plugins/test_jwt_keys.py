@@ -15,8 +15,8 @@ from aiohttp import web
 
 from lb.plugin import Plugin
 from lb.testing import FakeContext, call_async
-from plugins.jwt_kit import jwk, made, pem, status, token, why
-from plugins.web_kit import serving
+from plugins.jwt_harness import jwk, made, pem, status, token, why
+from plugins.web_harness import serving
 
 # --- Keys from files --------------------------------------------------------------------------
 

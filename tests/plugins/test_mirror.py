@@ -16,7 +16,7 @@ from aiohttp import web
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make
-from plugins.web_kit import Handler, never, odd, serving, stopped
+from plugins.web_harness import Handler, never, odd, serving, stopped
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "mirror.py"
 

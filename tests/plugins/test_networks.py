@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.http1.ip import network_of
-from lb.http1.networks import CLIENTS_KEPT_MAX
+from lb.net.cidr import CLIENTS_KEPT_MAX
+from lb.net.ip import network_of
 from lb.plugin import Networks
 
 

@@ -16,11 +16,11 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from aiohttp import web
 
-from journeys.kit import PATIENCE
+from e2e.harness import PATIENCE
 from lb.errors import OperatorError
 from lb.plugin import Plugin
 from lb.testing import FakeContext, Outcome, call_async, make
-from plugins.web_kit import serving, stopped
+from plugins.web_harness import serving, stopped
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "oidc.py"
 SETTINGS = {

@@ -10,7 +10,7 @@ import pytest
 
 from lb.config.plugins import catalogue
 from lb.plugin import option
-from lb.plugin.code import class_of
+from lb.plugin.loader import class_of
 
 PAGE = Path(__file__).parents[2] / "docs/reference/plugins.md"
 INCLUDED = catalogue([], [])

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lb.errors import ClientError, OperatorError
-from lb.http1.paths import normalise
+from lb.http.paths import normalise
 from lb.testing import call, make
 
 PLUGIN = Path(__file__).parents[2] / "plugins" / "rewrite.py"

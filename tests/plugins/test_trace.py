@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from lb.testing import FakeContext, Outcome, call, call_async, make
-from plugins.web_kit import serving
+from plugins.web_harness import serving
 
 json_format = pytest.importorskip("google.protobuf.json_format")
 service = pytest.importorskip("opentelemetry.proto.collector.trace.v1.trace_service_pb2")

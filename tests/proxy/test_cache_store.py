@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lb.http1.caching import Terms
-from lb.proxy.cache.kept import Kept
+from lb.http.cache_policy import Terms
+from lb.proxy.cache.entry import Kept
 from lb.proxy.cache.store import CacheStore
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lb.model import PURGES_MAX
-from lb.proxy.purges import Purges, Scope
+from lb.proxy.cache.purges import Purges, Scope
 
 ANSWER = (("product-17", "shelf"), "shop.example", "/catalogue/17", "shop")
 

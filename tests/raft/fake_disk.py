@@ -20,10 +20,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from lb.control.storage.recovery import Recovered, read_log, segment_files
-from lb.control.storage.storage import Sizes, Storage
-from lb.control.storage.wal import Identity
 from lb.raft.messages import ConfState, Entry, EntryKind, HardState, Persist, SnapMeta
+from lb.storage.log_store import Sizes, Storage
+from lb.storage.recovery import Recovered, read_log, segment_files
+from lb.storage.wal import Identity
 
 SECTOR = 512
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from lb.errors import AccordError
 from lb.raft.log import MemoryLog
-from lb.raft.members import ConfChange, MemberChange
+from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
     ConfState,
     Entry,
@@ -28,7 +28,7 @@ from lb.raft.messages import (
     Snapshot,
 )
 from lb.raft.node import Config, Node
-from raft.words import say_entry, say_message, say_place
+from raft.transcript_format import say_entry, say_message, say_place
 
 ROUNDS_MAX = 1_000  # Per `settle`; more rounds indicate an endless exchange of messages.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from lb.raft.ledger import Ledger
 from lb.raft.log import MemoryLog
 from lb.raft.messages import (
     ConfState,
@@ -15,6 +14,7 @@ from lb.raft.messages import (
     SnapMeta,
     Snapshot,
 )
+from lb.raft.state import Ledger
 
 CONF = ConfState(frozenset({1, 2, 3}))
 

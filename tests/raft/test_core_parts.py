@@ -8,9 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.raft.calls import Calls
 from lb.raft.log import Compacted, Log, MemoryLog, Unavailable
-from lb.raft.members import (
+from lb.raft.membership import (
     BadChangeError,
     ConfChange,
     MemberChange,
@@ -28,9 +27,10 @@ from lb.raft.messages import (
     SnapMeta,
     Snapshot,
 )
+from lb.raft.pending import Calls
 from lb.raft.progress import Inflights, Progress
 from lb.raft.quorum import Verdict, reached, tally
-from lb.raft.reads import Read, Reads
+from lb.raft.read_index import Read, Reads
 
 
 def entries(terms: str, start: int = 1) -> tuple[Entry, ...]:

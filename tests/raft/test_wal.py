@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lb.control.storage.storage import Sizes
-from lb.control.storage.wal import (
+from lb.raft.messages import ConfState, Entry, EntryKind, HardState, SnapMeta
+from lb.storage.log_store import Sizes
+from lb.storage.wal import (
     FRAME_HEAD,
     SECTOR,
     DamagedLog,
@@ -31,7 +32,6 @@ from lb.control.storage.wal import (
     read_segment,
     segment_name,
 )
-from lb.raft.messages import ConfState, Entry, EntryKind, HardState, SnapMeta
 from raft.fake_disk import (
     CONF,
     GROUP,

@@ -21,7 +21,7 @@ from lb.raft.log import MemoryLog
 from lb.raft.messages import ConfState, HardState
 from lb.raft.node import Config
 from raft.group import Group, Latest, Member
-from raft.words import (
+from raft.transcript_format import (
     parse_log,
     parse_message,
     parse_set,

@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from lb.cli.tree import lb
+from lb.cli.root import lb
 from lb.errors import EXIT_CODE_MEANINGS
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/cli.md"

@@ -12,7 +12,7 @@ from types import ModuleType
 
 import lb.plugin
 import lb.testing
-from lb.plugin import kinds
+from lb.plugin import config_types as kinds
 
 PAGE = Path(__file__).parents[2] / "docs/reference/plugin-api.md"
 INTRODUCTION = """\

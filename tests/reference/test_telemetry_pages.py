@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from lb.balance.retry import Failure
-from lb.http1.replies import PROXY_ERRORS
+from lb.http.local_reply import PROXY_ERRORS
 from lb.telemetry.access_log_format import FIELD_DESCRIPTIONS, FIELDS, TEMPLATE_FIELDS
 from lb.telemetry.record import CACHE_DESCRIPTIONS, OUTCOME_DESCRIPTIONS
 from reference import access_log, metrics

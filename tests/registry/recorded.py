@@ -14,7 +14,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
-from lb.control.file_memory import Remembered
+from lb.control.backend_sync import Remembered
 from lb.registry import (
     BlockClient,
     By,
@@ -30,9 +30,9 @@ from lb.registry import (
     to_plain,
     whole_plain,
 )
-from lb.registry.answers import Answers, RecordedAnswer
 from lb.registry.commands import COMMANDS
-from registry.kit import A, B, first_file, patch, put, remove, through_json
+from lb.registry.idempotency import Answers, RecordedAnswer
+from registry.harness import A, B, first_file, patch, put, remove, through_json
 
 FILE = Path(__file__).with_name("recorded.json")
 ABOUT: dict[str, Any] = {"by": By("ops", "a"), "at": 2_000.0}

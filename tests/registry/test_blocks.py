@@ -7,7 +7,7 @@ import pytest
 from lb.registry import BlockClient, By, Registry
 from lb.registry.blocks import BLOCK_SECONDS_MAX, BLOCKS_MAX
 from lb.registry.commands import Code
-from registry.kit import done, refused, refused_quickly
+from registry.harness import done, refused, refused_quickly
 
 BY = By(token="ops", member="a", note="scraper")
 

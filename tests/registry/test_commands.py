@@ -24,10 +24,10 @@ from lb.registry import (
     state_hash,
     to_plain,
 )
-from lb.registry.answers import Answers
-from lb.registry.check import EDITS_MAX, LABELS_MAX, NOTE_LENGTH_MAX
+from lb.registry.idempotency import Answers
+from lb.registry.validate import EDITS_MAX, LABELS_MAX, NOTE_LENGTH_MAX
 from lb.registry.values import BACKENDS_MAX, UPSTREAMS_MAX
-from registry.kit import (
+from registry.harness import (
     BASE,
     A,
     B,

@@ -25,8 +25,8 @@ from lb.registry import (
     registry_from_plain,
     to_plain,
 )
-from lb.registry.expiry import PAST_EXPIRIES_MAX
-from registry.kit import (
+from lb.registry.lease_expiry import PAST_EXPIRIES_MAX
+from registry.harness import (
     BASE,
     A,
     B,

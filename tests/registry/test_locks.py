@@ -22,9 +22,9 @@ from lb.registry import (
     apply,
 )
 from lb.registry import locks as locks_module
-from lb.registry.answers import Answers
-from lb.registry.clocks import CLAIM_SECONDS, LOOK_SECONDS, WAIT_SLACK
-from registry.kit import done, refused, run
+from lb.registry.idempotency import Answers
+from lb.registry.timers import CLAIM_SECONDS, LOOK_SECONDS, WAIT_SLACK
+from registry.harness import done, refused, run
 
 BASE: dict[str, Any] = {"by": By(token="ops", member="a"), "at": 1_000.5}
 EMPTY = Registry("0" * 32, revision=7)

@@ -22,7 +22,7 @@ from lb.registry import (
     to_plain,
 )
 from lb.registry.values import REMOVED_MAX, digest
-from registry.kit import BY, A, through_json, with_backends
+from registry.harness import BY, A, through_json, with_backends
 
 ADDRESS = "10.0.0.1:9901"
 

@@ -52,7 +52,7 @@ from lb.registry import (
     state_hash,
     to_plain,
 )
-from registry.kit import BASE, A, B, C, check, put, through_json, with_backends
+from registry.harness import BASE, A, B, C, check, put, through_json, with_backends
 
 KEYS = st.sampled_from([A, B, C, "blue", "green", "nowhere", ""])
 STATES = st.none() | st.sampled_from(State)

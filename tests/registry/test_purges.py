@@ -11,7 +11,7 @@ from lb.registry import By, PurgeCache, Registry, Restore, level_of, to_plain
 from lb.registry.commands import Code
 from lb.registry.purges import TAG_LENGTH_MAX, TAGS_MAX
 from lb.registry.restore import needed_of
-from registry.kit import done, refused
+from registry.harness import done, refused
 
 BY = By(token="deploy", member="a")
 

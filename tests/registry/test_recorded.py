@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from lb.registry import from_plain, to_plain
-from registry.kit import through_json
+from registry.harness import through_json
 from registry.recorded import FILE, course, defaults, kinds, largest
 
 RECORDED: dict[str, Any] = json.loads(FILE.read_text())

@@ -38,10 +38,10 @@ from lb.registry import (
     encode_member,
     to_plain,
 )
-from lb.registry.answers import ANSWERS_MAX, UNUSED_MAX, Answers, RecordedAnswer
-from lb.registry.renumbering import LEAP
+from lb.registry.idempotency import ANSWERS_MAX, UNUSED_MAX, Answers, RecordedAnswer
+from lb.registry.revision_bump import LEAP
 from lb.registry.values import PAST_VIEWS_MAX, Vote
-from registry.kit import (
+from registry.harness import (
     BASE,
     BY,
     A,

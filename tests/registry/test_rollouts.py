@@ -31,7 +31,7 @@ from lb.registry import (
 )
 from lb.registry.rollouts import VOTE_SECONDS_MAX
 from lb.registry.values import ROLLOUTS_MAX
-from registry.kit import (
+from registry.harness import (
     A,
     B,
     C,

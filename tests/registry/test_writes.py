@@ -19,8 +19,8 @@ from lb.registry import (
     Source,
     apply,
 )
-from lb.registry.answers import ANSWERS_MAX, RecordedAnswer
-from registry.kit import (
+from lb.registry.idempotency import ANSWERS_MAX, RecordedAnswer
+from registry.harness import (
     BASE,
     BY,
     A,

@@ -17,7 +17,7 @@ from dataclasses import replace
 from lb.model import ElectionRule
 from simulator.plan import RULES, Plan, draw
 from simulator.shrink import shrink
-from simulator.tally import FAULTS, Tally, report
+from simulator.stats import FAULTS, Tally, report
 from simulator.world import Outcome, run
 
 TRACE_LINES_MAX = 200

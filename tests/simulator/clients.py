@@ -11,11 +11,11 @@ import random
 from enum import Enum
 from typing import Protocol
 
-from simulator.agenda import Agenda
 from simulator.histories import NEVER, Call, End, History, Kind, Value
 from simulator.machine import encode
 from simulator.plan import Plan
-from simulator.tally import Tally
+from simulator.scheduler import Agenda
+from simulator.stats import Tally
 
 KEYS = ("r1", "r2", "l1")
 CALLS_OF_A_KEY_MAX = 200  # The most that the search in `wing_gong` can handle.

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lb.raft.messages import ConfState, Entry, HardState, Persist, SnapMeta, Snapshot
-from simulator.tally import Tally
+from simulator.stats import Tally
 
 
 class DiskFailedError(Exception):

@@ -27,16 +27,16 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from lb.control.group import replica as replica_module
-from lb.control.group.leader_tasks import LeaderTasks, Wish
-from lb.control.group.replica import Outside, Replica
-from lb.control.group.state_machine import Applied, encode_state
-from lb.control.group.store import NoQuorum, NotStored, RefusedError, UnknownOutcome
-from lb.control.storage.storage import Sizes, Storage
-from lb.control.storage.storage_thread import StorageThread
-from lb.control.storage.wal import Identity
+from lb.cluster import raft_replica as replica_module
+from lb.cluster.leader_tasks import LeaderTasks, Wish
+from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome
+from lb.cluster.raft_replica import Outside, Replica
+from lb.cluster.state_machine import Applied, encode_state
 from lb.raft.messages import ConfState, HardState, Persist, SnapMeta, Snapshot
 from lb.registry import LEVEL, By, ExpireLeases, Fields, PutBackend, RenewLease, state_hash
+from lb.storage.log_store import Sizes, Storage
+from lb.storage.storage_thread import StorageThread
+from lb.storage.wal import Identity
 from raft.fake_disk import FakeDisk
 from simulator.machine import UPSTREAM, founded
 from simulator.plan import RULES

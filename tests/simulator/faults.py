@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from itertools import permutations
 from typing import TYPE_CHECKING
 
-from simulator.agenda import SECOND
 from simulator.plan import LEADER, POINTS, Fault, Strike
+from simulator.scheduler import SECOND
 
 if TYPE_CHECKING:
     from simulator.member import Member

@@ -35,7 +35,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 
-from lb.raft.ledger import PassedOver
 from lb.raft.messages import (
     Entry,
     EntryKind,
@@ -46,13 +45,14 @@ from lb.raft.messages import (
     Role,
     SnapMeta,
 )
+from lb.raft.state import PassedOver
 from simulator.shadow import Atlas, Place, ShadowLog, ViolationError
 
 if TYPE_CHECKING:
     from lb.raft.node import Node
     from lb.registry import Registry
     from simulator.disks import Contents
-    from simulator.tally import Tally
+    from simulator.stats import Tally
 
 NO_HARD = HardState(0, 0, 0)
 

@@ -31,17 +31,17 @@ from lb.registry import (
     RenewLease,
     Reply,
 )
-from lb.registry.clocks import GATHER_SECONDS, LeaderClocks
+from lb.registry.timers import GATHER_SECONDS, LeaderClocks
 from simulator.clients import No
 from simulator.machine import UPSTREAM, encode_for_registry
 from simulator.shadow import ViolationError
 
 if TYPE_CHECKING:
     from lb.raft.node import Node
-    from simulator.agenda import Agenda
     from simulator.machine import Machine
     from simulator.member import Member
     from simulator.plan import Plan
+    from simulator.scheduler import Agenda
     from simulator.world import World
 
 TTL = 5  # In lease seconds. This is the minimum TTL.

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from next_version import NEXT
 
-from lb.control.group import feature_level
+from lb.cluster import feature_level
 from lb.raft.messages import Role
 from lb.registry import (
     LEVEL,
@@ -40,7 +40,7 @@ from lb.registry import (
     TakeLock,
     level_of,
 )
-from lb.registry.clocks import LeaderClocks
+from lb.registry.timers import LeaderClocks
 from simulator.clients import No
 from simulator.machine import encode_for_registry
 from simulator.shadow import ViolationError
@@ -65,7 +65,7 @@ def speed(rng: random.Random) -> float:
 
 
 class Keeper:
-    """A member's lock timers and the driver logic for them. See `lb.control.group`."""
+    """A member's lock timers and the driver logic for them. See `lb.cluster`."""
 
     def __init__(self, world: World, member: Member) -> None:
         self.clocks = LeaderClocks()

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 import orjson
 
-from lb.raft.members import MemberChange, decode_change
+from lb.raft.membership import MemberChange, decode_change
 from lb.raft.messages import ConfState, Entry, EntryKind
 from lb.registry import (
     ApplyFile,

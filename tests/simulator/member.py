@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from next_version import NEXT
 
 from lb.raft.log import MemoryLog
-from lb.raft.members import ConfChange, MemberChange
+from lb.raft.membership import ConfChange, MemberChange
 from lb.raft.messages import (
     CallOutcome,
     ConfState,

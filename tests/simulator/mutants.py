@@ -46,11 +46,11 @@ class Mutant:
 
 DURABLE, PROMISES = "committed is durable", "promises are durable"
 SAFETY, COMPLETE = "state machine safety", "leader completeness"
-LEADING = "lb.raft.leading:Leadership"
+LEADING = "lb.raft.leader:Leadership"
 OUTBOX = "lb.raft.outbox:Outbox"
 LAST, HELD, LOST = "leases last", "locks last", "a lost lock stays lost"
-CLOCKS = "lb.registry.clocks:LeaderClocks"
-CLOCK = "lb.registry.clocks:Clock"
+CLOCKS = "lb.registry.timers:LeaderClocks"
+CLOCK = "lb.registry.timers:Clock"
 ROLLOUTS, ALL_OR_NONE, ITS_TIME = (
     "lb.registry.rollouts",
     "all or none",
@@ -99,7 +99,7 @@ MUTANTS = (
     ),
     Mutant(
         "every append cuts off what follows",
-        "lb.raft.following:Following._new",
+        "lb.raft.follower:Following._new",
         (("if not self._ledger.log.matches(entry.index, entry.term):", "if True:"),),
         (*STAYS, PROMISES, "nothing is forgotten", "liveness"),
     ),
@@ -109,9 +109,9 @@ MUTANTS = (
         (("min(progress.match, self._ledger.commit)", "self._ledger.commit"),),
         (SAFETY, CORE),
         (
-            ("lb.raft.following:Following.heartbeat", "message.commit > ledger.log.last", "False"),
+            ("lb.raft.follower:Following.heartbeat", "message.commit > ledger.log.last", "False"),
             (
-                "lb.raft.following:Following.heartbeat",
+                "lb.raft.follower:Following.heartbeat",
                 "ledger.commit_to(message.commit)",
                 "ledger.commit_to(min(message.commit, ledger.log.last))",
             ),
@@ -132,7 +132,7 @@ MUTANTS = (
         ("one vote a term", "election safety", PROMISES, CORE),
         (
             (
-                "lb.raft.ledger:Ledger.give_vote",
+                "lb.raft.state:Ledger.give_vote",
                 'assert self.vote in (NOBODY, to), "a member votes only once per term"',
                 "",
             ),
@@ -177,21 +177,21 @@ MUTANTS = (
     ),
     Mutant(
         "members of an entry that was cut off stay in force",
-        "lb.raft.ledger:Ledger.overwrite_from",
+        "lb.raft.state:Ledger.overwrite_from",
         (("self.members.cut(index)", "pass"),),
         ("configuration", CORE),
         first=170,
     ),
     Mutant(
         "a snapshot drops what follows it",
-        "lb.raft.following:Following.take_piece",
+        "lb.raft.follower:Following.take_piece",
         ((" or ledger.log.matches(meta.index, meta.term)", ""),),
         ("snapshots keep what follows", PROMISES),
         first=1459,
     ),
     Mutant(
         "a snapshot takes commit back",
-        "lb.raft.following:Following.take_piece",
+        "lb.raft.follower:Following.take_piece",
         (
             (
                 "if meta.index <= ledger.commit or ledger.log.matches(meta.index, meta.term):",
@@ -201,7 +201,7 @@ MUTANTS = (
         ("no step back", "snapshots keep what follows", CORE),
         (
             (
-                "lb.raft.ledger:Ledger.restore",
+                "lb.raft.state:Ledger.restore",
                 "assert snapshot.meta.index > self.commit",
                 "assert True",
             ),
@@ -210,7 +210,7 @@ MUTANTS = (
     ),
     Mutant(
         "reads without a round",
-        "lb.raft.reads:Reads.confirmed",
+        "lb.raft.read_index:Reads.confirmed",
         (
             (
                 "number = reached({**self._acknowledged, leader: self._number}, voters)",
@@ -286,13 +286,13 @@ MUTANTS = (
     ),
     Mutant(
         "names are not synced",
-        "lb.control.storage.storage:Storage._sync_directory",
+        "lb.storage.log_store:Storage._sync_directory",
         (("self._files.sync_directory(self.path)", "pass"),),
         ("disks keep", CORE),
     ),
     Mutant(
         "writes are not synced",
-        "lb.control.storage.storage:Storage._sync",
+        "lb.storage.log_store:Storage._sync",
         (("file.sync()", "pass"),),
         ("disks keep", CORE),
     ),
@@ -303,7 +303,7 @@ MUTANTS = (
         (LAST,),
         (
             (f"{CLOCKS}.watch", "if leading == self.term:", "if leading in (self.term, 0):"),
-            ("lb.registry.machine:_expire", "if command.term != term:", "if False:"),
+            ("lb.registry.state_machine:_expire", "if command.term != term:", "if False:"),
         ),
     ),
     Mutant(
@@ -328,14 +328,14 @@ MUTANTS = (
     ),
     Mutant(
         "leases are known by their backend, not by number",
-        "lb.registry.expiry:_still_leased",
+        "lb.registry.lease_expiry:_still_leased",
         ((" and entry.lease == lease", ""),),
         (LAST,),
         first=163,
     ),
     Mutant(
         "the last active backend expires",
-        "lb.registry.expiry:_others_active",
+        "lb.registry.lease_expiry:_others_active",
         (("return any(", "return True or any("),),
         ("the last active one stays",),
     ),
@@ -394,7 +394,7 @@ MUTANTS = (
     ),
     Mutant(
         "new kinds of commands are used before all members know them",
-        "lb.control.group.feature_level:common_level",
+        "lb.cluster.feature_level:common_level",
         (("min(", "max("),),
         ("members know what they apply",),
         first=LOCK_SEEDS[0],
@@ -436,7 +436,7 @@ MUTANTS = (
     ),
     Mutant(
         "nobody ends a vote whose voter is gone",
-        "lb.registry.clocks:_rollouts",
+        "lb.registry.timers:_rollouts",
         (("(registry.voting, registry.in_force)", "(registry.in_force,)"),),
         ("liveness",),
         first=ROLLOUT_SEEDS[26],

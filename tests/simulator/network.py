@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from lb.raft.messages import Message
-from simulator.agenda import SECOND, Agenda
 from simulator.plan import Links
-from simulator.tally import Tally
+from simulator.scheduler import SECOND, Agenda
+from simulator.stats import Tally
 
 HEADER_BYTES = 64
 

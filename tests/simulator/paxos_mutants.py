@@ -7,7 +7,7 @@ from simulator.plan import LAGGING_SEEDS
 
 ELECTION = "lb.raft.election"
 CAMPAIGN = f"{ELECTION}:Campaign"
-FOLLOWING = "lb.raft.following:Following"
+FOLLOWING = "lb.raft.follower:Following"
 
 PAXOS_MUTANTS = (
     Mutant(
@@ -67,7 +67,7 @@ PAXOS_MUTANTS = (
         (
             ("lb.raft.node:Node._answer_vote", "may = free or", "may = True or"),
             (
-                "lb.raft.ledger:Ledger.give_vote",
+                "lb.raft.state:Ledger.give_vote",
                 'assert self.vote in (NOBODY, to), "a member votes only once per term"',
                 "",
             ),

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from lb.model import ElectionRule
-from lb.raft.settings import Config
-from simulator.agenda import MS, SECOND, stream
+from lb.raft.config import Config
+from simulator.scheduler import MS, SECOND, stream
 
 LEADER = -1  # Fault target: the leader at the time of the fault.
 

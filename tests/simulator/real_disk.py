@@ -12,15 +12,15 @@ import errno
 import random
 from collections.abc import Sequence
 
-from lb.control.storage.recovery import NoLogError
-from lb.control.storage.storage import DiskFullError, Sizes, Storage, StorageFailedError
-from lb.control.storage.wal import DamagedLog, Identity
 from lb.errors import StartError
 from lb.raft.messages import ConfState, HardState, Persist, SnapMeta, Snapshot
+from lb.storage.log_store import DiskFullError, Sizes, Storage, StorageFailedError
+from lb.storage.recovery import NoLogError
+from lb.storage.wal import DamagedLog, Identity
 from raft.fake_disk import FakeDisk, PowerCut
 from simulator.disks import Contents, DiskFailedError
 from simulator.shadow import ViolationError
-from simulator.tally import Tally
+from simulator.stats import Tally
 
 DIRECTORY = "/raft"
 GROUP = bytes(range(16))

@@ -10,8 +10,8 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from lb.control.group.pending import End, PendingProposals
-from lb.control.group.replay import Batch, Item, ItemKind, Replay
+from lb.cluster.pending import End, PendingProposals
+from lb.cluster.replay import Batch, Item, ItemKind, Replay
 from lb.raft.log import MemoryLog
 from lb.raft.messages import (
     ConfState,
@@ -25,7 +25,7 @@ from lb.raft.messages import (
 )
 from lb.raft.node import Config, Node
 from lb.registry import Registry
-from lb.registry.clocks import LeaderClocks
+from lb.registry.timers import LeaderClocks
 from raft.transcripts import HERE, play, read_blocks
 from simulator.drivers import run_drivers
 from simulator.mutants import Mutant, planted
@@ -130,7 +130,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "names of calls begin anew after a restart",
-            "lb.raft.calls:Calls.__init__",
+            "lb.raft.pending:Calls.__init__",
             (("rng.randrange(1, FIRST_NUMBER_MAX)", "0"),),
             (),
         ),
@@ -139,7 +139,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "an append from before the commit index is acknowledged to its end",
-            "lb.raft.following:Following.append",
+            "lb.raft.follower:Following.append",
             (
                 (
                     "log_index=ledger.commit)",
@@ -153,7 +153,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "what was applied already is said not to be done",
-            "lb.control.group.pending:PendingProposals.place",
+            "lb.cluster.pending:PendingProposals.place",
             (("answer.set_result(End.UNKNOWN)", "answer.set_result(End.NOT_DONE)"),),
             (),
         ),
@@ -162,7 +162,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a read that failed passes for confirmed",
-            "lb.control.group.replica:Replica.confirm",
+            "lb.cluster.raft_replica:Replica.confirm",
             (("if await answer is None:", "if await answer or True:"),),
             (),
         ),
@@ -171,7 +171,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch makes room for the one after it",
-            "lb.control.group.replay:Replay.take",
+            "lb.cluster.replay:Replay.take",
             (("max(before, batch.number)", "batch.number"),),
             (),
         ),
@@ -180,7 +180,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a store's late batch acts twice",
-            "lb.control.group.replay:Replay.take",
+            "lb.cluster.replay:Replay.take",
             (("if batch.number <= before:", "if batch.number == before:"),),
             (),
         ),
@@ -189,7 +189,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "a renewal is answered by who was replaced, and leads again",
-            "lb.registry.clocks:LeaderClocks.still_leads",
+            "lb.registry.timers:LeaderClocks.still_leads",
             (("term == leading != 0", "leading != 0"),),
             (),
         ),
@@ -198,7 +198,7 @@ CAUGHT: tuple[tuple[Mutant, Callable[[], None]], ...] = (
     (
         Mutant(
             "what is learned need not follow what is there",
-            "lb.raft.following:Following.take_accepted",
+            "lb.raft.follower:Following.take_accepted",
             (("if not ledger.log.matches(message.log_index, message.log_term):", "if False:"),),
             (),
         ),

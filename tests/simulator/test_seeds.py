@@ -22,11 +22,11 @@ import pytest
 from lb.model import ElectionRule
 from lb.raft import node
 from simulator.__main__ import explain, explore
-from simulator.hunt import HUNTS
 from simulator.mutants import MUTANTS, Mutant, catch
 from simulator.plan import LAGGING_SEEDS, LOCK_SEEDS, ROLLOUT_SEEDS, Plan, draw
+from simulator.run_mutants import HUNTS
 from simulator.shrink import shrink
-from simulator.tally import FAULTS
+from simulator.stats import FAULTS
 from simulator.world import run
 
 SECONDS = float(os.environ.get("SIMULATOR_SECONDS", "180"))  # Time limit for each exploration.

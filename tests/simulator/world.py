@@ -13,9 +13,8 @@ from itertools import islice
 
 from next_version import next_version
 
-from lb.raft.members import MemberChange, conf_after
+from lb.raft.membership import MemberChange, conf_after
 from lb.raft.messages import ConfState, Message, Role
-from simulator.agenda import SECOND, Agenda, stream
 from simulator.clients import Client, Desk, Notes
 from simulator.disks import Disk, PlainDisk
 from simulator.faults import Striker
@@ -29,8 +28,9 @@ from simulator.plan import MEMBERS_MAX, Plan
 from simulator.real_disk import RealDisk
 from simulator.revisions import check_revisions, initial
 from simulator.rollouts import Rollouts
+from simulator.scheduler import SECOND, Agenda, stream
 from simulator.shadow import Atlas, ViolationError
-from simulator.tally import Tally
+from simulator.stats import Tally
 from simulator.wing_gong import Verdict, check
 
 EVENTS_MAX = 400_000  # Per run. Exceeding it indicates a livelock.

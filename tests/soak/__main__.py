@@ -18,10 +18,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from journeys.conftest import config_of
-from journeys.kit import PATIENCE, Daemon, free_ports, offspring
-from journeys.test_bad_backends import Process
-from journeys.test_overload import memory
+from e2e.conftest import config_of
+from e2e.harness import PATIENCE, Daemon, free_ports, offspring
+from e2e.test_bad_backends import Process
+from e2e.test_overload import memory
 from soak.clients import Client, Failure, asking, pass_time
 from soak.faults import FAULTS, Fault, Scene
 

@@ -4,8 +4,8 @@ Disaster recovery drills: members return with old or no data while clients write
 `PYTHONPATH=tests python -m soak.drills --seconds 600` runs three instances that take a snapshot
 every 50 entries. Repeatedly, one of them gets an older log, a disk without its latest writes, an
 old machine image or an empty disk, or is removed and rejoins. Leaders are killed in between. Each
-drill ends when all three are voters again. The exit status is 1 if `chaos.judging` finds a
-violation. Rollback of external stores is tested in `tests/control/stores/test_faults.py`.
+drill ends when all three are voters again. The exit status is 1 if `chaos.checkers` finds a
+violation. Rollback of external stores is tested in `tests/cluster/stores/test_faults.py`.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from chaos.running import CONFIG, Crowd, Lookout, alarms
-from journeys.group_kit import Group, Instance
-from journeys.kit import ROOT, until
+from chaos.runner import CONFIG, Crowd, Lookout, alarms
+from e2e.cluster_harness import Group, Instance
+from e2e.harness import ROOT, until
 from soak.clients import pass_time
 
 SNAPSHOT_ENTRIES = 50

@@ -18,8 +18,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from journeys.conftest import config_of
-from journeys.kit import Backend, Daemon
+from e2e.conftest import config_of
+from e2e.harness import Backend, Daemon
 from soak.clients import Client, asking, pass_time
 
 RELOADS = 20

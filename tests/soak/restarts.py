@@ -27,7 +27,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from journeys.kit import PATIENCE, Daemon, free_ports, until
+from e2e.harness import PATIENCE, Daemon, free_ports, until
 from soak.clients import pass_time
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
@@ -41,7 +41,7 @@ FEW = 5  # Number of error kinds to report.
 def backend(name: str) -> Iterator[str]:
     """Run a backend in a separate process, so that it keeps up, and yield its address."""
     [port] = free_ports(1)
-    command = [sys.executable, "-m", "lb.cli.toy", name, str(port)]
+    command = [sys.executable, "-m", "lb.cli.demo_backend", name, str(port)]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
         try:
             yield f"127.0.0.1:{port}"

@@ -25,8 +25,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from journeys.kit import PATIENCE, Daemon, ask, free_ports, until
-from journeys.programs import TEMPORARY, program
+from e2e.harness import PATIENCE, Daemon, ask, free_ports, until
+from e2e.programs import TEMPORARY, program
 from soak.clients import pass_time
 
 APPS = Path(__file__).parent / "apps"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from journeys.kit import Daemon, copy_of_package
+from e2e.harness import Daemon, copy_of_package
 from lb.supervisor.bytecode import IMPORTED_LAST, write_missing
 
 
@@ -50,7 +50,7 @@ def test_all_listed_modules_exist(name: str, pattern: str) -> None:
 
 
 def test_startup_writes_bytecode(tmp_path: Path) -> None:
-    unused = copy_of_package(tmp_path) / "lb/control/stores/zookeeper.py"
+    unused = copy_of_package(tmp_path) / "lb/cluster/stores/zookeeper.py"
     bytecode_of(unused).unlink(missing_ok=True)
     config = '[listener.web]\naddress = "127.0.0.1:{port}"\n[route.a]\nrespond = { status = 204 }\n'
     one = Daemon(tmp_path / "one", config, workers=1, environ={"PYTHONPATH": str(tmp_path)})

@@ -13,7 +13,7 @@ from typing import cast
 import pytest
 
 from lb.errors import StartError
-from lb.ipc.link import Message
+from lb.ipc.channel import Message
 from lb.supervisor.children import (
     LONGEST_WAIT,
     RUNNING,

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from lb.ipc import link
+from lb.ipc import channel as link
 from lb.supervisor.children import Process
 from lb.supervisor.fork_server import ForkServer
 

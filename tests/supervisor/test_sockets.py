@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from journeys.kit import PATIENCE, free_ports
+from e2e.harness import PATIENCE, free_ports
 from lb.errors import StartError
 from lb.supervisor.sockets import OWN_MODE, Held, SocketAddress, Sockets, parse
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from lb.errors import OperatorError
 from lb.model import AccessLog as Settings
 from lb.telemetry.access_log_format import JSON_FIELDS, check_format, make_format
-from lb.telemetry.quick_lines import FRAGMENTS_MAX, QuickLines
+from lb.telemetry.fast_json_log import FRAGMENTS_MAX, QuickLines
 from telemetry.records import record
 
 

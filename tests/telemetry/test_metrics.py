@@ -20,8 +20,8 @@ from prometheus_client.openmetrics.parser import (
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
 from lb.errors import OurError
-from lb.linux import memory_file
-from lb.proxy.route_stats import RouteStats
+from lb.proxy.route_context import RouteStats
+from lb.support.linux import memory_file
 from lb.telemetry import metrics
 from lb.telemetry.exposition import OPENMETRICS, exposition, family, standard_metrics
 from lb.telemetry.metric_names import FAMILIES, MetricType, method_label

@@ -21,7 +21,7 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from journeys.kit import ROOT, TOKEN, Answer, Daemon, copy_of_package
+from e2e.harness import ROOT, TOKEN, Answer, Daemon, copy_of_package
 from lb import __version__
 
 HERE: Final = Path(__file__).parent

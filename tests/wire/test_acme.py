@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wire.kit import Origin, Proxy, answering, response
+from wire.harness import Origin, Proxy, answering, response
 
 TOKEN = 43 * b"a"
 

@@ -7,7 +7,7 @@ import time
 from dataclasses import replace
 
 from lb.model import ListenerLimits
-from wire.kit import GET_CLOSE, LISTENER, Origin, Proxy, answering, read_all, response, until
+from wire.harness import GET_CLOSE, LISTENER, Origin, Proxy, answering, read_all, response, until
 
 HERE = "127.0.0.0/24"
 

@@ -9,7 +9,7 @@ import pytest
 
 from lb.model import Buffer, Retries, Upstream
 from lb.proxy.bodies.buffer_store import Amount
-from wire.kit import (
+from wire.harness import (
     GET,
     Connection,
     Origin,
@@ -20,7 +20,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.plugin_kit import install, plugin
+from wire.plugin_harness import install, plugin
 
 EXPECTS = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n"
 KIB = 1024

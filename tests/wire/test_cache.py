@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from http2.kit import connect
+from http2.harness import connect
 from lb.model import RouteCache
-from lb.proxy.purges import Scope
-from wire.cache_kit import (
+from lb.proxy.cache.purges import Scope
+from wire.cache_harness import (
     MINUTE,
     ROUTE,
     ask,
@@ -24,7 +24,7 @@ from wire.cache_kit import (
     grow_old,
     install_included,
 )
-from wire.kit import (
+from wire.harness import (
     DEADLINE_S,
     Connection,
     answering,
@@ -33,7 +33,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.plugin_kit import install
+from wire.plugin_harness import install
 
 # Storing and serving responses.
 

@@ -10,10 +10,10 @@ from itertools import count
 
 import pytest
 
-from lb.proxy.cache.flight import WAITS_MAX
-from lb.proxy.purges import Scope
-from wire.cache_kit import MINUTE, ask, caching, crowd, grow_old
-from wire.kit import DEADLINE_S, Connection, Proxy, read_response, response, until
+from lb.proxy.cache.coalescing import WAITS_MAX
+from lb.proxy.cache.purges import Scope
+from wire.cache_harness import MINUTE, ask, caching, crowd, grow_old
+from wire.harness import DEADLINE_S, Connection, Proxy, read_response, response, until
 
 SECOND = b"Cache-Control: max-age=1"
 NOT_MODIFIED = b"HTTP/1.1 304 Not Modified\r\n" + SECOND + b"\r\n\r\n"

@@ -12,12 +12,12 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import Event, RequestReceived
 
-from http2.kit import connect, speaking
+from http2.harness import connect, speaking
 from lb.model import Upstream
-from lb.pem import HTTP2
-from wire.cache_kit import MINUTE, ask, body, caching, counting, grow_old
-from wire.kit import LISTENER, Connection, Proxy, response
-from wire.plugin_kit import install
+from lb.net.tls import HTTP2
+from wire.cache_harness import MINUTE, ask, body, caching, counting, grow_old
+from wire.harness import LISTENER, Connection, Proxy, response
+from wire.plugin_harness import install
 
 Headers = Sequence[tuple[bytes, bytes]]
 

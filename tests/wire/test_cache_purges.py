@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
-from lb.proxy.purges import Scope
-from wire.cache_kit import MINUTE, ask, body, caching, counting
-from wire.kit import DEADLINE_S, Connection, Proxy, read_response, response, until
+from lb.proxy.cache.purges import Scope
+from wire.cache_harness import MINUTE, ask, body, caching, counting
+from wire.harness import DEADLINE_S, Connection, Proxy, read_response, response, until
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 

@@ -10,11 +10,11 @@ from contextlib import ExitStack
 import pytest
 from h2.settings import SettingCodes
 
-from http2.kit import connect
+from http2.harness import connect
 from lb.proxy.cache import store as store_module
-from lb.proxy.purges import Scope
-from wire.cache_kit import MINUTE, ask, body, caching, grow_old
-from wire.kit import Connection, Proxy, read_all, response, until
+from lb.proxy.cache.purges import Scope
+from wire.cache_harness import MINUTE, ask, body, caching, grow_old
+from wire.harness import Connection, Proxy, read_all, response, until
 
 TEXT = bytes(range(256)) * 1600
 PAGE = response(TEXT, MINUTE, b"ETag: 1")

@@ -26,9 +26,9 @@ from websockets.sync.client import connect
 from websockets.sync.server import ServerConnection, serve
 
 from lb.model import Endpoint, Retries, Upstream
-from wire.clients_kit import DATA, everything
-from wire.kit import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
-from wire.tls_kit import CLIENT, MATERIAL, REQUIRE, TLS
+from wire.clients_harness import DATA, everything
+from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, response, until
+from wire.tls_harness import CLIENT, MATERIAL, REQUIRE, TLS
 
 CHROMIUM: Final = shutil.which("chromium") or shutil.which("chromium-browser")
 SIZE: Final = len(DATA)

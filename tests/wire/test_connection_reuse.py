@@ -10,8 +10,9 @@ import pytest
 
 from lb.model import Drain, Endpoint, State, Upstream, UpstreamLimits
 from lb.proxy import exchange, live_config
-from lb.proxy.backends import backend_http1, idle_limit
-from wire.kit import (
+from lb.proxy.backends import http1 as backend_http1
+from lb.proxy.backends import idle_estimator as idle_limit
+from wire.harness import (
     DEADLINE_S,
     GET,
     Connection,

@@ -15,7 +15,7 @@ from typing import Final
 import pytest
 
 from wire.inputs import INPUTS
-from wire.rivals import VERSIONS, Talk, all_three, version
+from wire.reference_proxies import VERSIONS, Talk, all_three, version
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/http-conformance.md"
 COLUMNS: Final = ("Accord", "nginx", "HAProxy")

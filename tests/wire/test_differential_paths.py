@@ -23,8 +23,8 @@ import pytest
 from aiohttp import web
 
 from lb.model import Endpoint, Listener, Respond, Route
-from wire.kit import DEADLINE_S, Origin, Proxy, answering, response
-from wire.rivals import VERSIONS, nginx, talking, version
+from wire.harness import DEADLINE_S, Origin, Proxy, answering, response
+from wire.reference_proxies import VERSIONS, nginx, talking, version
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/http-conformance.md"
 ROUTE: Final = Route("admin", path="/admin", respond=Respond(403, body="nobody's"))

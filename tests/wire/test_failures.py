@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from journeys.kit import free_ports
+from e2e.harness import free_ports
 from lb.model import (
     Endpoint,
     Health,
@@ -21,8 +21,8 @@ from lb.model import (
     Upstream,
     UpstreamTimeouts,
 )
-from lb.proxy.backends import backend_http1
-from wire.kit import (
+from lb.proxy.backends import http1 as backend_http1
+from wire.harness import (
     GET,
     GET_CLOSE,
     LISTENER,

@@ -15,8 +15,8 @@ import pytest
 from lb.balance.retry import REPLAY_BYTES_MAX
 from lb.model import Endpoint, Listener, Respond, Route, Upstream
 from lb.proxy import live_config
-from lb.proxy.backends import backend_http1
-from wire.kit import (
+from lb.proxy.backends import http1 as backend_http1
+from wire.harness import (
     DEADLINE_S,
     Connection,
     Origin,
@@ -27,7 +27,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.plugin_kit import hooked
+from wire.plugin_harness import hooked
 
 GET = b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"
 GET_CLOSE = b"GET / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n"

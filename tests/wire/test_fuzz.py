@@ -28,7 +28,7 @@ from hypothesis import strategies as st
 
 from lb.model import Upstream, UpstreamTimeouts
 from lb.proxy.sockets import deadlines
-from wire.kit import Connection, Origin, Proxy, read_all, until
+from wire.harness import Connection, Origin, Proxy, read_all, until
 
 SOAK_S: Final = float(os.environ.get("WIRE_SECONDS", "0"))  # per test; see `make soak-deep`
 SEED: Final = int(os.environ.get("WIRE_SEED", "20240229"))

@@ -20,12 +20,12 @@ from typing import Any, Final
 
 import pytest
 
-from journeys.kit import free_ports
+from e2e.harness import free_ports
 from lb.model import Endpoint, Upstream, UpstreamTimeouts
 from lb.proxy.sockets import deadlines
+from wire.harness import Proxy, read_all, until
 from wire.inputs import INPUTS
-from wire.kit import Proxy, read_all, until
-from wire.rivals import program, running
+from wire.reference_proxies import program, running
 from wire.test_fuzz import REQUESTS, SEED, cut, mutate, rounds
 
 POLICY: Final = {"405"}  # nginx rejects TRACE

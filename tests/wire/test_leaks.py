@@ -22,11 +22,11 @@ from lb.model import (
     UpstreamLimits,
     UpstreamTimeouts,
 )
-from lb.proxy.clients import client_http1
+from lb.proxy.clients import http1 as client_http1
 from lb.proxy.sockets import deadlines
+from wire.harness import DEADLINE_S, LISTENER, Connection, Origin, Proxy, read_response, until
 from wire.inputs import INPUTS
-from wire.kit import DEADLINE_S, LISTENER, Connection, Origin, Proxy, read_response, until
-from wire.rivals import read_request
+from wire.reference_proxies import read_request
 from wire.test_fuzz import REQUESTS, RESPONSES
 
 LISTEN: Final = replace(

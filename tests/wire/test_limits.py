@@ -11,7 +11,7 @@ import pytest
 
 from lb.model import ListenerLimits, Route
 from lb.proxy import live_config
-from wire.kit import GET, LISTENER, Origin, Proxy, answering, read_response, response
+from wire.harness import GET, LISTENER, Origin, Proxy, answering, read_response, response
 
 LIMITS = ListenerLimits(connections=2, header_size=2048, headers=10, request_line=200)
 ROUTES = [Route("up", path="/", upstream="app", body_max=10)]

@@ -18,20 +18,21 @@ import pytest
 from cost import cpu_seconds
 
 from lb.errors import AccordError, BackendError, ClientError
-from lb.http1 import head as heads
-from lb.http1.caching import tags_of
-from lb.http1.client_info import HOPS_MAX, behind, direct
-from lb.http1.conditional import Conditions, select
-from lb.http1.file_names import codings_taken, name_below, takes_pages
+from lb.http.cache_policy import tags_of
+from lb.http.client_info import HOPS_MAX, behind, direct
+from lb.http.conditional import Conditions, select
+from lb.http.header_lists import COOKIES_MAX, LIST_ITEMS_MAX, list_items, without_cookies
+from lb.http.headers import Headers
+from lb.http.long_lived import may_be_late
+from lb.http.message import RequestHead, cookie_value
+from lb.http.paths import normalise, percent_decoded, plainest
+from lb.http.static_paths import codings_taken, name_below, takes_pages
+from lb.http1 import parser as heads
 from lb.http1.framing import TRAILER_FIELDS_MAX, ChunkedBody, FramingError
-from lb.http1.head import CONNECTION_OPTIONS_MAX, RequestHead, cookie_value, read_request_head
-from lb.http1.headers import Headers
-from lb.http1.lists import COOKIES_MAX, LIST_ITEMS_MAX, list_items, without_cookies
-from lb.http1.networks import Networks
-from lb.http1.paths import normalise, percent_decoded, plainest
-from lb.http1.proxy_protocol import TLVS_MAX, V2_SIGNATURE, ProxyHeaderError, read_proxy_header
-from lb.http1.quiet import may_be_late
+from lb.http1.parser import CONNECTION_OPTIONS_MAX, read_request_head
 from lb.http1.start_lines import judge_request_begun, judge_response_begun
+from lb.net.cidr import Networks
+from lb.net.proxy_protocol import TLVS_MAX, V2_SIGNATURE, ProxyHeaderError, read_proxy_header
 from lb.plugin import Request
 from lb.telemetry.access_log_format import escape
 from lb.testing import Origin, call, make

@@ -10,8 +10,8 @@ from collections.abc import Callable
 import pytest
 
 from lb.model import Drain, Endpoint, Outlier, State, Upstream
-from wire.kit import Connection, Origin, Proxy, answering, response, until
-from wire.plugin_kit import hooked
+from wire.harness import Connection, Origin, Proxy, answering, response, until
+from wire.plugin_harness import hooked
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nConnection: close\r\n\r\nx"

@@ -22,7 +22,7 @@ from lb.model import ListenerLimits, Upstream
 from lb.proxy import listener as listening
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.server import SERVERS_A_QUEUE
-from wire.kit import (
+from wire.harness import (
     GET,
     GET_CLOSE,
     LISTENER,

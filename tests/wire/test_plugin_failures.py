@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from lb.model import Route
-from lb.proxy.plugins.plugin_host import _Broken
+from lb.proxy.plugins.host import _Broken
 from lb.proxy.sockets.deadlines import NEVER
 from lb.testing import FakeContext
-from wire.kit import (
+from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Connection,
@@ -22,7 +22,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.plugin_kit import hooked, install, plugin
+from wire.plugin_harness import hooked, install, plugin
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 CLOSE = b"GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
@@ -139,7 +139,7 @@ def test_failed_body_transform_aborts_the_response(what: str) -> None:
 def test_repeated_failures_disable_a_plugin_temporarily(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("lb.proxy.plugins.plugin_chain.OFF_S", 0.3)
+    monkeypatch.setattr("lb.proxy.plugins.chain.OFF_S", 0.3)
     hooks = """
     def start(self):
         self.calls = 0
@@ -279,7 +279,7 @@ def test_failed_start_is_retried_and_logged_once(
     paths: tuple[str, ...], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     routes = [Route(path, path=path, upstream="app") for path in paths]
-    monkeypatch.setattr("lb.proxy.plugins.plugin_host.START_AGAIN_S", 0.05)
+    monkeypatch.setattr("lb.proxy.plugins.host.START_AGAIN_S", 0.05)
     hooks = """
     def start(self):
         SEEN.append(self)
@@ -317,7 +317,7 @@ def test_removed_plugin_that_failed_to_start_does_not_break_the_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A listener with open connections retains the plugin after its code left the config."""
-    monkeypatch.setattr("lb.proxy.plugins.plugin_host.START_AGAIN_S", 0.05)
+    monkeypatch.setattr("lb.proxy.plugins.host.START_AGAIN_S", 0.05)
     hooks = """
     def start(self):
         raise OSError("the database is away")

@@ -18,8 +18,8 @@ from lb.model import (
     Upstream,
     UpstreamLimits,
 )
-from lb.plugin.code import digest_of
-from wire.kit import (
+from lb.plugin.loader import digest_of
+from wire.harness import (
     Connection,
     Origin,
     Proxy,
@@ -29,7 +29,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.plugin_kit import hooked, install, plugin, source_of
+from wire.plugin_harness import hooked, install, plugin, source_of
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 CLOSE = b"GET /a HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
@@ -394,7 +394,7 @@ def test_client_disconnect_cancels_an_async_request_hook() -> None:
 
 
 def test_async_hook_timeout_is_a_plugin_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("lb.proxy.plugins.plugin_hooks.HOOK_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("lb.proxy.plugins.hooks.HOOK_SECONDS_MAX", 0.05)
     with Origin(answering(response())) as origin, hooked([origin], {"one": WAITS}) as proxy:
         assert proxy.talk(CLOSE).startswith(b"HTTP/1.1 500 ")
         assert not origin.requests

@@ -18,9 +18,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from lb.proxy.plugins import plugin_chain
-from wire.kit import Connection, Origin, Proxy, until
-from wire.plugin_kit import hooked, plugin
+from lb.proxy.plugins import chain as plugin_chain
+from wire.harness import Connection, Origin, Proxy, until
+from wire.plugin_harness import hooked, plugin
 
 EXAMPLES = int(os.environ.get("PLUGIN_EXAMPLES", "0"))  # 0: a small, deterministic run.
 

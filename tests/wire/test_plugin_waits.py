@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from lb.model import Route
-from wire.kit import Origin, answering, read_response, response, until
-from wire.plugin_kit import hooked, plugin
+from wire.harness import Origin, answering, read_response, response, until
+from wire.plugin_harness import hooked, plugin
 
 BODY = b"first, second and third, " * 40
 WAITS = """

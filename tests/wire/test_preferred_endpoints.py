@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lb.model import Endpoint
-from wire.kit import GET_CLOSE, Origin, answering, response
-from wire.plugin_kit import hooked
+from wire.harness import GET_CLOSE, Origin, answering, response
+from wire.plugin_harness import hooked
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from lb.ipc.build import is_compiled
+from lb.ipc.build_id import is_compiled
 from lb.model import Endpoint, Retries, Upstream, UpstreamLimits
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.upstream import LiveUpstream
-from wire.kit import (
+from wire.harness import (
     DEADLINE_S,
     GET_CLOSE,
     Connection,
@@ -23,7 +23,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.plugin_kit import hooked, plugin
+from wire.plugin_harness import hooked, plugin
 
 POST = b"POST / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 4\r\n\r\nbody"
 PUT = GET_CLOSE.replace(b"GET", b"PUT")

@@ -11,10 +11,10 @@ from dataclasses import replace
 import pytest
 
 from lb.config.upstreams import Health
-from lb.control.backends.probe import ProbeClient, ProbeResult, Subject
-from lb.http1.proxy_protocol import Ends, read_proxy_header, write_proxy_header
+from lb.health.probe import ProbeClient, ProbeResult, Subject
 from lb.model import Endpoint, Upstream
-from wire.kit import (
+from lb.net.proxy_protocol import Ends, read_proxy_header, write_proxy_header
+from wire.harness import (
     DEADLINE_S,
     GET,
     LISTENER,
@@ -26,7 +26,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.tls_kit import BACKEND, MATERIAL, secure, trusting, upstream
+from wire.tls_harness import BACKEND, MATERIAL, secure, trusting, upstream
 
 CLOSE = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 VERSIONS = pytest.mark.parametrize("version", ["v1", "v2"])

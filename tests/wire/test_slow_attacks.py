@@ -13,8 +13,8 @@ from typing import Final
 
 import pytest
 
-from journeys.kit import Daemon, until
-from wire.clients_kit import backend
+from e2e.harness import Daemon, until
+from wire.clients_harness import backend
 
 ATTACKERS: Final = 300
 SECONDS: Final = 6

@@ -14,11 +14,12 @@ from time import monotonic
 import pytest
 
 from lb.model import Listener, ListenerLimits, ListenerTimeouts, Route, Upstream, UpstreamTimeouts
-from lb.proxy.clients import client, client_http1
+from lb.proxy.clients import client
+from lb.proxy.clients import http1 as client_http1
 from lb.proxy.sockets import deadlines
 from lb.proxy.sockets.deadlines import NEVER, Deadlines
-from lb.proxy.sockets.unread import unread
-from wire.kit import (
+from lb.proxy.sockets.read_after_reset import unread
+from wire.harness import (
     DEADLINE_S,
     GET,
     GET_CLOSE,
@@ -32,7 +33,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.plugin_kit import install
+from wire.plugin_harness import install
 
 POST_HEAD = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n"
 WAITS = """

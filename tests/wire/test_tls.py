@@ -22,9 +22,9 @@ from lb.model import (
     Route,
     WorkerConfig,
 )
-from lb.pem import distinguished_name
+from lb.net.tls import distinguished_name
 from lb.proxy.sockets.tls_contexts import quiet_names
-from wire.kit import (
+from wire.harness import (
     DEADLINE_S,
     LISTENER,
     Connection,
@@ -36,7 +36,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.tls_kit import (
+from wire.tls_harness import (
     CLIENT,
     GET,
     MATERIAL,

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 import trustme
 
-from wire.kit import (
+from wire.harness import (
     Connection,
     Origin,
     Proxy,
@@ -18,7 +18,7 @@ from wire.kit import (
     response,
     until,
 )
-from wire.tls_kit import (
+from wire.tls_harness import (
     BACKEND,
     CA,
     GET,

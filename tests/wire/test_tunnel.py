@@ -7,10 +7,10 @@ import threading
 
 import pytest
 
-from lb.http1.websocket import GOING_AWAY
+from lb.http.websocket import GOING_AWAY
 from lb.model import Endpoint, Route, Upstream, UpstreamTimeouts
-from lb.proxy.clients import client_http1
-from wire.kit import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
+from lb.proxy.clients import http1 as client_http1
+from wire.harness import DEADLINE_S, Connection, Origin, Proxy, read_all, response, until
 
 ASK = (
     b"GET /chat HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n"

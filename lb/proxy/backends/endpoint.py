@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 
-from lb.balance.failed_places import FailedPlaces
+from lb.balance.failure_penalty import FailedPlaces
 from lb.balance.outlier import FAILURES_MAX, STATUS, Ejection
 from lb.model import FAILING, Drain, Endpoint, Health, State, authority_of
 from lb.proxy.backends.pool import Pool
 from lb.proxy.sockets.deadlines import NEVER
+from lb.telemetry.local_counters import Slots, Tally
 from lb.telemetry.metrics import Meters
-from lb.telemetry.tally import Slots, Tally
 
 
 class LiveEndpoint:

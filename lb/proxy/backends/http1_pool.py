@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Final
 
 from lb.balance.retry import Failure
 from lb.errors import OurError
-from lb.proxy.backends.backend import ANY, Backend, Opening
-from lb.proxy.backends.backend_http1 import BackendConnection
+from lb.proxy.backends.connection import ANY, Backend, Opening
+from lb.proxy.backends.http1 import BackendConnection
 from lb.proxy.backends.pool import CONNECTS_MAX, Awaited, Pool, in_words
 from lb.proxy.sockets.deadlines import NEVER, Deadlines
 
 if TYPE_CHECKING:
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.exchange_interface import RunningExchange
 
 EXCHANGES_MAX: Final = 1000  # requests per connection, like nginx's keepalive_requests
 IDLE_HINT_MAX_S: Final = 60.0

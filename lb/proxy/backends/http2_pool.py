@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Final
 from lb.balance.retry import Failure
 from lb.errors import OurError
 from lb.http2 import resets
-from lb.http2.engine import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
-from lb.proxy.backends.backend import ANY, Backend, Opening
-from lb.proxy.backends.backend_http2 import Http2BackendConnection, Http2BackendStream
+from lb.http2.settings import BACKEND_STREAMS_MAX, HEAD_BYTES_MAX
+from lb.proxy.backends.connection import ANY, Backend, Opening
+from lb.proxy.backends.http2 import Http2BackendConnection, Http2BackendStream
 from lb.proxy.backends.pool import CONNECTS_MAX, Awaited, Pool, in_words
 from lb.proxy.sockets.deadlines import NEVER, Deadlines
 
 if TYPE_CHECKING:
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.exchange_interface import RunningExchange
 
 LEARNT_S: Final = 600.0  # Lifetime of a learned limit. The backend may have been replaced by then.
 

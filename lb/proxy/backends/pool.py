@@ -18,15 +18,15 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from lb.balance.retry import Failure
-from lb.linux import is_own_lack
 from lb.model import HTTPS, Upstream
-from lb.proxy.backends.backend import ANY, Backend, Opening
-from lb.proxy.backends.idle_limit import IdleLimit
+from lb.proxy.backends.connection import ANY, Backend, Opening
+from lb.proxy.backends.idle_estimator import IdleLimit
 from lb.proxy.sockets import tls
 from lb.proxy.sockets.deadlines import Deadlines
+from lb.support.linux import is_own_lack
 
 if TYPE_CHECKING:
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.exchange_interface import RunningExchange
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance import Balancer, make
-from lb.balance.blame import Blame
+from lb.balance.attribution import Blame
 from lb.balance.health import eligible
 from lb.balance.missed_deadlines import MissedDeadlines
 from lb.balance.outlier import UNSAFE_AFTER_S, Ejection, is_outlier
@@ -37,18 +37,18 @@ from lb.model import (
     UpstreamTls,
     server_name_of,
 )
-from lb.pem import HTTP2, client_context
+from lb.net.tls import HTTP2, client_context
 from lb.proxy.backends.ejections import EjectionReporter
 from lb.proxy.backends.endpoint import LiveEndpoint
 from lb.proxy.backends.http1_pool import Http1Pool
 from lb.proxy.backends.http2_pool import Http2Pool
 from lb.proxy.backends.pool import Pool
-from lb.proxy.backends.preferable import Preferable
+from lb.proxy.backends.preferred import Preferable
 from lb.proxy.sockets.deadlines import NEVER, Deadlines
 from lb.telemetry.metrics import Meters
 
 if TYPE_CHECKING:
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.exchange_interface import RunningExchange
 
 QUEUE_MAX: Final = 100_000  # hard limit on queued requests, regardless of the config
 WARM_EVERY_S: Final = 1.0  # interval between weight updates during slow start

@@ -12,21 +12,21 @@ from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from lb.http.local_reply import Reply
+from lb.http.long_lived import brings_messages
+from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import BodyReader, Octets
-from lb.http1.head import RequestHead, ResponseHead
-from lb.http1.quiet import brings_messages
-from lb.http1.replies import Reply
 from lb.http2 import grpc
 from lb.model import Buffer
-from lb.proxy.backends.backend import Backend
+from lb.proxy.backends.connection import Backend
 from lb.proxy.bodies.buffer_store import Amount, BufferStore
+from lb.proxy.bodies.filters import ResponseStage
 from lb.proxy.bodies.request_body import RequestBody
-from lb.proxy.bodies.stages import ResponseStage
 from lb.proxy.clients.client import Client
-from lb.proxy.route_stats import WRITE_HIGH
+from lb.proxy.route_context import WRITE_HIGH
 
 if TYPE_CHECKING:
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.exchange_interface import RunningExchange
 
 
 def buffered(

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import IO, Final
 
-from lb.proxy.files.disk import DiskThreads
+from lb.proxy.static.io_threads import DiskThreads
 
 log = logging.getLogger(__name__)
 

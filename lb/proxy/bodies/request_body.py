@@ -6,13 +6,13 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from lb.balance.retry import REPLAY_BYTES_MAX
+from lb.http.message import RequestFields
 from lb.http1.framing import Octets
-from lb.http1.head import RequestFields
-from lb.http2.sending import OBJECT_BYTES
+from lb.http2.sender import OBJECT_BYTES
 
 if TYPE_CHECKING:
-    from lb.proxy.backends.backend import Backend
-    from lb.proxy.route_stats import WorkerState
+    from lb.proxy.backends.connection import Backend
+    from lb.proxy.route_context import WorkerState
 
 GATHER_S: Final = 5.0  # maximum wait for a chunked body to complete
 # Bytes retained per body once the worker's memory budget is used up: a form, but not a file.

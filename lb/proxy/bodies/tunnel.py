@@ -14,15 +14,15 @@ import socket
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from lb.http.local_reply import Reply
+from lb.http.websocket import GOING_AWAY, Frames
 from lb.http1.framing import Octets
-from lb.http1.replies import Reply
-from lb.http1.websocket import GOING_AWAY, Frames
-from lb.proxy.bodies.stages import ResponseStage
+from lb.proxy.bodies.filters import ResponseStage
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
-    from lb.proxy.backends.backend import Backend
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.backends.connection import Backend
+    from lb.proxy.exchange_interface import RunningExchange
 
 KEEPALIVE_IDLE_S: Final = 60
 KEEPALIVE_INTERVAL_S: Final = 10

@@ -13,25 +13,25 @@ from typing import TYPE_CHECKING, Final
 
 import orjson
 
-from lb.http1.caching import Limits, Question, question_in, variant
-from lb.http1.head import RequestHead
-from lb.http1.paths import normalise
-from lb.http1.quiet import may_be_late
-from lb.http1.routing import host_in
+from lb.http.cache_policy import Limits, Question, question_in, variant
+from lb.http.long_lived import may_be_late
+from lb.http.message import RequestHead
+from lb.http.paths import normalise
+from lb.http.routing import host_in
 from lb.http2.grpc import converses
 from lb.plugin import Table
-from lb.proxy.cache.flight import WAIT_S_MAX, WAITS_MAX, Flight, Waiter
-from lb.proxy.cache.kept import PIECE, Kept, KeptPart, Teller
-from lb.proxy.cache.recorder import Recorder, WriteWatcher
+from lb.proxy.cache.coalescing import WAIT_S_MAX, WAITS_MAX, Flight, Waiter
+from lb.proxy.cache.entry import PIECE, Kept, KeptPart, Teller
+from lb.proxy.cache.fill import Recorder, WriteWatcher
+from lb.proxy.cache.purges import Purges
 from lb.proxy.cache.store import CacheStore, Key, Place
-from lb.proxy.purges import Purges
-from lb.telemetry.tally import Slots
+from lb.telemetry.local_counters import Slots
 
 if TYPE_CHECKING:
     from lb.model import Route
     from lb.model import RouteCache as Settings
-    from lb.proxy.plugins.plugin_chain import Chain
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.plugins.chain import Chain
     from lb.telemetry.metrics import Meters
 
 QUESTIONS_MAX: Final = 1024  # parsed request header blocks that are memoised

@@ -16,11 +16,11 @@ from collections import OrderedDict
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from lb.http1.caching import variant
-from lb.proxy.cache.kept import Kept, Reader, Teller
+from lb.http.cache_policy import variant
+from lb.proxy.cache.entry import Kept, Reader, Teller
 
 if TYPE_CHECKING:
-    from lb.proxy.cache.flight import Flight
+    from lb.proxy.cache.coalescing import Flight
 
 VARIANTS_MAX: Final = 16  # variants per cache key
 PLACES_MAX: Final = 10_000  # keys that have only metadata, such as why a response was not cached

@@ -6,9 +6,9 @@ import asyncio
 import socket
 from typing import TYPE_CHECKING, Final
 
-from lb.http1.client_info import ClientInfo, direct
-from lb.http1.ip import UNIX, of_socket
-from lb.http1.proxy_protocol import Ends, write_proxy_header
+from lb.http.client_info import ClientInfo, direct
+from lb.net.ip import UNIX, of_socket
+from lb.net.proxy_protocol import Ends, write_proxy_header
 
 if TYPE_CHECKING:
     from lb.proxy.sockets.tls import TlsTransport

@@ -11,22 +11,22 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from lb.errors import ClientError
-from lb.http1.client_info import ClientInfo
+from lb.http.client_info import ClientInfo
+from lb.http.local_reply import Reply
+from lb.http.message import RequestHead, ResponseHead
 from lb.http1.framing import BodyReader, Octets
-from lb.http1.head import RequestHead, ResponseHead
-from lb.http1.replies import Reply
 from lb.model import Listener
-from lb.proxy.backends.logins import Logins
+from lb.proxy.backends.pinned import Logins
 from lb.proxy.sockets.deadlines import NEVER
 
 if TYPE_CHECKING:
     import asyncio
 
-    from lb.proxy.clients.client_http1 import ClientConnection
-    from lb.proxy.clients.client_http2 import Http2Connection
-    from lb.proxy.clients.proxies_in_front import ProxiesInFront
-    from lb.proxy.route_stats import WorkerState
-    from lb.proxy.running import RunningExchange
+    from lb.proxy.clients.http1 import ClientConnection
+    from lb.proxy.clients.http2 import Http2Connection
+    from lb.proxy.clients.untrusted_proxies import ProxiesInFront
+    from lb.proxy.exchange_interface import RunningExchange
+    from lb.proxy.route_context import WorkerState
     from lb.proxy.sockets.tls_contexts import ServerTls
 
 SILENCE_S = 0.2  # a pause this long in a request body suggests that the client is waiting for us

@@ -6,8 +6,8 @@ import logging
 from time import monotonic
 from typing import Final
 
+from lb.telemetry.local_counters import Slots
 from lb.telemetry.metrics import Meters
-from lb.telemetry.tally import Slots
 
 log = logging.getLogger(__name__)
 

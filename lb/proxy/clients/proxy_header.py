@@ -13,12 +13,12 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Final
 
-from lb.http1.ip import UNIX, network_of
-from lb.http1.networks import Networks
-from lb.http1.proxy_protocol import Ends, ProxyHeaderError, read_proxy_header
-from lb.http1.replies import Reply
+from lb.http.local_reply import Reply
+from lb.net.cidr import Networks
+from lb.net.ip import UNIX, network_of
+from lb.net.proxy_protocol import Ends, ProxyHeaderError, read_proxy_header
 from lb.proxy.clients.addresses import GONE, address_of
-from lb.proxy.clients.client_http1 import ClientConnection
+from lb.proxy.clients.http1 import ClientConnection
 from lb.proxy.sockets.deadlines import NEVER
 from lb.proxy.sockets.tls import TlsTransport
 

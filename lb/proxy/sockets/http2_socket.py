@@ -9,7 +9,7 @@ from typing import Final
 
 from lb.http2.connection import Connection
 from lb.http2.events import Event, SettingsAcknowledged
-from lb.http2.windows import window_for
+from lb.http2.flow_control import window_for
 
 WRITTEN_AT_ONCE: Final = 256 * 1024  # bytes written between checks for backpressure
 # Bytes of unwritten frames at which we stop reading from a peer that does not read. Stopping as

@@ -20,7 +20,7 @@ from enum import Enum
 from typing import Any, Final, Protocol, TypeVar
 
 from lb.proxy.sockets.deadlines import NEVER
-from lb.proxy.sockets.unread import unread
+from lb.proxy.sockets.read_after_reset import unread
 
 RECORD_BYTES: Final = 16 * 1024  # maximum plaintext in one record, and so in one read
 

@@ -19,14 +19,14 @@ from collections.abc import Iterable, Mapping
 from time import monotonic
 from typing import Any, Final
 
-from lb.http1.replies import Reply
+from lb.http.local_reply import Reply
 from lb.model import CertificateRef, Listener, ListenerTls
-from lb.pem import ALPN, HTTP2, distinguished_name, load_pair, new_context
+from lb.net.tls import ALPN, HTTP2, distinguished_name, load_pair, new_context
 from lb.proxy.clients.addresses import address_of
 from lb.proxy.clients.connection_limits import LOG_AGAIN_S
-from lb.proxy.route_stats import WorkerState
+from lb.proxy.route_context import WorkerState
 from lb.proxy.sockets.tls import App, TlsTransport, in_words
-from lb.telemetry.tally import Slots
+from lb.telemetry.local_counters import Slots
 
 log = logging.getLogger(__name__)
 

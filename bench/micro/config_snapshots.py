@@ -1,0 +1,211 @@
+"""
+Measure what it costs a worker to apply a config snapshot with 1,000 backends.
+
+As in `lb/proxy/worker.py`, one part is decoded per event loop iteration and the snapshot is swapped
+in at the commit. Each iteration is timed separately in CPU time, which excludes other load. One
+iteration is a stall of the loop, and their sum is the time until the snapshot is active.
+
+    python bench/micro/config_snapshots.py [--backends 1000] [--rounds 20]
+
+Targets: active within `LIVE_MS`, and no iteration longer than `STALL_MS` (`HASH_STALL_MS` when
+`hash` builds its table).
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import os
+import random
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+import uvloop
+
+from lb.config.schema import Config
+from lb.ipc.config_snapshot import Assembly, Composer, Edition, Sources
+from lb.ipc.shared_table import SharedTables
+from lb.ipc.shared_table import create as create_tables
+from lb.model import Health
+from lb.proxy.server import ProxyServer
+from lb.proxy.worker import GC_AFTER_OBJECTS
+from lb.registry import BackendEntry, By, Changed, Registry, UpstreamEntry
+from lb.telemetry.metrics import Meters, create_memory
+
+LIVE_MS: Final = 20.0
+STALL_MS: Final = 5.0
+HASH_STALL_MS: Final = 15.0
+BY: Final = Changed(By("bench", "bench"), 1, 0.0)
+BALANCERS: Final = ("round_robin", "least_requests", "two_choices", "random", "peak_ewma", "hash")
+
+
+def config_of(balance: str) -> Config:
+    """Return a config with one health-checked upstream whose backends are in the registry."""
+    return Config.model_validate(
+        {
+            "listener": {"web": {"address": "127.0.0.1:1", "upstream": "app"}},
+            "upstream": {
+                "app": {"backends": [], "balance": balance, "health": {"path": "/healthz"}}
+            },
+        }
+    )
+
+
+def sources_of(balance: str, count: int) -> Sources:
+    """Return sources with `count` healthy backends."""
+    addresses = [f"10.{n >> 16}.{n >> 8 & 255}.{n & 255}:8080" for n in range(count)]
+    backends = {each: BackendEntry(each, BY) for each in addresses}
+    registry = Registry(id="bench", revision=1, upstreams={"app": UpstreamEntry(1, backends)})
+    verdicts = {"app": dict.fromkeys(addresses, Health.HEALTHY)}
+    return Sources(config_of(balance), registry, verdicts)
+
+
+def with_entries(sources: Sources, change: Callable[[dict[str, BackendEntry]], None]) -> Sources:
+    """Return a copy of `sources` with `change` applied to its backends."""
+    entry = sources.registry.upstreams["app"]
+    backends = dict(entry.backends)
+    change(backends)
+    upstreams = {"app": replace(entry, backends=backends)}
+    registry = replace(
+        sources.registry, revision=sources.registry.revision + 1, upstreams=upstreams
+    )
+    return replace(sources, registry=registry)
+
+
+def add_one(entries: dict[str, BackendEntry]) -> None:
+    """Add a backend."""
+    entries["10.9.9.9:1"] = BackendEntry("10.9.9.9:1", BY)
+
+
+def weigh_one(entries: dict[str, BackendEntry]) -> None:
+    """Change the weight of one backend."""
+    first = next(iter(entries))
+    entries[first] = replace(entries[first], weight=3)
+
+
+def weigh_all(entries: dict[str, BackendEntry]) -> None:
+    """Change the weights of all backends to many different values."""
+    for number, key in enumerate(entries):
+        entries[key] = replace(entries[key], weight=1 + number % 50)
+
+
+def replace_all(entries: dict[str, BackendEntry]) -> None:
+    """Replace all backends."""
+    for key in list(entries):
+        del entries[key]
+        other = key.replace("10.", "172.", 1)
+        entries[other] = BackendEntry(other, BY)
+
+
+def one_unhealthy(sources: Sources) -> Sources:
+    """Mark one backend as unhealthy."""
+    verdicts = dict(sources.verdicts["app"])
+    verdicts[next(iter(verdicts))] = Health.UNHEALTHY
+    return replace(sources, verdicts={"app": verdicts})
+
+
+CHANGES: Final[dict[str, Callable[[Sources], Sources]]] = {
+    "the first one": lambda sources: sources,
+    "one verdict": one_unhealthy,
+    "one more": lambda sources: with_entries(sources, add_one),
+    "one weight": lambda sources: with_entries(sources, weigh_one),
+    "all weights": lambda sources: with_entries(sources, weigh_all),
+    "all replaced": lambda sources: with_entries(sources, replace_all),
+    "a reload": lambda sources: replace(sources, config=sources.config.model_copy()),
+}
+
+
+@dataclass
+class Worker:
+    """The part of a worker that applies config snapshots."""
+
+    assembly: Assembly
+    server: ProxyServer
+
+    async def turns(self, edition: Edition, held: Edition | None) -> list[float]:
+        """Apply a snapshot frame by frame and return the time of each iteration, in ms."""
+        before = held.parts if held is not None else {}
+        steps: list[Callable[[], None]] = [
+            partial(self.assembly.put, name, body)
+            for name, body in edition.parts.items()
+            if before.get(name) != body
+        ]
+        steps += [
+            partial(self.assembly.drop, name) for name in before.keys() - edition.parts.keys()
+        ]
+        steps.append(lambda: self.commit(edition.number))
+        took = []
+        for step in steps:
+            start = time.thread_time()
+            step()
+            took.append((time.thread_time() - start) * 1e3)
+        return took
+
+    def commit(self, number: int) -> None:
+        """Activate the assembled snapshot."""
+        change = self.assembly.commit(number)
+        self.server.config.install(
+            change.plans, change.upstreams, change.verdicts, change.material, change.ejections
+        )
+
+
+async def measure(balance: str, what: str, count: int) -> list[float]:
+    """Return the iteration times of one change, measured in a new worker."""
+    loop = asyncio.get_running_loop()
+    memory = create_memory()
+    tables = create_tables(64)
+    server = ProxyServer(loop, 0, 1, Meters(memory), random.Random(7), SharedTables(tables).table)
+    os.close(tables)
+    worker = Worker(Assembly(), server)
+    os.close(memory)
+    composer = Composer("bench", "lb-00000000")
+    sources = sources_of(balance, count)
+    first = composer.compose(sources, 1)
+    turns = await worker.turns(first, None)
+    if what != "the first one":
+        turns = await worker.turns(composer.compose(CHANGES[what](sources), 2), first)
+    worker.server.close()
+    return turns
+
+
+def report(balance: str, count: int, rounds: int) -> Iterable[tuple[str, float, float]]:
+    """Yield each change with its time until active and its longest iteration."""
+    for what in CHANGES:
+        runs = [uvloop.run(measure(balance, what, count)) for _ in range(rounds)]
+        live = statistics.median(sum(turns) for turns in runs)
+        stall = statistics.median(max(turns) for turns in runs)
+        yield what, live, stall
+
+
+def main() -> int:
+    """Measure and print. Return 1 if a target is missed."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--backends", type=int, default=1000)
+    parser.add_argument("--rounds", type=int, default=20)
+    parser.add_argument("--balance", choices=BALANCERS, help="only this")
+    given = parser.parse_args()
+    gc.freeze()
+    gc.set_threshold(GC_AFTER_OBJECTS)  # The same threshold as in a worker.
+    missed = 0
+    print(f"{given.backends} backends, median of {given.rounds}, ms")
+    print(f"{'balance':16} {'what changes':16} {'live':>7} {'longest turn':>13}")
+    for balance in (given.balance,) if given.balance else BALANCERS:
+        for what, live, stall in report(balance, given.backends, given.rounds):
+            bad = live > LIVE_MS or stall > (HASH_STALL_MS if balance == "hash" else STALL_MS)
+            missed += bad
+            print(
+                f"{balance:16} {what:16} {live:7.2f} {stall:13.2f}{'  missed' if bad else ''}",
+                flush=True,
+            )
+    print(f"wanted: live in {LIVE_MS:g}, no turn over {STALL_MS:g}: {missed or 'none'} missed")
+    return 1 if missed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,210 @@
+"""
+Count the instructions per request of a complete compiled worker, nginx and HAProxy.
+
+The benchmark uses real sockets, realistic responses (`sample_app.py`) and eight clients
+(`closed_loop.py`). Valgrind counts all user-space work (event loop, Python, OpenSSL and Accord) but
+not the kernel. Machine load has little effect on the counts.
+
+    make instructions                                          # also runs `make compiled`
+    python bench/worker_instructions.py --only nginx,accord --visits django,WebSocket
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from cache_hits import change
+from closed_loop import Visit, ask, visits
+from compare import stop
+from proxy_configs import BenchError, Proxy, accord, certificate, free_port, haproxy, nginx
+
+ROOT = Path(__file__).resolve().parent.parent
+COMPILED = ROOT / "out/compiled/venv/bin/python"
+NAMES = ("nginx", "haproxy", "accord", "accord-combined")
+COUNTS = (64, 576)
+WARM_UP = 64  # Requests of each kind before counting starts.
+START_SECONDS_MAX = 600.0
+# Config for responses without a backend: /site/ serves static files, and other paths are cached.
+BY_NGINX = """proxy_cache_path {folder}/kept keys_zone=kept:10m;
+  server {{
+    listen 127.0.0.1:{port};
+    location /site/ {{ root {folder}; sendfile on; open_file_cache max=9; }}
+    location / {{ proxy_pass http://app; proxy_cache kept; proxy_cache_valid 200 1h; }}
+  }}
+  upstream app"""
+BY_ACCORD = """
+[listener.inside]
+address = "127.0.0.1:{port}"
+
+[route.files]
+listener = ["inside"]
+path = "/site/"
+files = "{folder}/site"
+
+[route.kept]
+listener = ["inside"]
+cache = true
+upstream = "app"
+"""
+
+
+def commands(folder: Path, backend: int, python: Path) -> dict[str, Proxy]:
+    """Return each program as one process that serves in the foreground."""
+    pem = certificate(folder)
+    made = {
+        "nginx": nginx(folder, [backend], pem),
+        "haproxy": haproxy(folder, [backend], pem),
+        "accord": accord(folder, [backend], "", pem),
+        "accord-combined": accord(folder, [backend], "", pem, "accord-combined", "combined"),
+    }
+    (folder / "site").mkdir(exist_ok=True)
+    (folder / "site" / "1k").write_bytes(b"x" * 1024)
+    for proxy in (each for name, each in made.items() if name != "haproxy"):
+        port = proxy.inside_port = free_port()
+        if proxy.name == "nginx":
+            change(folder / "nginx.conf", "upstream app", BY_NGINX.format(folder=folder, port=port))
+        else:
+            with Path(proxy.command[-1]).open("a") as file:
+                file.write(BY_ACCORD.format(folder=folder, port=port))
+    made["nginx"].command += ["-g", "master_process off;"]
+    for name in ("accord", "accord-combined"):
+        worker = Path(__file__).with_name("one_worker.py")
+        made[name].command = [str(python), str(worker), made[name].command[-1]]
+        # Import the compiled package rather than the checkout.
+        made[name].environment = {"PYTHONSAFEPATH": "1", "PYTHONHASHSEED": "0"}
+    return made
+
+
+def start(proxy: Proxy, folder: Path) -> subprocess.Popen[bytes]:
+    """Start a program under Valgrind."""
+    out = folder / f"{proxy.name}.callgrind"
+    # Startup is faster without instrumentation. Each dump must be readable on its own.
+    options = ["--instr-atstart=no", "--compress-strings=no"]
+    command = [
+        "valgrind",
+        "--tool=callgrind",
+        *options,
+        f"--callgrind-out-file={out}",
+        *proxy.command,
+    ]
+    with proxy.log.open("ab") as log, (folder / f"{proxy.name}.stderr").open("wb") as errors:
+        environment = {**os.environ, **proxy.environment}
+        return subprocess.Popen(command, stdout=log, stderr=errors, env=environment, cwd=folder)
+
+
+def wait_ready(proxy: Proxy, process: subprocess.Popen[bytes], folder: Path) -> None:
+    """Wait for the first response."""
+    end = time.monotonic() + START_SECONDS_MAX
+    while time.monotonic() < end and process.poll() is None:
+        with contextlib.suppress(OSError):
+            ask("/1k", proxy.port, 1)
+            tell(process.pid, "--instr=on")
+            return
+        time.sleep(0.1)
+    said = (folder / f"{proxy.name}.stderr").read_text()
+    raise BenchError(f"{proxy.name} does not answer:\n{said}")
+
+
+def count(proxy: Proxy, pid: int, visit: Visit, port: int, out: Path) -> float:
+    """
+    Return the instructions per visit, or 0 if the proxy has no listener for it.
+
+    The result is the difference between a long and a short run, which excludes handshakes.
+    """
+    if not port:
+        return 0.0
+    visit(port, WARM_UP)
+    write_log(proxy, pid)
+    tell(pid, "--zero")
+    costs = []
+    for times in COUNTS:
+        visit(port, times)
+        write_log(proxy, pid)
+        before = set(out.parent.glob(f"{out.name}.*"))
+        tell(pid, "--dump")
+        (dump,) = set(out.parent.glob(f"{out.name}.*")) - before
+        total = re.search(r"^totals: (\d+)", dump.read_text(), re.MULTILINE)
+        assert total is not None, "callgrind writes one"
+        costs.append(int(total[1]))
+    return (costs[1] - costs[0]) / (COUNTS[1] - COUNTS[0])
+
+
+def write_log(proxy: Proxy, pid: int) -> None:
+    """Make Accord flush its buffered log lines. The other proxies write them immediately."""
+    if proxy.name.startswith("accord"):
+        os.kill(pid, signal.SIGUSR1)
+        ask("/1k", proxy.port, 1)  # The flush is done once this request returns.
+
+
+def door_of(proxy: Proxy, door: str) -> int:
+    """Return the port of the named listener."""
+    if door == "inside":
+        return proxy.inside_port
+    doors = {"tls": proxy.tls_port, "fields": proxy.fields_port, "http2": proxy.http2_port}
+    return doors.get(door) or proxy.port
+
+
+def tell(pid: int, what: str) -> None:
+    """Send a callgrind_control command to a process."""
+    subprocess.run(["callgrind_control", what, str(pid)], check=True, capture_output=True)
+
+
+def main() -> int:
+    """Count the instructions and print a table."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--only", default=",".join(NAMES), help=f"some of {', '.join(NAMES)}")
+    parser.add_argument("--visits", default="", help="words of their names, with commas between")
+    parser.add_argument("--python", type=Path, default=COMPILED, help="whose `lb` is counted")
+    parser.add_argument("--keep", type=Path, help="a folder that stays, for callgrind_annotate")
+    given = parser.parse_args()
+    names = [name for name in NAMES if name in given.only.split(",")]
+    words = given.visits.lower().split(",")
+    wanted = [each for each in visits() if any(word in each[0].lower() for word in words)]
+    if not given.python.exists():
+        print(f"{given.python} is not there: `make compiled` makes it", file=sys.stderr)
+        return 1
+    with contextlib.ExitStack() as stack:
+        if given.keep:
+            given.keep.mkdir(parents=True, exist_ok=True)
+        folder = given.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        backend = free_port()
+        script = str(Path(__file__).with_name("sample_app.py"))
+        stack.callback(stop, subprocess.Popen([sys.executable, script, str(backend)]))
+        made = commands(folder.resolve(), backend, given.python)
+        running = {name: start(made[name], folder) for name in names}
+        for process in running.values():
+            stack.callback(stop, process)
+        for name, process in running.items():
+            wait_ready(made[name], process, folder)
+        print(f"| thousands of instructions | {' | '.join(names)} |")
+        print("|---|" + "---:|" * len(names))
+        pool = stack.enter_context(ThreadPoolExecutor(len(names)))
+        for title, door, visit in wanted:
+            counts = [
+                pool.submit(
+                    count,
+                    made[name],
+                    running[name].pid,
+                    visit,
+                    door_of(made[name], door),
+                    folder / f"{name}.callgrind",
+                )
+                for name in names
+            ]
+            cells = [f"{each.result() / 1000:.1f}" if each.result() else "-" for each in counts]
+            print(f"| {title} | {' | '.join(cells)} |", flush=True)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,175 @@
+"""
+Alarms: instance problems other than backend health, each with a suggested fix.
+
+`lb status`, `lb top`, the dashboard and the `lb_alarm` metric all report these same alarms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator, Mapping
+from functools import partial
+from statistics import median
+from typing import Any, Final, NamedTuple
+
+from lb.admin.controller_api import Instance, beside
+from lb.admin.recent_stats import Recent
+from lb.admin.traffic import CLASSES, COLUMNS, History
+from lb.cluster.status import GroupStanding
+from lb.telemetry import daemon_log
+from lb.telemetry.line_writer import INHERITED, why_closed
+from lb.telemetry.metrics import Reading
+
+ALARMS: Final = (
+    *("accept-paused", "client-errors", "configs-differ", "disk-full", "disk-slow"),
+    *("log-lost", "log-stale", "plugin-off", "unknown-proxy"),
+)
+LOOK_SECONDS: Final = 5.0  # Interval between refreshes of the alarms sent to other members.
+ROOM_MIN: Final = 8 << 20  # Free bytes in `node.data_dir` below which the disk counts as full.
+# The disk counts as slow if every recent cluster log write took this long. A few ms is normal.
+SLOW_S: Final = 0.5
+# The client-errors alarm needs this many 4xx responses since the second newest history point,
+ERRORS_MIN: Final = 10
+ERRORS_SHARE: Final = 0.1  # which must be at least this fraction of all responses,
+ERRORS_TIMES: Final = 3  # and at least this multiple of the usual fraction.
+
+
+class Alarm(NamedTuple):
+    """An active alarm. `alarm` is one of `ALARMS`; `view` is the dashboard view with details."""
+
+    alarm: str
+    text: str
+    view: str
+
+
+class Alarms:
+    """Derives alarms from the counters, the disk and the cluster status."""
+
+    def __init__(self, instance: Instance, recent: Recent, history: History) -> None:
+        self._instance, self._recent, self._history = instance, recent, history
+        self.told: Mapping[str, str] = {}  # Alarm name -> text, as reported to other members.
+
+    async def run(self) -> None:
+        """
+        Refresh `told` periodically until cancelled, so that other members can show our alarms.
+        """
+        while True:
+            group = self._instance.group.standing()
+            self.told = await beside(partial(self._for_others, group), self._instance)
+            await asyncio.sleep(LOOK_SECONDS)
+
+    def _for_others(self, group: GroupStanding, reading: Reading) -> dict[str, str]:
+        """Return the problems that other members cannot detect themselves."""
+        instance = self._instance
+        found = {each.alarm: each.text for each in self.of(group, reading)}
+        found.pop("configs-differ", None)
+        if unready := instance.unready():
+            found["not-ready"] = f"not ready: {unready}"
+        if error := instance.standing().error:
+            found["reload-failed"] = f"the last reload failed: {error.splitlines()[0]}"
+        return found
+
+    def of(self, group: GroupStanding, reading: Reading) -> list[Alarm]:
+        """Return the alarms that are currently active."""
+        return [*self._of_traffic(reading), *self._of_instance(reading), *_of_group(group)]
+
+    def to_plain(self, group: GroupStanding, reading: Reading) -> list[dict[str, Any]]:
+        return [each._asdict() for each in self.of(group, reading)]
+
+    def _of_traffic(self, reading: Reading) -> Iterator[Alarm]:
+        troubles = self._recent.troubles(reading)
+        away = troubles["turned_away"]
+        if away or troubles["accept_paused"]:
+            yield Alarm(
+                "accept-paused",
+                f"NEW CONNECTIONS ARE WAITING{f' ({away} recently rejected)' if away else ''}: "
+                "the file descriptor limit or limits.connections is reached; find the clients "
+                "with `lb client list` and block them with `lb client block`",
+                "clients",
+            )
+        for name in troubles["plugins_off"]:
+            text = f"plugin {name} is disabled because it failed too often; see the daemon log"
+            yield Alarm("plugin-off", text, "requests")
+        if lost := troubles["log_lines_lost"]:
+            why = _why_closed(self._instance.config.access_log.output)
+            text = f"{lost} access log lines were recently dropped; {why or 'see the daemon log'}"
+            yield Alarm("log-lost", text, "instance")
+        if more := self._client_errors(reading):
+            yield Alarm("client-errors", more, "changes")
+        for name, count in self._recent.unknown_proxies(reading).items():
+            yield Alarm(
+                "unknown-proxy",
+                f"{count:.0%} of requests on listener {name} have X-Forwarded-Proto: https from "
+                "an untrusted address, so the header is ignored; add the proxy to "
+                f"listener.{name}.trusted_proxies (the daemon log shows its address)",
+                "requests",
+            )
+
+    def _client_errors(self, reading: Reading) -> str:
+        """Return an alarm text if the 4xx rate is far above normal, as after a route is removed."""
+        before, points = self._history.before, tuple(self._history.points)
+        if before is None:
+            return ""
+        codes = before.since(reading, "lb_requests_total", "code")
+        errors = {code: count for (code,), count in codes.items() if code[:1] == "4"}
+        share = sum(errors.values()) / max(1, sum(codes.values()))
+        if sum(errors.values()) < ERRORS_MIN or share < ERRORS_SHARE:
+            return ""
+        places = [COLUMNS.index(each) for each in CLASSES]
+        rows = [[point[place] for place in places] for point in points]
+        usual = median([row[2] / sum(row) for row in rows if sum(row)] or [share])
+        if share < ERRORS_TIMES * usual:
+            return ""
+        worst = max(errors, key=errors.__getitem__)
+        return (
+            f"{share:.0%} of responses are 4xx, mostly {worst} (normally {usual:.0%}); run `lb "
+            "events` to see whether a recent change removed a route"
+        )
+
+    def _of_instance(self, reading: Reading) -> Iterator[Alarm]:
+        if _is_full(self._instance.config.node.data_dir):
+            text = (
+                "the disk that holds node.data_dir is full; free some space, or recent changes "
+                "will be lost on restart"
+            )
+            yield Alarm("disk-full", text, "instance")
+        access = self._instance.config.access_log.output
+        for path in (daemon_log.stale_file(), access * bool(reading.total("lb_access_log_stale"))):
+            if path:
+                why = (
+                    _why_closed(path)
+                    or f"{path} can be opened again; send SIGUSR1 to lb to reopen it now"
+                )
+                yield Alarm(
+                    "log-stale", f"{why}; until then, lines go to the rotated file", "instance"
+                )
+
+
+def _of_group(group: GroupStanding) -> Iterator[Alarm]:
+    if (least := min(group.sync_times)) >= SLOW_S:
+        text = (
+            f"each write to the cluster log takes over {least:.1f} s on this instance, which "
+            "delays changes; check the disk, or choose another leader with `lb cluster "
+            "transfer-leader`"
+        )
+        yield Alarm("disk-slow", text, "cluster")
+    if len({each.config_hash for each in group.members if each.config_hash}) > 1:
+        text = (
+            "cluster members have different configs; see the CONFIG column of `lb cluster status`"
+        )
+        yield Alarm("configs-differ", text, "cluster")
+
+
+def _why_closed(path: str) -> str:
+    """Return why a log file cannot be opened and how to fix it, or "" if it can be."""
+    why = "" if path in ("off", *INHERITED) else why_closed(path)
+    return why and f"{path} cannot be opened: {why}, then send SIGUSR1 to lb"
+
+
+def _is_full(folder: str) -> bool:
+    try:
+        disk = os.statvfs(folder)
+    except OSError:  # The code that uses the directory reports this error.
+        return False
+    return disk.f_bavail * disk.f_frsize < ROOM_MIN or bool(disk.f_files and not disk.f_favail)

@@ -1,0 +1,255 @@
+"""
+The interface between the admin API and the controller.
+
+The controller implements `Instance`. The admin API reads from it afresh for each request and keeps
+no copy, so that a response does not mix current state with stale state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+from lb.balance.outlier import Ejected
+from lb.cluster.operations import GroupOperations, Plain
+from lb.cluster.proposals import Store
+from lb.config.schema import Config
+from lb.health.overrides import Forced
+from lb.health.prober import Check
+from lb.ipc.config_snapshot import Edition
+from lb.ipc.endpoints import Barred, Resolved
+from lb.registry import BackendEntry, By, OfferRollout, Rollout
+from lb.support.gc_control import young_only
+from lb.telemetry.metrics import Reading
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerStanding:
+    """The status of a worker slot. `edition` is its active config snapshot, or 0 if none."""
+
+    slot: int
+    pid: int
+    up: bool
+    edition: int
+    restarts: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class InstanceFacts:
+    """
+    The instance status in `/v1/status` that does not come from the registry or the metrics.
+
+    Attributes:
+        pid: The supervisor's process ID.
+        started: The start time, as Unix time.
+        files: All files of the active config.
+        on_disk: The state of those files, as reported by `FileWatcher`.
+        error: The full error text of the last failed reload, or None.
+        reloaded: The Unix time of the last successful reload.
+        reloads: Reload counts by result (`ok`, `failed`).
+        config_hash: A hash of the config sections that should match on all members.
+        stopping: True from the first stop signal onwards.
+        certificates: `{"used_by", "cert", "names", "starts", "expires", ...}` per certificate.
+        upgrade: `{"state", "error", "at"}` for an upgrade that failed or is in progress.
+        own_file_differs: While a rollout is active, whether the local config file differs from it.
+    """
+
+    name: str
+    pid: int
+    started: float
+    generation: int
+    source: str
+    files: tuple[str, ...]
+    on_disk: str
+    error: str | None
+    reloaded: float
+    reloads: Mapping[str, int]
+    workers: Sequence[WorkerStanding]
+    config_hash: str
+    stopping: bool = False
+    certificates: Sequence[Mapping[str, Any]] = ()
+    upgrade: Mapping[str, Any] | None = None
+    own_file_differs: bool | None = None
+
+
+class Rollouts(Protocol):
+    """The cluster-wide config rollout operations that the API needs; see `control.rollouts`."""
+
+    async def offer(self, command: OfferRollout) -> Rollout:
+        """
+        Propose a config to all reachable instances, and return the rollout once it is decided.
+        """
+        ...
+
+    async def end(self, id_: int, how: str, by: By, key: str) -> Rollout:
+        """Finish a rollout. `how` is `confirm`, `rollback` or `release`."""
+        ...
+
+    async def members(self, seconds: float = 0.0) -> dict[str, Plain]:
+        """
+        Return the rollout that each instance runs, waiting up to `seconds` for them to apply it.
+        """
+        ...
+
+
+class Instance(Protocol):
+    """The controller's state and operations, as used by the admin API."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def group(self) -> GroupOperations: ...
+
+    @property
+    def config(self) -> Config: ...
+
+    @property
+    def store(self) -> Store: ...
+
+    @property
+    def rollouts(self) -> Rollouts: ...
+
+    @property
+    def edition(self) -> Edition:
+        """The newest worker config snapshot, which the workers may not have applied yet."""
+        ...
+
+    def edition_at(self, at: float) -> Edition:
+        """
+        Return the snapshot that was active at Unix time `at`, or else the oldest retained one.
+        """
+        ...
+
+    async def ask_workers(self, question: str, **fields: Any) -> list[Plain]:
+        """
+        Send a query to all workers and return their combined results.
+
+        The queries and their fields are:
+
+        - `exchanges` (`id`): the access log record of a request, or of failed ones if `id` is
+          empty.
+        - `clients`: the busiest clients.
+        - `kept` (`route`, `host`, `target`): the cache state of that response.
+        - `purge` (`scopes`): purge the matching cached responses and acknowledge.
+        """
+        ...
+
+    def standing(self) -> InstanceFacts: ...
+
+    def changes(self, since: float, rows: int, kind: str = "") -> list[Plain]:
+        """Return at most `rows` changes since Unix time `since`; see `control.changes`."""
+        ...
+
+    def check(self, upstream: str, endpoint: str) -> Check | None:
+        """Return the health check state for an endpoint ID, or None if it is not checked."""
+        ...
+
+    def ejected(self) -> Ejected:
+        """Return the endpoints ejected by outlier detection, by upstream and endpoint ID."""
+        ...
+
+    def forced(self) -> Forced:
+        """Return the backends that are forced up or down on this instance only."""
+        ...
+
+    def force(self, upstream: str, key: str, to: str, why: str) -> None:
+        """
+        Force a backend `up` or `down` on this instance, or reset it to `auto`. `why` is logged.
+        """
+        ...
+
+    def cut(self, upstream: str, key: str) -> None:
+        """Make this instance's workers abort in-flight requests to a removed backend."""
+        ...
+
+    def name_trouble(self, address: str) -> str | None:
+        """Return why a host name's addresses are missing, stale or partly unused, or else None."""
+        ...
+
+    def barred(self, upstream: str, backend: BackendEntry) -> Barred:
+        """
+        Report endpoints that are unused because the API may not direct traffic to them.
+        """
+        ...
+
+    def resolved(self) -> Resolved:
+        """Return the resolved endpoint addresses of each backend that has a host name."""
+        ...
+
+    def reading(self) -> Reading:
+        """Return all workers' counters. There may be very many, so process them with `beside`."""
+        ...
+
+    def unready(self) -> str:
+        """Return why this instance is not ready for traffic, or "" if it is ready."""
+        ...
+
+    def note_asked(self) -> None:
+        """Record a readiness probe, so that a shutdown waits for `node.shutdown_delay`."""
+        ...
+
+    def routed_revision(self) -> int:
+        """Return the newest revision that every worker of this instance has applied."""
+        ...
+
+    async def wait_routed(self, revision: int, seconds: float) -> bool:
+        """Wait until `routed_revision` reaches `revision`. Return False on timeout."""
+        ...
+
+    async def reload(
+        self, by: By, *, dry_run: bool, force: bool, undo: bool = False
+    ) -> Mapping[str, Any]:
+        """
+        Reload the config and return the JSON data for the API response.
+
+        `dry_run` only reports what would change. `undo` reverts to the previous config.
+
+        Raises:
+            ConfigErrors: The config file is invalid.
+            AccordError: A valid config could not be applied.
+        """
+        ...
+
+    async def sync(self, by: By, *, dry_run: bool) -> Mapping[str, Any]:
+        """Reset the registry's last-applied config to this instance's file (`lb config sync`)."""
+        ...
+
+    async def stop(self, drain: float | None) -> None:
+        """Request a graceful shutdown. `drain`, in seconds, overrides `node.drain_timeout`."""
+        ...
+
+    async def upgrade(self) -> int:
+        """
+        Upgrade to the installed version. Return the new supervisor's PID once its workers serve.
+
+        Raises:
+            OperatorError: The upgrade failed, and nothing has changed.
+        """
+        ...
+
+
+async def beside(work: Callable[[Reading], T], instance: Instance) -> T:
+    """
+    Run `work` on the current counters in a thread.
+
+    With thousands of backends the work can take a second, and the event loop must keep serving the
+    cluster and its leases. `work` may read instance state that is replaced rather than mutated.
+    That does not hold for the cluster status, so read it before the call.
+    """
+    counters = instance.reading()
+    return await aside(lambda: work(counters.anew()))
+
+
+async def aside(work: Callable[[], T]) -> T:
+    """Run slow work in a thread, like `beside` but without counters."""
+
+    def done() -> T:
+        with young_only():
+            return work()
+
+    return await asyncio.to_thread(done)

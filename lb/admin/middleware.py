@@ -1,0 +1,359 @@
+"""
+Shared request handling for the admin API: browser defences, body parsing and error responses.
+
+Any web page can make a browser send requests to a loopback address. TCP requests therefore need an
+allowed Host (against DNS rebinding), an Origin that matches it (against CSRF), and a JSON content
+type on writes, which needs a CORS preflight. Browsers cannot reach a Unix socket, so it is exempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import json
+import logging
+import secrets
+import socket
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import lru_cache
+from typing import Any
+
+import orjson
+from aiohttp import web
+from pydantic_core import PydanticCustomError
+
+from lb.admin.operations import PURGE
+from lb.admin.problems import KINDS, ApiProblem
+from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
+from lb.config.diagnostics import ConfigErrors
+from lb.config.value_types import Duration, Kind
+from lb.errors import AccordError
+from lb.http.routing import host_fits
+from lb.renames import API_PARAMETERS, new_api_path, public_name, renamed
+
+BODY_BYTES_MAX = 1024 * 1024
+BODY_SECONDS_MAX = 10.0
+
+HEADERS = {
+    "Server": "accord-lb",
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+    "Referrer-Policy": "no-referrer",
+    "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'; base-uri 'none'",
+}
+
+BY_STATUS = {
+    401: {"WWW-Authenticate": 'Bearer realm="accord"'},
+    429: {"Retry-After": "60"},
+    503: {"Retry-After": "1"},
+}
+
+# Headers that proxies add, in addition to any that start with X-Forwarded.
+PROXY_FIELDS = frozenset(
+    {
+        "via",
+        "forwarded",
+        "forwarded-for",
+        "x-real-ip",
+        "x-client-ip",
+        "x-cluster-client-ip",
+        "x-original-forwarded-for",
+        "x-envoy-external-address",
+        "x-azure-clientip",
+        "true-client-ip",
+        "cf-connecting-ip",
+        "fastly-client-ip",
+    }
+)
+
+log = logging.getLogger("lb.admin")
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+def respond(plain: Any, status: int = 200, **headers: str) -> web.Response:
+    """Return a JSON response. Underscores in header names become hyphens."""
+    return respond_text(orjson.dumps(plain).decode(), status, headers)
+
+
+def respond_text(text: str, status: int, headers: Mapping[str, str]) -> web.Response:
+    """Like `respond`, for a body that is already encoded as JSON."""
+    named = {name.replace("_", "-"): value for name, value in headers.items()}
+    return web.Response(text=text, status=status, headers=named, content_type="application/json")
+
+
+def wall_time() -> float:
+    """Return the Unix time, in seconds."""
+    return time.time()  # noqa: TID251  # the admin API's wall clock
+
+
+def idempotency_key(request: web.Request) -> str:
+    """Return the caller's Idempotency-Key, or generate one so that a retry can still be safe."""
+    return request.headers.get("Idempotency-Key") or secrets.token_hex(16)
+
+
+def as_response(problem: ApiProblem) -> web.Response:
+    """Convert a problem to an `application/problem+json` response."""
+    text = json.dumps(problem.as_plain(), separators=(",", ":"), ensure_ascii=False)
+    return web.Response(
+        body=text.encode(errors="replace"),  # The text may quote a header with invalid UTF-8.
+        status=problem.status,
+        headers=BY_STATUS.get(problem.status, {}),
+        content_type="application/problem+json",
+        charset="utf-8",
+    )
+
+
+@web.middleware
+async def answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Convert exceptions to problem responses. Tracebacks are logged and never sent."""
+    try:
+        refuse_old_parameters(request)
+        response = await handler(request)
+    except web.HTTPException as error:
+        response = as_response(_of_http(error, request))
+        if response.status == 405 and "Allow" in error.headers:
+            response.headers["Allow"] = error.headers["Allow"]
+    except AccordError as error:
+        response = as_response(as_problem(error))
+    # Catch everything else here, so that a bug still produces a response.
+    except Exception:
+        log.exception("admin: %s %s failed; this is a bug", request.method, request.path)
+        response = as_response(
+            ApiProblem(
+                "internal-error",
+                f"{request.method} {request.path} failed because of a bug in Accord",
+                "the traceback is in the daemon's log; please report it",
+            )
+        )
+    for name, value in HEADERS.items():
+        response.headers.setdefault(name, value)
+    return response
+
+
+def as_problem(error: AccordError) -> ApiProblem:
+    """Convert an internal error to the corresponding API problem."""
+    match error:
+        case ApiProblem():
+            return error
+        case ConfigErrors():
+            plain = error.as_plain()
+            return ApiProblem("config-invalid", error.message, error.hint, **plain)
+        case NoQuorum():
+            return ApiProblem("no-quorum", error.message, error.hint)
+        case NotStored():
+            return ApiProblem("not-applied", error.message, error.hint)
+        case UnknownOutcome():
+            hint = (
+                error.hint
+                or "retry with the same idempotency_key; the change will not be applied twice"
+            )
+            return ApiProblem("unknown-outcome", error.message, hint)
+        case _:
+            code = public_name(getattr(error, "code", ""))  # A refusal carries its problem code.
+            return ApiProblem(code if code in KINDS else "not-applied", error.message, error.hint)
+
+
+def guard(hosts: Callable[[], Collection[str]]) -> Any:
+    """Return the middleware that checks Host, Origin and Content-Type on TCP requests."""
+
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.method == PURGE:  # Host names the cached site, so reject any browser Origin.
+            check_origin(request.headers.get("Origin"), "")
+        elif not by_unix_socket(request):
+            check_host(request.headers.get("Host", ""), hosts())
+            check_origin(request.headers.get("Origin"), request.headers["Host"])
+            if request.body_exists and request.method not in ("GET", "HEAD"):
+                check_type(request.headers.get("Content-Type", ""))
+        return await handler(request)
+
+    return check
+
+
+def check_host(host: str, allowed: Collection[str]) -> None:
+    """Reject a Host that is not an IP literal, `localhost` or in `admin.hosts`."""
+    if is_ours(host, allowed):
+        return
+    raise ApiProblem(
+        "host-not-allowed",
+        f'the Host "{host}" is not an IP address, localhost, or in admin.hosts',
+        "add the name to admin.hosts, or connect by IP address",
+    )
+
+
+def is_ours(host: str, allowed: Collection[str]) -> bool:
+    """Return whether a Host header refers to the admin API rather than to some other site."""
+    name = host_name(host)
+    return name == "localhost" or any(host_fits(each, name) for each in allowed) or _is_ip(name)
+
+
+def check_origin(origin: str | None, host: str) -> None:
+    """Reject a cross-origin browser request."""
+    if origin is None:
+        return
+    scheme, _, rest = origin.partition("://")
+    if scheme.lower() in ("http", "https") and rest.lower() == host.lower():
+        return
+    raise ApiProblem(
+        "origin-not-allowed",
+        f'the Origin "{origin}" does not match the Host "{host}"',
+        "browser requests must come from a page that this admin address served",
+    )
+
+
+def check_type(content_type: str) -> None:
+    """Reject a body that is not declared as JSON."""
+    if content_type.partition(";")[0].strip().lower() != "application/json":
+        raise ApiProblem(
+            "not-json",
+            f'the request\'s Content-Type is "{content_type}"'
+            if content_type
+            else "the request has no Content-Type",
+            "send Content-Type: application/json",
+        )
+
+
+def host_name(host: str) -> str:
+    """Return a Host without its port, and an IPv6 address without its brackets, in lower case."""
+    if host.startswith("["):
+        return host[1:].partition("]")[0].lower()
+    return host.partition(":")[0].lower()
+
+
+async def read_object(
+    request: web.Request, bytes_max: int = 0, what: str = "the request body", seconds: float = 0.0
+) -> dict[str, Any]:
+    """
+    Read the body as a JSON object. An empty body gives an empty dict.
+
+    Args:
+        bytes_max: The size limit, or 0 for `BODY_BYTES_MAX`.
+        what: What to call the body in error messages.
+        seconds: The read timeout, or 0 for `BODY_SECONDS_MAX`.
+
+    Raises:
+        ApiProblem: The body is too large, too slow, incomplete or not a JSON object.
+    """
+    seconds = seconds or BODY_SECONDS_MAX
+    source = request.clone(client_max_size=bytes_max) if bytes_max else request
+    try:
+        # Skip the timer in the common case that the body arrived with the headers.
+        async with asyncio.timeout(None if source.content.is_eof() else seconds):
+            body = await source.read()
+    except web.HTTPRequestEntityTooLarge:
+        text = f"{what} must not exceed {bytes_max or BODY_BYTES_MAX} bytes"
+        raise ApiProblem("too-large", text) from None
+    except TimeoutError:
+        raise ApiProblem(
+            "request-timeout", f"the request body was not received within {seconds:.0f} s"
+        ) from None
+    except ConnectionError:
+        raise ApiProblem(
+            "bad-request", "the connection closed before the request body was complete"
+        ) from None
+    if not body:
+        return {}
+    try:
+        plain = orjson.loads(body)  # Unlike json, orjson rejects lone surrogates.
+    except orjson.JSONDecodeError as error:
+        raise ApiProblem("bad-request", f"the body is not valid JSON: {error}") from None
+    if not isinstance(plain, dict):
+        raise ApiProblem("bad-request", "the body must be a JSON object")
+    return plain
+
+
+def only(body: Mapping[str, Any], *names: str) -> Mapping[str, Any]:
+    """Return `body`, or raise a `bad-request` problem if it has a field not in `names`."""
+    for name in body:
+        if name not in names:
+            hint = (
+                f"valid fields: {', '.join(names)}" if names else "this operation takes no fields"
+            )
+            raise ApiProblem("bad-request", f'unknown field "{name}"', hint)
+    return body
+
+
+def value_of(kind: Kind, value: object, name: str = "") -> Any:
+    """Parse a value in config file syntax, or raise a `bad-request` problem."""
+    try:
+        return kind.read(value)
+    except PydanticCustomError as error:
+        hint = str((error.context or {}).get("hint", ""))
+        said = f"{name}: {error.message()}" if name else error.message()
+        raise ApiProblem("bad-request", said, hint) from None
+
+
+def seconds_in(value: object, name: str) -> float | None:
+    """Parse an optional duration from a body or a query, in seconds."""
+    return None if value is None else float(value_of(Duration(), value, name))
+
+
+def flag(request: web.Request, name: str) -> bool:
+    """Return whether a query parameter is set: bare, `1`, `true` or `yes`."""
+    value = request.query.get(name)
+    if value is None or value in ("0", "false", "no"):
+        return False
+    if value in ("", "1", "true", "yes"):
+        return True
+    raise ApiProblem(
+        "bad-request", f'"{value}" is not a valid value for ?{name}', "use true or false"
+    )
+
+
+def came_by_proxy(request: web.Request) -> bool:
+    """Return whether the request has a proxy header. A proxy that adds none is not detected."""
+    return any(
+        name in PROXY_FIELDS or name.startswith("x-forwarded")
+        for name in (key.lower().replace("_", "-") for key in request.headers)
+    )
+
+
+def by_unix_socket(request: web.Request) -> bool:
+    """Return whether the request arrived on a Unix socket, which file permissions protect."""
+    if request.transport is None:
+        return False
+    sock = request.transport.get_extra_info("socket")
+    return sock is not None and sock.family == socket.AF_UNIX
+
+
+@lru_cache(maxsize=64)
+def _is_ip(name: str) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+def refuse_old_parameters(request: web.Request) -> None:
+    """Reject a renamed query parameter, because ignoring it would change what the request does."""
+    if request.method != PURGE:  # The query of a PURGE request belongs to the cached page.
+        for old, new in API_PARAMETERS.items():
+            if old in request.query:
+                raise ApiProblem("bad-request", renamed(f"?{old}", f"?{new}"), f"use ?{new}")
+
+
+def _of_http(error: web.HTTPException, request: web.Request) -> ApiProblem:
+    if error.status in (404, 405) and (new := new_api_path(request.path)):
+        return ApiProblem("not-found", renamed(request.path, new), f"use {new}")
+    match error.status:
+        case 404:
+            return ApiProblem(
+                "not-found",
+                f"the path {request.path} does not exist",
+                "see /openapi.json at admin.address",
+            )
+        case 405:
+            allow = error.headers.get("Allow", "")
+            return ApiProblem(
+                "method-not-allowed", f"{request.path} does not support {request.method}", allow
+            )
+        case 413:
+            return ApiProblem(
+                "too-large", f"the request body must not exceed {BODY_BYTES_MAX} bytes"
+            )
+        case _:
+            return ApiProblem("bad-request", f"{request.method} {request.path}: {error.reason}")

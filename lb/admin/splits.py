@@ -1,0 +1,103 @@
+"""`/v1/splits`: view and change the traffic splits of routes at runtime, cluster-wide."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from aiohttp import web
+
+from lb.admin.controller_api import Instance
+from lb.admin.middleware import read_object, respond, value_of
+from lb.admin.operations import Need, Operation
+from lb.admin.problems import ApiProblem
+from lb.admin.writes import Writes
+from lb.config.value_types import Share
+from lb.registry import SetSplit, whole_plain
+
+Plain = dict[str, Any]
+
+
+class Splits:
+    """Handlers for `/v1/splits`."""
+
+    def __init__(self, instance: Instance, writes: Writes) -> None:
+        self._instance = instance
+        self._writes = writes
+
+    @Operation("GET", "/v1/splits", Need.READ)
+    async def list(self, request: web.Request) -> web.Response:
+        """List the traffic splits of all routes."""
+        names = {**self._instance.config.route, **self._instance.store.registry.splits}
+        shown = [each for name in names if (each := self._shown(name))["shares"]]
+        return respond({"revision": self._instance.store.registry.revision, "splits": shown})
+
+    @Operation(
+        "PUT",
+        "/v1/splits/{name}",
+        Need.WRITE,
+        "WriteResult",
+        body="Shares",
+        body_required=False,
+        takes="note wait if_match key",
+    )
+    async def put(self, request: web.Request) -> web.Response:
+        """Split a route's traffic between upstreams."""
+        route = self._route(request)
+        shares = (await read_object(request)).get("shares")
+        if not isinstance(shares, dict) or not shares:
+            raise ApiProblem(
+                "bad-request",
+                '"shares" must map upstream names to percentages',
+                'for example {"api": "99%", "canary": "1%"}',
+            )
+        for name in shares:
+            if name not in self._instance.config.upstream:
+                known = ", ".join(self._instance.config.upstream)
+                raise ApiProblem(
+                    "bad-request", f"there is no upstream {name}", f"configured upstreams: {known}"
+                )
+        # Keep the config file's order, so that an upstream keeps its clients as its share grows.
+        order = [name for name in self._instance.config.route[route].targets() if name in shares]
+        order += [name for name in shares if name not in order]
+        return await self._write(
+            request, route, tuple((name, value_of(Share(), shares[name])) for name in order)
+        )
+
+    @Operation(
+        "DELETE", "/v1/splits/{name}", Need.WRITE, "WriteResult", takes="note wait if_match key"
+    )
+    async def delete(self, request: web.Request) -> web.Response:
+        """Reset a route's traffic split to the one in the config file."""
+        name = request.match_info["name"]
+        gone = name in self._instance.store.registry.splits
+        return await self._write(request, name if gone else self._route(request), ())
+
+    async def _write(
+        self, request: web.Request, route: str, shares: tuple[tuple[str, float], ...]
+    ) -> web.Response:
+        command = SetSplit(route=route, shares=shares, **self._writes.common(request))
+        return await self._writes.write(request, command)
+
+    def _route(self, request: web.Request) -> str:
+        name = request.match_info["name"]
+        route = self._instance.config.route.get(name)
+        if route is None:
+            raise ApiProblem("not-found", f"the config has no route {name[:80]}")
+        if not route.targets():
+            raise ApiProblem(
+                "bad-request",
+                f"route {name} does not forward to an upstream, so its traffic cannot be split",
+            )
+        return name
+
+    def _shown(self, name: str) -> Plain:
+        split = self._instance.store.registry.splits.get(name)
+        route = self._instance.config.route.get(name)
+        said = route.upstream if route and isinstance(route.upstream, dict) else {}
+        shares = dict(split.shares) if split else said
+        return {
+            "route": name,
+            "shares": {upstream: Share().write(share) for upstream, share in shares.items()},
+            "source": "api" if split else "file",
+            "changed": split and whole_plain(split.changed),
+        }

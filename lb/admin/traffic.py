@@ -1,0 +1,125 @@
+"""
+This instance's traffic rates, computed from pairs of counter samples, and one hour of history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from time import monotonic
+from typing import Any, Final, NamedTuple
+
+from lb.admin.controller_api import Instance, beside
+from lb.admin.middleware import wall_time
+from lb.admin.recent_stats import REQUEST, millis
+from lb.telemetry.metrics import Reading
+
+POINT_SECONDS: Final = 10.0
+POINTS_MAX: Final = 360  # An hour.
+FEW: Final = 2  # With fewer points, add a partial one so that charts are not empty at startup.
+BEGUN_S: Final = 0.5
+COLUMNS: Final = (
+    *("at", "2xx", "3xx", "4xx", "5xx", "p50_ms", "p99_ms"),
+    *("connections", "bytes_in", "bytes_out", "queue"),
+)
+CLASSES: Final = COLUMNS[1:5]
+
+Plain = dict[str, Any]
+
+
+class Moment(NamedTuple):
+    """A sample of all counters. `at` is monotonic time, in seconds."""
+
+    at: float
+    reading: Reading
+
+    def since(self, now: Reading, name: str, *labels: str) -> dict[tuple[str, ...], float]:
+        """Return a counter's increase since this sample, grouped by `labels`, omitting zeros."""
+        before = self.reading.by(name, *labels)
+        grown = {key: count - before.get(key, 0) for key, count in now.by(name, *labels).items()}
+        return {key: more for key, more in grown.items() if more > 0}
+
+
+class Span(NamedTuple):
+    """The interval between two samples."""
+
+    before: Moment
+    now: Moment
+
+    @property
+    def seconds(self) -> float:
+        return max(self.now.at - self.before.at, 0.001)
+
+    def rates(self, name: str, *labels: str) -> dict[tuple[str, ...], float]:
+        """Return a counter's rate per second, grouped by `labels`."""
+        before = self.before.reading.by(name, *labels)
+        return {
+            key: max(0.0, count - before.get(key, 0)) / self.seconds
+            for key, count in self.now.reading.by(name, *labels).items()
+        }
+
+    def rate(self, name: str) -> float:
+        """Return a counter's total rate per second."""
+        return sum(self.rates(name).values())
+
+    def latency(self, **labels: str) -> Plain:
+        """Return the p50 and p99 duration, in ms, of requests that finished in this interval."""
+        before = self.before.reading.histogram(REQUEST, **labels)
+        took = self.now.reading.histogram(REQUEST, **labels).minus(before)
+        return {"p50_ms": millis(took.quantile(0.5)), "p99_ms": millis(took.quantile(0.99))}
+
+
+def classes_of(rates: dict[tuple[str, ...], float]) -> Plain:
+    """Sum rates by status class. The last element of each key is the status code or class."""
+    found: Counter[str] = Counter()
+    for key, rate in rates.items():
+        found[f"{key[-1][:1]}xx"] += rate  # type: ignore[assignment]
+    return {each: round(found[each], 2) for each in CLASSES}
+
+
+def traffic_in(span: Span) -> Plain:
+    """Return instance-wide rates per second, and the current connection and queue counts."""
+    now = span.now.reading
+    return {
+        **classes_of(span.rates("lb_requests_total", "code")),
+        "http2": round(span.rate("lb_http2_streams_total"), 2),
+        "connections": int(now.total("lb_connections")),
+        "bytes_in": round(span.rate("lb_request_bytes_total")),
+        "bytes_out": round(span.rate("lb_response_bytes_total")),
+        "queue": int(now.total("lb_queue_length")),
+    }
+
+
+class History:
+    """The last hour of traffic, one point per ten seconds, and the latest counter samples."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self.points: deque[tuple[Any, ...]] = deque(maxlen=POINTS_MAX)
+        self.newest: Moment | None = None
+        self.before: Moment | None = None  # The sample before `newest`.
+
+    async def run(self) -> None:
+        """Record points until cancelled."""
+        while True:
+            await beside(self.turn, self._instance)
+            await asyncio.sleep(POINT_SECONDS)
+
+    def turn(self, reading: Reading) -> None:
+        """Record the next point. The first reading only sets the baseline."""
+        before, self.newest = self.newest, Moment(monotonic(), reading)
+        self.before = before
+        if before is not None:
+            self.points.append(_point(Span(before, self.newest)))
+
+    def to_plain(self, now: Moment) -> Plain:
+        """Return all points, oldest first. Just after startup, include the partial interval."""
+        points = list(self.points)
+        if len(points) < FEW and self.newest is not None and now.at - self.newest.at >= BEGUN_S:
+            points.append(_point(Span(self.newest, now)))
+        return {"interval_s": POINT_SECONDS, "columns": COLUMNS, "points": points}
+
+
+def _point(span: Span) -> tuple[Any, ...]:
+    point = {"at": round(wall_time(), 1), **traffic_in(span), **span.latency()}
+    return tuple(point[column] for column in COLUMNS)

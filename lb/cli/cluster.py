@@ -1,0 +1,305 @@
+"""`lb cluster`: cluster status, membership changes and recovery."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import click
+
+from lb.cli.admin_client import find_admin, path_of, write
+from lb.cli.cluster_status import in_words, members_of
+from lb.cli.completion import member_names
+from lb.cli.options import admin_options, note_option, output_option, query, yes_option
+from lb.cli.output import answer, colour, confirm, print_table, put, span
+from lb.cli.root import LazyGroup
+
+GROUP_SECONDS_MAX = 30.0  # Timeout for operations that wait for catch-up or an election.
+HEADERS = ("NAME", "ROLE", "ADDRESS", "MATCH", "LAG", "LAST CONTACT", "UP", "VERSION", "CONFIG")
+HASH_SHOWN = 8  # Characters of a config hash to show; enough to tell configs apart.
+
+
+class GroupCommands(LazyGroup):
+    """The lazily loaded subcommands of `lb cluster`."""
+
+    PLACES: ClassVar[dict[str, tuple[str, str]]] = {
+        "status": ("cluster:status", "Show the cluster's health, leader and members."),
+        "add": ("cluster:add", "Add an instance that is waiting to join the cluster."),
+        "remove": ("cluster:remove", "Remove a member from the cluster permanently."),
+        "transfer-leader": ("cluster:transfer", "Transfer leadership to another member."),
+        "ok-to-stop": (
+            "cluster:ok_to_stop",
+            "Check whether the cluster keeps its quorum if this instance stops.",
+        ),
+        "backup": ("cluster_backup:backup", "Back up backends and other runtime state to a file."),
+        "restore": (
+            "cluster_backup:restore",
+            "Restore backends and other runtime state from a backup file.",
+        ),
+        "cert": ("cluster_cert:cert", "Create a TLS certificate for a cluster member."),
+        "bootstrap": (
+            "cluster:found",
+            "Start a new cluster without waiting for all configured members.",
+        ),
+        "recover": (
+            "cluster:recover",
+            "Rebuild the cluster from this instance after a permanent loss of quorum.",
+        ),
+        "bump-revision": (
+            "cluster:renumber",
+            "Bump the revision after restoring machines from snapshots.",
+        ),
+    }
+
+
+@click.group("cluster", cls=GroupCommands)
+def group() -> None:
+    """Inspect the cluster, manage its members, and back up or recover it.
+
+    \b
+    Examples:
+      lb cluster status
+      lb cluster backup registry.json
+    """
+
+
+@click.command()
+@admin_options
+@output_option
+def status() -> None:
+    """Show the cluster's health, leader and members.
+
+    The exit status is 1 if the cluster needs attention. In the table, MATCH is the last log entry
+    that a member has stored, LAG is the number of entries that it is behind, and CONFIG is a hash
+    of its config.
+
+    \b
+    Examples:
+      lb cluster status
+      lb cluster status -o json | jq -r .leader
+    """
+    plain = find_admin().get("/v1/cluster").plain
+    answer(plain, lambda: _print_group(plain), status=0 if is_well(plain) else 1)
+
+
+@click.command()
+@admin_options
+@output_option
+@note_option
+@click.argument("name", shell_complete=member_names)
+@click.argument("address")
+def add(name: str, address: str) -> None:
+    """Add an instance that is waiting to join the cluster.
+
+    NAME is the instance's name, and ADDRESS is the address at which the other members can reach it.
+    The new member first catches up as a learner, and becomes a voter if the cluster needs one.
+
+    An instance that lists existing members in cluster.join joins automatically and does not need
+    this command.
+
+    \b
+    Examples:
+      lb cluster add d 10.0.0.4:9901
+    """
+    plain = _act("PUT", path_of("v1", "cluster", "members", name), {"address": address})
+    done = f"invited {name} at {address}; run `lb cluster status` to see its progress"
+    answer(plain, f"{name} is already a member" if plain.get("state") == "member" else done)
+
+
+@click.command()
+@admin_options
+@output_option
+@note_option
+@query(
+    "--force",
+    is_flag=True,
+    help="Remove the member even if the remaining voters would have no quorum.",
+)
+@click.argument("name", shell_complete=member_names)
+def remove(name: str) -> None:
+    """Remove a member from the cluster permanently.
+
+    Afterwards, another instance can use the removed member's address.
+
+    \b
+    Examples:
+      lb cluster remove c
+    """
+    plain = _act("DELETE", path_of("v1", "cluster", "members", name))
+    answer(plain, f"removed {name}; before it can rejoin, delete raft/ in its data_dir")
+
+
+@click.command("transfer-leader")
+@admin_options
+@output_option
+@note_option
+@click.argument("name", required=False, shell_complete=member_names)
+def transfer(name: str | None) -> None:
+    """Transfer leadership to another member.
+
+    Without NAME, the most up-to-date member becomes the leader.
+
+    \b
+    Examples:
+      lb cluster transfer-leader b
+    """
+    plain = _act("POST", "/v1/cluster/transfer-leader", {"to": name} if name else {})
+    answer(plain, f"{plain['leader']} is now the leader")
+
+
+@click.command("ok-to-stop")
+@admin_options
+@output_option
+def ok_to_stop() -> None:
+    """Check whether the cluster keeps its quorum if this instance stops.
+
+    The exit status is 0 if it is safe to stop the instance, and 1 if it is not. For a rolling
+    restart, run the example on one instance at a time.
+
+    \b
+    Examples:
+      lb cluster ok-to-stop && systemctl restart lb && lb status --wait ready 60s
+    """
+    plain = find_admin().get("/v1/cluster/ok-to-stop").plain
+    told = plain.get("reason") or "it is safe to stop this instance"
+    if not plain["ok"]:
+        told = (
+            "do not stop this instance now:"
+            f" {plain.get('reason') or 'the cluster would lose its quorum'}"
+        )
+    answer(plain, told, status=0 if plain["ok"] else 1)
+
+
+@click.command("bootstrap")
+@admin_options
+@output_option
+@yes_option
+@note_option
+def found(yes: bool) -> None:
+    """Start a new cluster without waiting for all configured members.
+
+    This instance becomes the first member, and the others join when they start.
+
+    Use this command only on the very first start. If any other member already belongs to a cluster,
+    you get two independent clusters that serve the same traffic.
+
+    \b
+    Examples:
+      lb cluster bootstrap
+    """
+    missing = _named(find_admin().get("/v1/cluster").plain.get("waiting_for") or [])
+    confirm(
+        f"This starts a new cluster without {missing or 'the members that have not responded'}. If"
+        " any of them already belongs to a cluster, there will be two independent clusters.",
+        yes,
+    )
+    plain = _act("POST", "/v1/cluster/bootstrap", {})
+    answer(plain, "bootstrapped the cluster; the remaining members will join automatically")
+
+
+@click.command()
+@admin_options
+@output_option
+@yes_option
+@note_option
+@click.option(
+    "--lost",
+    required=True,
+    metavar="NAME,...",
+    help="Comma-separated names of all other voters, which must be permanently lost.",
+)
+def recover(lost: str, yes: bool) -> None:
+    """Rebuild the cluster from this instance after a permanent loss of quorum.
+
+    Creates a new single-member cluster from this instance's data. Traffic is not interrupted. You
+    must list all other voters in --lost, and none of them may still be able to vote.
+
+    Changes that only the lost members had stored are lost. Run this command on the most up-to-date
+    survivor, which has the highest "applied" value in `lb cluster status -o json`.
+
+    \b
+    Examples:
+      lb cluster recover --lost b,c
+    """
+    names = [name.strip() for name in lost.split(",") if name.strip()]
+    confirm(
+        f"This permanently removes {_named(names)} and creates a new cluster from this instance's"
+        " data, with a new ID and a revision that is at least 1,000,000 higher. Changes that only"
+        " the removed members had stored are lost. Before one of them can rejoin, you must delete"
+        " raft/ in its data_dir.",
+        yes,
+    )
+    plain = _act("POST", "/v1/cluster/recover", {"lost": names})
+    done = (
+        f"recovered as a single-member cluster; {_named(names)} can rejoin after you delete raft/"
+        " in their data_dir"
+    )
+    alive = plain.get("alive", {}).items()
+    answer(
+        plain, done, *(f"{name} is running but could no longer vote: {why}" for name, why in alive)
+    )
+
+
+@click.command("bump-revision")
+@admin_options
+@output_option
+@note_option
+def renumber() -> None:
+    """Bump the revision after restoring machines from snapshots.
+
+    If all members are restored to the same point in time, they cannot detect it, and would reuse
+    revision numbers and lock fencing tokens. This command raises the revision far above any value
+    used before. All earlier ETag and If-Match values become invalid.
+
+    \b
+    Examples:
+      lb cluster bump-revision
+    """
+    plain = _act("POST", "/v1/cluster/bump-revision", {})
+    answer(plain, f"bumped the cluster state to revision {plain['revision']}")
+
+
+def is_well(plain: dict[str, Any]) -> bool:
+    """Return whether a cluster status needs no attention."""
+    fine = plain["state"] in ("ok", "alone") and not plain.get("detail")
+    return bool(fine and plain.get("quorum", True))
+
+
+def _print_group(plain: dict[str, Any]) -> None:
+    state = "ok" if is_well(plain) else plain["state"]
+    put(
+        f"cluster {plain['id'] or '(none yet)'}  {colour(state)}  leader"
+        f" {plain['leader'] or 'none'}, term {plain['term']}, revision {plain['revision']}"
+    )
+    for line in in_words(plain):
+        put(f"  {line}")
+    if members := members_of(plain):
+        print_table(HEADERS, [_row(each, plain["leader"]) for each in members])
+
+
+def _row(each: dict[str, Any], leader: str) -> tuple[str, ...]:
+    contact = each.get("last_contact_ms")
+    role = "leader" if each["name"] == leader else each["role"]
+    return (
+        each["name"],
+        role,
+        each["address"],
+        _or_dash(each.get("match")),
+        _or_dash(each.get("lag")),
+        "-" if contact is None else f"{contact} ms ago",
+        "-" if each.get("uptime_s") is None else span(each["uptime_s"]),
+        each.get("version") or "-",
+        (each.get("config_hash") or "-")[:HASH_SHOWN],
+    )
+
+
+def _or_dash(value: int | None) -> str:
+    return "-" if value is None else str(value)
+
+
+def _named(names: list[str]) -> str:
+    return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+
+
+def _act(method: str, path: str, body: dict[str, Any] | None = None) -> Any:
+    """Send a cluster operation with the longer timeout, and return the response body."""
+    return write(method, path, body, seconds=GROUP_SECONDS_MAX).plain

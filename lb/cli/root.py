@@ -1,0 +1,233 @@
+"""The command tree of `lb`. Each command's module is imported only when it is used."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import sys
+from importlib import import_module
+from itertools import takewhile
+from typing import Any, ClassVar
+
+import click
+
+from lb import __version__
+from lb.cli.output import say_error
+from lb.errors import AccordError, OperatorError, reason_of
+from lb.renames import FLAGS, new_command, renamed
+
+INSTANCE_OPTIONS = frozenset({"--admin", "--ca", "-c", "--config"})
+BEFORE = "lb.cli.before"  # `Context.meta` key for these options if they precede the command.
+NOWHERE_TO_WRITE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
+
+
+def _words_of(ctx: click.Context | None) -> list[str]:
+    """Return the command path of a context, without the program name."""
+    if ctx is None or ctx.parent is None:
+        return []
+    return [*_words_of(ctx.parent), ctx.info_name or ""]
+
+
+class CommandGroup(click.Group):
+    """A command group that suggests a replacement for an unknown or renamed command."""
+
+    MEANT: ClassVar[dict[str, str]] = {}  # Commonly tried names -> the real command.
+    NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset()  # Too dangerous to suggest for a typo.
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """
+        Return the command names in definition order, which suits new users, instead of sorted.
+        """
+        return list(self.commands)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolve the subcommand in `args`, or fail with a suggestion."""
+        name, names = args[0], self.list_commands(ctx)
+        if not name.startswith("-") and self.get_command(ctx, name) is None:
+            words = [*_words_of(ctx), *takewhile(lambda word: word[:1] != "-", args)][:2]
+            if new := new_command(words):
+                ctx.fail(renamed(f"lb {' '.join(words)}", f"lb {new}"))
+            from difflib import get_close_matches  # noqa: PLC0415  # takes 10 ms; only for errors
+
+            known = [each for each in names if each not in self.NEVER_GUESSED]
+            close = get_close_matches(name, known, n=1, cutoff=0.65)
+            hint = f"; see {ctx.command_path} --help"
+            if name in self.MEANT:
+                hint = f'; use "lb {self.MEANT[name]}"'
+            elif close:
+                hint = f'; did you mean "{close[0]}"?'
+            ctx.fail(f'unknown command "{name}"{hint}')
+        found, command, rest = super().resolve_command(ctx, args)
+        if not isinstance(command, click.Group):
+            rest = [*ctx.meta.pop(BEFORE, ()), *rest]
+        return found, command, rest
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands, each with the first clause of its help."""
+        said = {name: each.get_short_help_str(1000) for name, each in self.commands.items()}
+        rows = [(name, re.split(r";|\.$", text)[0] + ".") for name, text in said.items()]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
+
+
+class LazyGroup(CommandGroup):
+    """A group that imports commands on demand. `PLACES` maps names to ("module:name", help)."""
+
+    PLACES: ClassVar[dict[str, tuple[str, str]]] = {}
+    HIDDEN: ClassVar[dict[str, str]] = {}  # Internal commands, omitted from the help.
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the command names in the order of `PLACES`."""
+        return list(self.PLACES)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Import and return a command, or None if the name is unknown."""
+        target = self.PLACES[cmd_name][0] if cmd_name in self.PLACES else self.HIDDEN.get(cmd_name)
+        if target is None:
+            return None
+        module, _, attribute = target.partition(":")
+        command = getattr(import_module(f"lb.cli.{module}"), attribute)
+        assert isinstance(command, click.Command)
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List commands without loading them."""
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, line) for name, (_, line) in self.PLACES.items()])
+
+
+class Lb(LazyGroup):
+    """The top-level `lb` group. It turns expected errors into a message and an exit status."""
+
+    PLACES: ClassVar[dict[str, tuple[str, str]]] = {
+        "demo": (
+            "run:demo",
+            "Run a local demo with sample backends, traffic and the dashboard.",
+        ),
+        "run": ("run:run", "Start an instance in the foreground."),
+        "init": ("config:init", "Write a sample config file with explanatory comments."),
+        "check": ("config:check", "Validate a config file and report all errors."),
+        "config": ("config:config", "Show, compare and look up configuration settings."),
+        "status": (
+            "lifecycle:status",
+            "Show the status of the instance, or wait until it is ready.",
+        ),
+        "top": ("top:top", "Monitor traffic and manage backends in an interactive terminal view."),
+        "reload": ("lifecycle:reload", "Reload the config file without dropping requests."),
+        "stop": ("lifecycle:stop", "Shut down the instance gracefully."),
+        "upgrade": (
+            "upgrade:upgrade",
+            "Switch to the installed version without dropping requests.",
+        ),
+        "explain": (
+            "explain:explain",
+            "Explain how a request would be routed, or how a recent request was handled.",
+        ),
+        "upstream": ("backends:upstream", "List, show, export or remove upstreams."),
+        "backend": ("backends:backend", "Add, change, drain or remove backends at runtime."),
+        "store": (
+            "store:store",
+            "Move the cluster state to or from an external store such as etcd.",
+        ),
+        "cluster": (
+            "cluster:group",
+            "Inspect the cluster, manage its members, and back up or recover it.",
+        ),
+        "split": ("split:split", "Split a route's traffic between upstreams at runtime."),
+        "client": (
+            "client_blocks:client",
+            "List the busiest clients, and block or unblock clients.",
+        ),
+        "cache": ("cache:cache", "Purge cached responses on all instances."),
+        "lock": ("lock:lock", "Manage distributed locks."),
+        "rollout": ("rollout:rollout", "Roll out one config to all instances, or roll it back."),
+        "events": ("events:events", "Show recent changes, or follow changes as they happen."),
+        "plugin": ("plugin:plugin", "List, test and create plugins."),
+        "wal": ("wal:storage", "Verify or print a member's write-ahead log (WAL)."),
+        "completion": ("shell:completion", "Print a shell completion script."),
+        "version": ("shell:version", "Print the version and build information."),
+    }
+    HIDDEN: ClassVar[dict[str, str]] = {"upgrade-preflight": "upgrade_preflight:upgrade_preflight"}
+    MEANT: ClassVar[dict[str, str]] = {
+        "start": "run",
+        "serve": "run",
+        "restart": "upgrade",
+        "validate": "check",
+        "test": "check",
+        "configtest": "check",
+        "doc": "config doc",
+        "show": "upstream show",
+        "list": "upstream list",
+        "block": "client block",
+        "ban": "client block",
+        "purge": "cache purge",
+        "undo": "reload --undo",
+        "backup": "cluster backup",
+        "restore": "cluster restore",
+        "log": "events",
+        "logs": "events",
+        **{each: f"backend {each}" for each in ("add", "drain", "enable", "disable", "remove")},
+    }
+    NEVER_GUESSED: ClassVar[frozenset[str]] = frozenset({"stop", "upgrade"})
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Accept the options that select an instance before the subcommand as well as after it."""
+        before: list[str] = []
+        while args and args[0].partition("=")[0] in INSTANCE_OPTIONS:
+            size = 1 if "=" in args[0] else 2
+            before, args = before + args[:size], args[size:]
+        ctx.meta[BEFORE] = before
+        return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command, and print expected errors without a traceback."""
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            if new := FLAGS.get(" ".join([*_words_of(error.ctx), error.option_name])):
+                raise click.UsageError(renamed(error.option_name, new), error.ctx) from None
+            raise
+        except OperatorError as error:
+            say_error(error)
+            ctx.exit(error.exit_status)
+        except AccordError as error:
+            say_error(error)
+            ctx.exit(1)
+        except OSError as error:
+            if error.filename is not None:
+                name = os.fsdecode(error.filename)
+                say_error(OperatorError(f"cannot access {name}: {reason_of(error)}"))
+                ctx.exit(1)
+            if error.errno not in NOWHERE_TO_WRITE:
+                raise
+            # Discard buffered output, or flushing it at exit would fail again.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            say_error(OperatorError(f"cannot write the output: {error.strerror}"))
+            ctx.exit(1)
+
+
+@click.group(cls=Lb, context_settings={"help_option_names": ["-h", "--help"]})
+@click.version_option(__version__, prog_name="lb", message="%(prog)s %(version)s")
+def lb() -> None:
+    """Run and manage Accord, an HTTP load balancer with built-in clustering.
+
+    Most commands connect to the admin API of a running instance. They use the first address that
+    they find in --admin, $LB_ADMIN, or admin.address in the config file. The default is
+    127.0.0.1:9900. The config file is the first of -c, $LB_CONFIG, ./lb.toml and /etc/lb/lb.toml.
+
+    If the admin API requires a token, set $LB_TOKEN or $LB_TOKEN_FILE. For HTTPS, set $LB_CA to a
+    file of CA certificates. If a client certificate is required, set $LB_CERT and $LB_KEY.
+
+    \b
+    Examples:
+      lb demo
+      lb run --listen :8080 --to 10.0.0.4:80 10.0.0.5:80
+      lb backend drain --help
+    """
+    for stream in (sys.stdout, sys.stderr):
+        # An address or a note may contain characters that the terminal cannot encode.
+        if hasattr(stream, "reconfigure"):
+            stream.reconfigure(errors="backslashreplace")

@@ -1,0 +1,275 @@
+"""`lb run` and `lb demo`: the commands that start instances."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from lb import supervisor
+from lb.cli.options import CONFIG_HELP
+from lb.config.addresses import BadAddressError, backend_address, listen_address
+from lb.config.find import find_config
+from lb.errors import StartError, UsageError, reason_of
+
+if TYPE_CHECKING:
+    from lb.cli.run_tls import Secured
+
+PORT = click.IntRange(1, 65535)
+
+
+@click.command()
+@click.option("-c", "--config", metavar="FILE", help=CONFIG_HELP)
+@click.option(
+    "--listen",
+    metavar="ADDRESS",
+    multiple=True,
+    help="Address to listen on, such as :8080. Can be repeated.",
+)
+@click.option(
+    "--to",
+    metavar="ADDRESS",
+    multiple=True,
+    help="Address of a backend. Can be repeated, or followed by more addresses.",
+)
+@click.option(
+    "--admin",
+    metavar="ADDRESS",
+    help="Address for the admin API to listen on, when no config file is used.",
+)
+@click.option(
+    "--files",
+    metavar="DIR",
+    default="",
+    help=(
+        "Directory of static files to serve. With --to, requests that match no file are forwarded"
+        " to the backends."
+    ),
+)
+@click.option(
+    "--tls",
+    metavar="DOMAIN",
+    multiple=True,
+    help=(
+        "Domain to serve over HTTPS, on :443 by default. The certificate is obtained"
+        " automatically, or self-signed for a private name. Can be repeated."
+    ),
+)
+@click.option(
+    "--http",
+    metavar="ADDRESS",
+    help="Plain HTTP address for redirects and ACME challenges, instead of :80. Requires --tls.",
+)
+@click.option(
+    "--acme",
+    metavar="URL",
+    help="Directory URL of an ACME CA to use instead of Let's Encrypt. Requires --tls.",
+)
+@click.option("--fd", type=int, hidden=True)  # In an upgrade, the channel to the old process.
+@click.argument("more", metavar="[ADDRESS]...", nargs=-1)
+@click.pass_context
+def run(
+    ctx: click.Context,
+    /,
+    config: str | None,
+    listen: tuple[str, ...],
+    to: tuple[str, ...],
+    admin: str | None,
+    more: tuple[str, ...],
+    **words: Any,
+) -> None:
+    """Start an instance in the foreground.
+
+    The instance reads a config file. For a simple setup, you can use --listen, --to, --files and
+    --tls instead of a config file. These options cannot be combined with -c.
+
+    \b
+    Examples:
+      lb run -c lb.toml
+      lb run --listen :8080 --to 10.0.0.4:80 10.0.0.5:80
+      lb run --listen :8080 --files public
+      lb run --tls www.example.com --to 10.0.0.4:80
+    """
+    fd, files = words.pop("fd"), words.pop("files")
+    refuse_mixtures(config, listen, to or ((files,) if files else ()), admin, more, **words)
+    if to or files:
+        tls = _secured(listen, **words) if words["tls"] else None
+        ctx.exit(run_without_file(listen, (*to, *more), admin, tls, files))
+    ctx.exit(supervisor.run(find_config(config, os.environ), fd))
+
+
+@click.command()
+@click.option("--port", type=PORT, default=8080, show_default=True, help="Port of the proxy.")
+@click.option(
+    "--admin-port",
+    type=PORT,
+    default=9900,
+    show_default=True,
+    help="Port of the admin API and the dashboard.",
+)
+@click.option(
+    "--backend-port",
+    type=PORT,
+    default=9001,
+    show_default=True,
+    help="First port to try when looking for free ports for the backends.",
+)
+@click.option(
+    "--cluster",
+    "group",
+    is_flag=True,
+    help=(
+        "Run a cluster of three instances, on consecutive ports starting at --port and"
+        " --admin-port."
+    ),
+)
+@click.pass_context
+def demo(ctx: click.Context, port: int, admin_port: int, backend_port: int, group: bool) -> None:
+    """Run a local demo with sample backends, traffic and the dashboard.
+
+    Starts the proxy with three backends, sends it a few requests per second, and suggests commands
+    to try. Press Ctrl-C to stop the demo and delete its data.
+
+    \b
+    Examples:
+      lb demo
+      lb demo --cluster
+    """
+    from lb.cli import demo as lb_demo  # noqa: PLC0415  # keeps it out of an instance's memory
+
+    if port == admin_port:
+        raise UsageError("--port and --admin-port must differ")
+    ctx.exit(lb_demo.run(port, admin_port, backend_port, group=group))
+
+
+def refuse_mixtures(
+    config: str | None,
+    listen: tuple[str, ...],
+    to: tuple[str, ...],
+    admin: str | None,
+    more: tuple[str, ...],
+    **words: Any,
+) -> None:
+    """Raise UsageError, with a hint, for an invalid combination of options."""
+    tls = words["tls"]
+    if config and (listen or to or admin or tls):
+        raise UsageError(
+            "-c cannot be combined with --listen, --to, --files, --tls or --admin",
+            "use either a config file or these options",
+        )
+    if more and not to:
+        raise UsageError(
+            f'unexpected argument "{more[0]}"',
+            f"use -c {more[0]} for a config file, or --listen :8080 --to {more[0]} for a backend",
+        )
+    if listen and not to:
+        raise UsageError("--listen needs a backend", "add --to HOST:PORT, or --files DIR")
+    if tls and not to:
+        raise UsageError("--tls needs a backend", "add --to HOST:PORT, or --files DIR")
+    if not tls and (words["http"] or words["acme"]):
+        raise UsageError("--http and --acme require --tls", "add --tls DOMAIN")
+    if to and not listen and not tls:
+        raise UsageError(
+            "--to and --files need an address to listen on",
+            "add --listen :8080, or --tls DOMAIN",
+        )
+    if admin and not to:
+        raise UsageError(
+            "--admin requires --to or --files", "with a config file, set admin.address instead"
+        )
+
+
+def _secured(listen: tuple[str, ...], **words: Any) -> Secured:
+    from lb.cli.run_tls import secured  # noqa: PLC0415  # only needed with --tls
+
+    return secured(words["tls"], listen, words["http"], words["acme"], os.environ)
+
+
+def run_without_file(
+    listen: tuple[str, ...],
+    to: tuple[str, ...],
+    admin: str | None,
+    tls: Secured | None = None,
+    files: str = "",
+) -> int:
+    """Run an instance with a generated config and a temporary data directory."""
+    text = config_text(listen, to, admin, tls, files)
+    try:
+        with _own_folder() as folder:
+            path = _written(text, folder)
+            if tls:
+                tls.prepare(Path(folder, "state"))
+            return supervisor.run(str(path), stays=True)
+    except KeyboardInterrupt:
+        return 0  # Ctrl-C arrived before the supervisor handled signals.
+
+
+@contextmanager
+def _own_folder() -> Iterator[str]:
+    """Provide a temporary directory and delete it afterwards. Raise StartError on failure."""
+    try:
+        folder = tempfile.mkdtemp(prefix="lb-run-")
+    except OSError as error:
+        raise _no_place(error) from None
+    lock = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH)  # Stops systemd-tmpfiles from cleaning it up.
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+        os.close(lock)
+
+
+def _written(text: str, folder: str) -> Path:
+    path = Path(folder, "lb.toml")
+    try:
+        path.write_text(text.replace("{folder}", folder), encoding="utf-8")
+    except OSError as error:
+        raise _no_place(error) from None
+    return path
+
+
+def _no_place(error: OSError) -> StartError:
+    return StartError(
+        f"cannot create a temporary data directory: {reason_of(error)}",
+        "set $TMPDIR to a writable directory",
+    )
+
+
+def config_text(
+    listen: tuple[str, ...],
+    to: tuple[str, ...],
+    admin: str | None,
+    tls: Secured | None = None,
+    files: str = "",
+) -> str:
+    """Return the config text for these options. The caller must substitute `{folder}`."""
+    try:
+        accept = [str(listen_address(text)) for text in (tls.listen if tls else listen)]
+        backends = [str(backend_address(text)) for text in dict.fromkeys(to)]
+    except BadAddressError as error:
+        raise UsageError(str(error), error.hint) from None
+    lines = ["[node]", 'data_dir = "{folder}/state"', ""]
+    if admin:
+        from lb.cli.admin_client import admin_address  # noqa: PLC0415  # also imports the HTTP client
+
+        lines += ["[admin]", f"address = {json.dumps(admin_address(admin))}", ""]
+    lines += tls.sections() if tls else []
+    lines += ["[listener.main]", f"address = {json.dumps(accept)}"]
+    lines += [tls.certificates(), ""] if tls else [""]
+    if files:
+        if not os.path.isdir(files):
+            raise UsageError(f"{files} is not a directory", "pass an existing directory to --files")
+        lines += ["[route.files]", f"files = {json.dumps(os.path.abspath(files))}"]
+        lines += ['upstream = "main"', ""] if to else [""]
+    if to:
+        lines += ["[upstream.main]", f"backends = {json.dumps(backends)}", ""]
+    return "\n".join(lines)

@@ -1,0 +1,1 @@
+"""Cluster membership, and replication of the registry among the members."""

@@ -1,0 +1,56 @@
+"""Snapshots and log compaction in an external store. Only the leader performs them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from lb.cluster.replay import Replay
+from lb.cluster.snapshots import SNAPSHOT_BYTES, SNAPSHOT_ENTRIES
+from lb.cluster.stores.journal import Journal, StoreError
+
+
+class JournalSnapshots:
+    """Saves a snapshot once enough entries were read. Failures are passed to `complain`."""
+
+    def __init__(self, journal: Journal, complain: Callable[[StoreError], None]) -> None:
+        self._journal = journal
+        self._complain = complain
+        self._entries_since = self._bytes_since = 0
+        self._bytes = 0  # The size of the last snapshot saved.
+        self._saving: asyncio.Task[None] | None = None
+
+    async def close(self) -> None:
+        if self._saving is not None:
+            self._saving.cancel()
+            await asyncio.gather(self._saving, return_exceptions=True)
+
+    def count(self, entries: int, size: int) -> None:
+        """Record that `entries` items, totalling `size` bytes, were read."""
+        self._entries_since += entries
+        self._bytes_since += size
+
+    def save_if_due(self, replay: Replay) -> None:
+        worth = max(SNAPSHOT_BYTES, self._bytes)
+        is_due = self._entries_since >= SNAPSHOT_ENTRIES or self._bytes_since >= worth
+        if is_due and self._saving is None:
+            self._entries_since = self._bytes_since = 0
+            self._saving = asyncio.get_running_loop().create_task(self._save(replay))
+
+    async def _save(self, replay: Replay) -> None:
+        """Save a snapshot and compact up to the previous one, retaining the entries between."""
+        try:
+            frozen = replay.frozen()
+            before = await self._journal.snapshot()
+            data = await asyncio.to_thread(frozen.encode)
+            version, position = (before.version, before.position) if before else (0, 0)
+            if position < frozen.position and await self._journal.save(
+                data, frozen.position, version
+            ):
+                self._bytes = len(data)
+                if position:
+                    await self._journal.trim(position)
+        except StoreError as error:
+            self._complain(error)
+        finally:
+            self._saving = None

@@ -1,0 +1,131 @@
+"""
+Migrate a running cluster's registry to an external store, between stores, or back.
+
+The cluster first commits a command that blocks further writes, so that its last write is known.
+That state is copied with a bumped revision. Each instance then switches when its config file is
+changed, and routes by its current registry until then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from pydantic_core import PydanticCustomError
+
+from lb.cluster.member import Group
+from lb.cluster.proposals import RefusedError, refuse
+from lb.cluster.replay import Replay
+from lb.cluster.store_bootstrap import for_store
+from lb.cluster.stores.factory import journal_of
+from lb.cluster.stores.journal import Journal, StoreError
+from lb.config.cluster import Group as GroupConfig
+from lb.config.store import store_place
+from lb.errors import AccordError
+from lb.registry import By, MoveRegistry, Registry
+
+OWN_LOGS = "members"  # The migration target that stands for the embedded log.
+
+
+async def move_to(group: Group, to: str, by: By, password: str = "") -> dict[str, Any]:
+    """
+    Block writes in the current log and copy the registry to its new location.
+
+    Args:
+        to: A store URL; `OWN_LOGS`, which only blocks writes; or an empty string, which undoes a
+            migration unless an instance has already switched to the destination store.
+        password: The password for the destination store.
+
+    Raises:
+        RefusedError: The destination is invalid, unusable or in use, or another migration is
+            pending.
+    """
+    config, moved = group.config(), group.member().registry.moved
+    if to == (OWN_LOGS if config is None or config.store is None else config.store):
+        raise RefusedError("conflict", f"the cluster state is already stored in {to}")
+    if moved and to not in ("", moved):  # Some instances may have switched already.
+        hint = "run `lb store migrate --undo` first"
+        raise RefusedError("conflict", f"the cluster state was migrated to {moved}", hint)
+    if to == OWN_LOGS or (not to and moved in ("", OWN_LOGS)):
+        return await _stop_writing(group, to, by)
+    place = to or moved
+    try:
+        target = target_of(config, place, password)
+    except PydanticCustomError as error:
+        hint = str((error.context or {}).get("hint", ""))
+        raise RefusedError("bad-request", error.message(), hint) from None
+    journal = await asyncio.to_thread(journal_of, target)
+    try:
+        await journal.open()
+        version = await _require_unused(journal, group.registry, undo=not to)
+        said = await _stop_writing(group, to, by)
+        return said | (await _copy(group, journal, version, by) if to else {})
+    except StoreError as error:
+        raise RefusedError("conflict", error.message, error.hint) from error
+    finally:
+        await journal.close()
+
+
+def target_of(config: GroupConfig | None, url: str, password: str) -> GroupConfig:
+    """
+    Return the settings for connecting to the destination store.
+
+    The current store's password is reused only for the same user on the same servers.
+    """
+    there = store_place(url)
+    if config is None:
+        return GroupConfig(listen="127.0.0.1:1", store=url, store_password=password)
+    if config.store is not None and not password:
+        here = store_place(config.store)
+        if (here.kind, here.user) == (there.kind, there.user) and {*there.servers} <= {
+            *here.servers
+        }:
+            password = config.store_password
+    return config.model_copy(update={"store": url, "store_password": password})
+
+
+async def _copy(group: Group, journal: Journal, version: int, by: By) -> dict[str, Any]:
+    copied = Replay(for_store(group.registry, group.wall())).frozen()
+    try:
+        if not await journal.save(await asyncio.to_thread(copied.encode), 0, version):
+            raise StoreError(
+                "another cluster has just started using that location in the store",
+                "choose a different path in the store",
+            )
+    except AccordError:
+        await _stop_writing(group, "", by)
+        raise
+    return {"revision_there": copied.registry.revision}
+
+
+async def _require_unused(journal: Journal, registry: Registry, *, undo: bool) -> int:
+    """
+    Return the version of the snapshot that may be overwritten, or 0 if there is none.
+
+    Raises:
+        StoreError: The snapshot belongs to another cluster, or entries were appended to it.
+    """
+    saved = await journal.snapshot()
+    if saved is None:
+        return 0
+    replay = await asyncio.to_thread(Replay.decode, saved.position, saved.data)
+    if replay.registry.id != registry.id or await journal.newest():
+        if undo:
+            raise StoreError(
+                f"an instance has already switched to {registry.moved}",
+                "switch the other instances too; you can then migrate back with `lb store migrate "
+                "--to members`",
+            )
+        raise StoreError(
+            "the destination already holds a cluster's state, at revision "
+            f"{replay.registry.revision}",
+            "specify a different path after the servers, for example etcd://10.0.0.9/lb/two",
+        )
+    return saved.version
+
+
+async def _stop_writing(group: Group, to: str, by: By) -> dict[str, Any]:
+    """Commit the registry's new location, which blocks writes. An empty `to` unblocks them."""
+    reply = await group.propose(MoveRegistry(by=by, at=group.wall(), to=to))
+    refuse(reply)
+    return {"to": to, "revision": reply.revision}

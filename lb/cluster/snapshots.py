@@ -1,0 +1,126 @@
+"""
+Snapshots and log compaction for the embedded log (Raft paper, section 7).
+
+Snapshots are triggered by entry count and by size, which limits the log on disk and in memory. If
+the disk is full, a snapshot is taken immediately and the log is compacted as far as possible.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from functools import partial
+
+from lb.cluster.state_machine import StateMachine, encode_state
+from lb.raft.log import MemoryLog
+from lb.raft.messages import Entry, SnapMeta, Snapshot
+from lb.raft.node import Node
+from lb.registry import Registry
+from lb.storage.storage_thread import StorageThread
+
+log = logging.getLogger(__name__)
+
+SNAPSHOT_ENTRIES = 10_000  # Take a snapshot after this many applied entries.
+SNAPSHOT_BYTES = 4 << 20  # Or after this many bytes, or the last snapshot's size if larger.
+TRAILING_ENTRIES = 5_000  # Entries retained before a snapshot, so that slow followers catch up.
+TRAILING_BYTES = 2 << 20  # Size limit of those retained entries.
+NO_ROOM_AGAIN = 30.0  # Seconds before retrying a snapshot that ran out of disk space.
+RELIEF_EVERY = 5.0  # Seconds between attempts to free space on a full disk.
+
+
+class Snapshots:
+    """Takes a member's snapshots. `carry_out` runs work on the core unless the member stopped."""
+
+    def __init__(
+        self,
+        node: Node,
+        machine: StateMachine,
+        entries: MemoryLog,
+        disk: StorageThread,
+        carry_out: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._node = node
+        self._machine = machine
+        self._log = entries
+        self._disk = disk
+        self._carry_out = carry_out
+        self._loop = asyncio.get_running_loop()
+        self._entries_since = self._bytes_since = 0
+        self._relieved_at = -math.inf
+        self.task: asyncio.Task[None] | None = None  # The snapshot in progress, if any.
+
+    def restart(self) -> None:
+        """Reset the counters after a snapshot is taken or installed."""
+        self._entries_since = self._bytes_since = 0
+
+    def count(self, entry: Entry) -> None:
+        """Count an applied entry towards the next snapshot."""
+        self._entries_since += 1
+        self._bytes_since += entry.size
+
+    def take_if_due(self) -> None:
+        """Take a snapshot if one is due. The size threshold grows with the size of the state."""
+        worth = max(SNAPSHOT_BYTES, len(self._log.snapshot_data()))
+        if self._entries_since >= SNAPSHOT_ENTRIES or self._bytes_since >= worth:
+            self._take()
+
+    def relieve(self) -> None:
+        """Free space on a full disk by compacting as much of the log as possible."""
+        now = self._loop.time()
+        if now < self._relieved_at + RELIEF_EVERY:
+            return
+        self._relieved_at = now
+        if self._node.applied_index > self._log.snapshot_meta().index:
+            self._take()
+        elif self._log.first <= self._log.snapshot_meta().index:
+            self._carry_out(partial(self._compact, keep=False))
+
+    def _take(self) -> None:
+        if self.task is not None:
+            return
+        self.restart()
+        index = self._node.applied_index
+        meta = SnapMeta(index, self._log.term(index), self._node.conf_at(index))
+        # Capture the registry now, while it corresponds to `index`.
+        work = self._write(meta, self._machine.registry, keep=not self._disk.full)
+        self.task = self._loop.create_task(work)
+        self.task.add_done_callback(self._wrote)
+
+    async def _write(self, meta: SnapMeta, registry: Registry, *, keep: bool) -> None:
+        # The registry is immutable, so another thread can safely read it.
+        snapshot = Snapshot(meta, await asyncio.to_thread(encode_state, registry))
+        written: asyncio.Future[bool] = self._loop.create_future()
+
+        def done(room: bool) -> None:
+            if not written.done():  # Shutdown may have cancelled the future.
+                written.set_result(room)
+
+        self._disk.save_snapshot(snapshot, done)
+        if not await written:
+            log.error("not enough disk space for a snapshot of the cluster state: free disk space")
+            await asyncio.sleep(NO_ROOM_AGAIN)
+            self._entries_since += SNAPSHOT_ENTRIES  # Retry at the next applied entry.
+        elif meta.index > self._log.snapshot_meta().index:
+            self._log.put_snapshot(snapshot)
+            self._carry_out(partial(self._compact, keep=keep))
+
+    def _wrote(self, task: asyncio.Task[None]) -> None:
+        self.task = None
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._loop.call_exception_handler(
+                {
+                    "message": "a snapshot of the cluster state failed; this is a bug",
+                    "exception": error,
+                }
+            )
+
+    def _compact(self, *, keep: bool) -> None:
+        """Discard the entries that the snapshot covers. `keep` retains some for slow followers."""
+        index = self._log.snapshot_meta().index
+        if keep:
+            index = self._log.before(index, TRAILING_ENTRIES, TRAILING_BYTES)
+        index = self._node.compact(index)
+        self._log.compact(index)
+        self._disk.compact(index)

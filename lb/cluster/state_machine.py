@@ -1,0 +1,156 @@
+"""
+The replicated state machine: applies log entries to the registry, in order, on every member.
+
+An entry that this version cannot read stops the state machine. Skipping it would make this member's
+registry diverge silently from the others.
+"""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import replace
+
+import orjson
+
+from lb.errors import AccordError, StartError
+from lb.raft.membership import BadChangeError, MemberChange, decode_change
+from lb.raft.messages import Entry, EntryKind
+from lb.registry import (
+    By,
+    Command,
+    Registry,
+    Reply,
+    apply,
+    change_member,
+    made_by,
+    registry_from_plain,
+    to_plain,
+)
+from lb.registry.codec import UnknownCommandError, decode_command, unpack
+from lb.support.fast_dataclass import dataclass
+
+STATE_FORM = 1
+STATE_BYTES_MAX = 256 << 20  # Limit after decompression.
+
+CHANGES = {
+    MemberChange.ADD_LEARNER: "add",
+    MemberChange.PROMOTE: "promote",
+    MemberChange.REMOVE: "remove",
+}
+
+
+class CannotApplyError(AccordError):
+    """This version does not support an entry, so no later entry may be applied either."""
+
+
+class BadStateError(StartError):
+    """This version cannot decode the state in a snapshot."""
+
+
+@dataclass(frozen=True, slots=True)
+class Applied:
+    """
+    The result of applying one entry.
+
+    Attributes:
+        registry: The registry after the entry.
+        changed: The entry created a new revision.
+        command, reply: The command and its result, for a normal entry.
+        member_change: `add`, `promote` or `remove`, for a membership change.
+        member: The name of the member that the change affects.
+        by, at: The author and wall-clock time of the membership change.
+        replayed: The entry was known to be committed before this replica started.
+    """
+
+    index: int
+    term: int
+    registry: Registry
+    changed: bool = False
+    command: Command | None = None
+    reply: Reply | None = None
+    member_change: str = ""
+    member: str = ""
+    by: By | None = None
+    at: float = 0.0
+    replayed: bool = False
+
+    @property
+    def revision(self) -> int:
+        """The registry's revision after the entry."""
+        return self.registry.revision
+
+    @property
+    def written(self) -> tuple[By | None, float]:
+        """The entry's author and the writer's wall-clock time, which are equal on all members."""
+        return (self.by, self.at) if self.command is None else (self.command.by, self.command.at)
+
+
+class StateMachine:
+    """Holds the registry and applies entries. Those up to `replayed_to` are marked as replayed."""
+
+    def __init__(self, registry: Registry, replayed_to: int = 0) -> None:
+        self.registry = registry
+        self._replayed_to = replayed_to
+
+    def apply(self, entry: Entry) -> Applied:
+        """Apply the next entry. If it is unsupported, raise CannotApplyError and change nothing."""
+        try:
+            applied = self._apply(entry)
+        except (UnknownCommandError, BadChangeError) as error:
+            raise CannotApplyError(
+                f"cluster log entry {entry.index} is not supported by this version: {error}",
+                "upgrade this instance",
+            ) from error
+        if entry.index <= self._replayed_to:
+            return replace(applied, replayed=True)
+        return applied
+
+    def _apply(self, entry: Entry) -> Applied:
+        before = self.registry
+        match entry.kind:
+            case EntryKind.NOOP:
+                return Applied(entry.index, entry.term, before)
+            case EntryKind.CONF:
+                change = decode_change(entry.data)
+                what = CHANGES[change.what]
+                after = change_member(before, what, change.member, change.context)
+                made = made_by(change.context)
+                self.registry = after
+                member = after.members.get(change.member) or before.members.get(change.member)
+                return Applied(
+                    entry.index,
+                    entry.term,
+                    after,
+                    True,
+                    member_change=what,
+                    member=member.name if member else "",
+                    by=made.by,
+                    at=made.at,
+                )
+            case EntryKind.NORMAL:
+                command = decode_command(entry.data)
+                self.registry, reply = apply(before, command, entry.term)
+                after = self.registry
+                changed = after.revision != before.revision
+                return Applied(entry.index, entry.term, after, changed, command, reply)
+
+
+def encode_state(registry: Registry) -> bytes:
+    """Encode a registry as snapshot data: a format byte followed by zlib-compressed JSON."""
+    return bytes([STATE_FORM]) + zlib.compress(orjson.dumps(to_plain(registry)), 1)
+
+
+def decode_state(data: bytes) -> Registry:
+    """Decode the output of `encode_state`. Raise BadStateError if this version cannot."""
+    if not data or data[0] != STATE_FORM:
+        raise BadStateError(
+            f"the snapshot has format {data[0] if data else 'none'}, but this version reads "
+            f"format {STATE_FORM}",
+            "run the version of Accord that wrote the snapshot",
+        )
+    try:
+        return registry_from_plain(orjson.loads(unpack(data[1:], STATE_BYTES_MAX)))
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise BadStateError(
+            f"the snapshot does not contain a valid cluster state: {error!r}"
+        ) from error

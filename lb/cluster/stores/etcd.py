@@ -1,0 +1,317 @@
+"""
+A `Journal` in etcd, accessed through the gRPC JSON gateway.
+
+Each entry is a key that is written once, and its position is its mod revision. The `head` key is
+written in the same transaction, so it gives the last position. New entries arrive through a watch.
+A watch can stall, be cancelled, or wait for a revision from a different history. It is therefore
+always restarted from a range read, and the reader also polls the last position.
+"""
+
+from __future__ import annotations
+
+import secrets
+import ssl
+from base64 import b64decode, b64encode
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from io import BytesIO
+from typing import Any, Final
+
+import aiohttp
+import orjson
+
+from lb.cluster.stores.journal import (
+    CALL_SECONDS_MAX,
+    PAGE_ENTRIES,
+    SNAPSHOT_BYTES_MAX,
+    EntriesGone,
+    JournalEntry,
+    Saved,
+    StoreAway,
+    StoreError,
+    StoreFull,
+)
+from lb.config.store import StorePlace
+
+ENTRY_BYTES_MAX: Final = 1_400_000  # etcd's default request limit is 1.5 MiB.
+CHUNK_BYTES: Final = 512 << 10  # Snapshot bytes per key.
+OPERATIONS_MAX: Final = 128  # Maximum operations per transaction.
+ANSWER_BYTES_MAX: Final = 1 << 30  # Fits a page of maximum-size entries in base64.
+
+UNKNOWN, DEADLINE, DENIED, EXHAUSTED, UNAUTHENTICATED = 2, 4, 7, 8, 16  # gRPC status codes.
+CANCELLED, INVALID, INTERNAL, UNAVAILABLE = 1, 3, 13, 14
+# Transient errors. A server that is shutting down returns CANCELLED.
+PASSING = (CANCELLED, UNKNOWN, DEADLINE, INTERNAL, UNAVAILABLE)
+
+Plain = dict[str, Any]
+
+
+class EtcdJournal:
+    """A cluster's keys under the store URL's path. If `tls` is None, plain HTTP is used."""
+
+    entry_bytes_max = ENTRY_BYTES_MAX
+
+    def __init__(
+        self, place: StorePlace, password: str = "", tls: ssl.SSLContext | None = None
+    ) -> None:
+        self._servers = [f"http{'s' if tls else ''}://{server}" for server in place.servers]
+        self._at = secrets.randbelow(len(place.servers))  # Spread instances across the servers.
+        self._prefix = f"{place.path}/"
+        self._user = place.user
+        self._password = password
+        self._token = ""
+        self._tls = tls
+        self._session: aiohttp.ClientSession | None = None
+
+    async def open(self) -> None:
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=self._tls or True),
+            headers={"Grpc-Metadata-Hasleader": "true"},  # Fail if the server has no leader.
+        )
+        await self.newest()
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+    # --- Entries ------------------------------------------------------------------------------
+
+    async def append(self, name: str, data: bytes) -> None:
+        key = self._key(f"log/{name}")
+        new = {"key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
+        puts = [
+            {"request_put": {"key": key, "value": _text(data)}},
+            {"request_put": {"key": self._key("head")}},
+        ]
+        # A no-op if the key exists.
+        await self._call("kv/txn", {"compare": [new], "success": puts})
+
+    async def newest(self) -> int:
+        kvs = await self._range(key=self._key("head"))
+        return int(kvs[0]["mod_revision"]) if kvs else 0
+
+    async def entries(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+        while True:
+            page, revision = await self._page(start)
+            if page:
+                yield page
+                start = page[-1].position
+            if len(page) == PAGE_ENTRIES:
+                continue
+            # Watch from the read's revision, not from the last entry: other etcd clients write too,
+            # so the entry's revision may have been compacted.
+            async with aclosing(self._watch(revision + 1)) as pages:
+                async for page in pages:
+                    yield page
+                    start = page[-1].position
+
+    async def _page(self, start: int) -> tuple[Sequence[JournalEntry], int]:
+        """Return a page of entries from position `start`, and the etcd revision of the read."""
+        wanted = {
+            **self._all_entries(),
+            "min_mod_revision": str(start),
+            "sort_target": "MOD",
+            "sort_order": "ASCEND",
+            "limit": str(PAGE_ENTRIES),
+        }
+        answer = await self._call("kv/range", wanted)
+        page = [_entry(kv) for kv in answer.get("kvs", ())]
+        if start and (not page or page[0].position != start):
+            raise EntriesGone
+        return page, int(answer["header"]["revision"])
+
+    async def _watch(self, start: int) -> AsyncGenerator[Sequence[JournalEntry], None]:
+        """Yield entries from revision `start` on. Return when a new range read is needed."""
+        wanted = {**self._all_entries(), "start_revision": str(start), "filters": ["NODELETE"]}
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CALL_SECONDS_MAX)
+        body = {"create_request": wanted}
+        try:
+            async with self._post("watch", body, timeout) as response:
+                rest = bytearray()
+                async for data in response.content.iter_any():
+                    rest += data
+                    if b"\n" not in data:
+                        if len(rest) > ANSWER_BYTES_MAX:
+                            return
+                        continue
+                    *lines, last = bytes(rest).split(b"\n")
+                    rest = bytearray(last)
+                    page = []
+                    for line in lines:
+                        result = orjson.loads(line).get("result")
+                        if result is None or result.get("canceled"):
+                            return
+                        page += [_entry(event["kv"]) for event in result.get("events", ())]
+                    if page:
+                        yield page
+        except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+            self._go_on()
+
+    async def trim(self, position: int) -> None:
+        kvs = await self._range(
+            **self._all_entries(),
+            max_mod_revision=str(position - 1),
+            sort_target="MOD",
+            sort_order="ASCEND",
+            keys_only=True,
+        )
+        for at in range(0, len(kvs), OPERATIONS_MAX):
+            several = kvs[at : at + OPERATIONS_MAX]
+            gone = [{"request_delete_range": {"key": kv["key"]}} for kv in several]
+            await self._call("kv/txn", {"success": gone})
+
+    # --- Snapshots ----------------------------------------------------------------------------
+
+    async def snapshot(self) -> Saved | None:
+        seen = ""
+        while kvs := await self._range(key=self._key("snapshot")):
+            said, parts = orjson.loads(b64decode(kvs[0]["value"])), []
+            for number in range(said["chunks"]):
+                chunk = await self._range(key=self._chunk(said["name"], number))
+                parts += [b64decode(kv["value"]) for kv in chunk]
+            if len(parts) == said["chunks"]:
+                return Saved(said["position"], b"".join(parts), int(kvs[0]["mod_revision"]))
+            if said["name"] == seen:  # A different name means that the snapshot was replaced.
+                raise StoreError(
+                    "parts of the cluster state snapshot in etcd are missing",
+                    "restore etcd from a backup",
+                )
+            seen = said["name"]
+        return None
+
+    async def save(self, data: bytes, position: int, replaces: int) -> bool:
+        assert len(data) <= SNAPSHOT_BYTES_MAX, "the registry must be within its size limit"
+        name = f"{position:020}-{secrets.token_hex(8)}"
+        chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
+        for number, chunk in enumerate(chunks):
+            await self._call("kv/put", {"key": self._chunk(name, number), "value": _text(chunk)})
+        said = orjson.dumps({"position": position, "name": name, "chunks": len(chunks)})
+        key = self._key("snapshot")
+        same = {"key": key, "target": "MOD", "result": "EQUAL", "mod_revision": str(replaces)}
+        put = {"request_put": {"key": key, "value": _text(said)}}
+        look = {"request_range": {"key": key}}
+        done = await self._call("kv/txn", {"compare": [same], "success": [put], "failure": [look]})
+        is_ours = bool(done.get("succeeded"))
+        if not is_ours:  # An earlier attempt may have succeeded without a response.
+            there = done["responses"][0]["response_range"].get("kvs", ())
+            is_ours = any(each["value"] == _text(said) for each in there)
+        first = (
+            "" if is_ours else name
+        )  # Delete older chunks on success, or the new ones on failure.
+        await self._call(
+            "kv/deleterange",
+            {
+                "key": self._key(f"snapshots/{first}"),
+                "range_end": self._key(f"snapshots/{name}{'' if is_ours else '0'}"),
+            },
+        )
+        return is_ours
+
+    # --- Calls --------------------------------------------------------------------------------
+
+    def _key(self, name: str) -> str:
+        return _text(f"{self._prefix}{name}".encode())
+
+    def _all_entries(self) -> Plain:
+        """Return the key range of everything under `log/`. "0" follows "/" in ASCII."""
+        return {"key": self._key("log/"), "range_end": self._key("log0")}
+
+    def _chunk(self, name: str, number: int) -> str:
+        return self._key(f"snapshots/{name}/{number:08}")
+
+    async def _range(self, **wanted: Any) -> list[Plain]:
+        return list((await self._call("kv/range", wanted)).get("kvs", ()))
+
+    async def _call(self, path: str, body: Plain) -> Plain:
+        """Send a request, failing over between servers. Raise StoreAway if all are unavailable."""
+        perhaps, why = False, ""
+        for _ in self._servers:
+            try:
+                return await self._call_one(path, body)
+            except StoreAway as error:
+                perhaps, why = perhaps or error.perhaps, error.message
+                self._go_on()
+            except StoreError as error:
+                if perhaps:  # This server rejected it, but an earlier one may have applied it.
+                    raise StoreAway(error.message, error.hint) from None
+                raise
+        raise StoreAway(
+            why, "check that etcd is running, has a leader, and is reachable", perhaps=perhaps
+        )
+
+    async def _call_one(self, path: str, body: Plain) -> Plain:
+        for again in (True, False):
+            if self._user and not self._token:
+                await self._log_in()
+            status, answer = await self._ask(path, body)
+            if status == 200:
+                return answer
+            said = str(answer.get("error") or answer.get("message") or f"HTTP {status}")
+            code = answer.get("code", UNAVAILABLE)
+            is_old = code == UNAUTHENTICATED or "auth store is old" in said
+            if not (self._user and is_old and again):
+                raise self._error(code, said)
+            self._token = ""
+        raise AssertionError("the second attempt must return or raise")
+
+    async def _log_in(self) -> None:
+        asked = {"name": self._user, "password": self._password}
+        status, answer = await self._ask("auth/authenticate", asked)
+        if status != 200:
+            said = str(answer.get("error") or f"HTTP {status}")
+            raise self._error(answer.get("code", UNAVAILABLE), said)
+        self._token = answer["token"]
+
+    def _error(self, code: int, said: str) -> StoreError:
+        """Convert a gRPC status code and message to a StoreError."""
+        at = self._servers[self._at]
+        if code == EXHAUSTED and "space" in said:
+            return StoreFull(
+                f"etcd is full: {said}",
+                "compact and defragment etcd, raise its quota, then run `etcdctl alarm disarm`; "
+                "see docs/how-to/external-stores.md for the commands",
+            )
+        if code in PASSING or code == EXHAUSTED:
+            return StoreAway(f"{at}: {said}", perhaps=code in PASSING)
+        if code in (INVALID, DENIED, UNAUTHENTICATED):
+            return StoreError(
+                f"{at} denied access: {said}",
+                "check cluster.store and cluster.store_password, and that the user may write "
+                f"{self._prefix}*",
+            )
+        return StoreError(f"{at}: {said}", "see docs/how-to/external-stores.md")
+
+    async def _ask(self, path: str, body: Plain) -> tuple[int, Plain]:
+        timeout = aiohttp.ClientTimeout(total=CALL_SECONDS_MAX)
+        at = self._servers[self._at]
+        try:
+            async with self._post(path, body, timeout) as response:
+                data = await response.read()
+                return response.status, orjson.loads(data)
+        except aiohttp.ClientConnectorError as error:
+            raise StoreAway(f"cannot reach {at}: {error.os_error}", perhaps=False) from None
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise StoreAway(
+                f"{at} is not responding: {str(error) or type(error).__name__}"
+            ) from None
+
+    def _post(
+        self, path: str, body: Plain, timeout: aiohttp.ClientTimeout
+    ) -> aiohttp.client._RequestContextManager:
+        assert self._session is not None, "`open` comes first"
+        headers = {"Authorization": self._token} if self._token else {}
+        url = f"{self._servers[self._at]}/v3/{path}"
+        data = BytesIO(orjson.dumps(body))  # aiohttp warns about large bodies passed as bytes.
+        return self._session.post(url, data=data, timeout=timeout, headers=headers)
+
+    def _go_on(self) -> None:
+        """Switch to the next server."""
+        self._at = (self._at + 1) % len(self._servers)
+
+
+def _text(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+def _entry(kv: Plain) -> JournalEntry:
+    return JournalEntry(int(kv["mod_revision"]), b64decode(kv.get("value", "")))

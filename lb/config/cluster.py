@@ -1,0 +1,212 @@
+"""Schema of `[cluster]`: the members, and how they authenticate each other."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal
+
+from pydantic import model_validator
+
+from lb.config.addresses import BadAddressError, backend_address, listen_address
+from lb.config.secrets import PlainSecret, SharedSecrets
+from lb.config.section import File, Named, Section, Several, restart, setting
+from lb.config.store import StoreTls, StoreUrl
+from lb.config.value_types import Kind, ListenAddress, Whole, is_number, shown, wrong
+from lb.model import ElectionRule
+
+VOTERS_MAX = 7
+
+
+@dataclass(frozen=True, slots=True)
+class GroupListen(ListenAddress):
+    """The cluster listen address. It must be TCP, as other members are on other machines."""
+
+    words = 'address, such as "10.0.0.1:9901" or ":9901"'
+
+    def read(self, value: object) -> str:
+        """Parse a listen address, rejecting Unix sockets."""
+        text = ListenAddress.read(self, value)
+        if listen_address(text).path:
+            raise wrong(
+                "the cluster address must be a TCP address, not a Unix socket",
+                'for example "127.0.0.1:9901"',
+            )
+        return text
+
+
+@dataclass(frozen=True, slots=True)
+class MemberAddress(Kind):
+    """The address at which other members reach a member."""
+
+    words = 'address, such as "10.0.0.2:9901" or "lb-2.example:9901"'
+
+    def read(self, value: object) -> str:
+        """Parse `host:port`."""
+        if is_number(value):
+            raise wrong(f"{shown(value)} is not an address", 'for example "10.0.0.2:9901"')
+        try:
+            address = backend_address(self.text(value))
+        except BadAddressError as error:
+            hint = error.hint.replace(":80", ":9901")
+            raise wrong(str(error), hint) from None
+        if address.path or address.secure:
+            raise wrong(
+                f"{shown(value)} is not a valid member address", 'for example "10.0.0.2:9901"'
+            )
+        return str(address)
+
+
+@dataclass(frozen=True, slots=True)
+class Voter(Kind):
+    """Whether this instance votes."""
+
+    words = 'true, false or "auto"'
+
+    def read(self, value: object) -> bool | str:
+        """Parse a boolean, the string "true" or "false", or "auto"."""
+        if isinstance(value, bool) or value == "auto":
+            return value
+        if value in ("true", "false"):
+            return value == "true"
+        raise wrong(f'{shown(value)} is not true, false or "auto"')
+
+    def schema(self) -> dict[str, Any]:
+        return {"enum": [True, False, "auto"]}
+
+
+class GroupTls(Section):
+    """Mutual TLS (mTLS) between cluster members."""
+
+    noun = "[cluster] tls"
+
+    cert: File = setting(
+        ...,
+        "Certificate of this member (PEM file). It must be issued for the member's node.name.",
+        "a.pem",
+    )
+    key: File = setting(
+        ..., "Private key of the certificate (PEM file, without a passphrase).", "a.key"
+    )
+    ca: File = setting(
+        ...,
+        "CA certificate (PEM file) for verifying other members. No other CA is trusted.",
+        "cluster-ca.pem",
+    )
+
+
+class Group(Section):
+    """Clustering: replicate the backends and their state between instances."""
+
+    noun = "[cluster]"
+
+    listen: Annotated[str, GroupListen()] = restart(
+        ...,
+        "Address on which this instance accepts connections from other cluster members.",
+        "10.0.0.1:9901",
+    )
+    members: dict[Named, Annotated[str, MemberAddress()]] = restart(
+        {},
+        "Initial members that bootstrap the cluster. Each entry maps a member's node.name to the"
+        " address at which the other members reach it.",
+        {"a": "10.0.0.1:9901", "b": "10.0.0.2:9901", "c": "10.0.0.3:9901"},
+    )
+    join: Several[Annotated[str, MemberAddress()]] = restart(
+        [],
+        "Addresses of members of an existing cluster to join. Use it instead of `members` or in"
+        " addition to it.",
+        ["10.0.0.2:9901"],
+    )
+    voter: Annotated[Literal["auto"] | bool, Voter()] = restart(
+        "auto",
+        'Whether this instance is a voting member. With "auto", it becomes a voter if the cluster'
+        " has fewer voters than `voters`.",
+        False,
+    )
+    voters: Annotated[int, Whole(1, VOTERS_MAX)] = restart(
+        3,
+        "Target number of voting members, which must be odd. 3 voters tolerate one failure, and 5"
+        " tolerate two.",
+    )
+    election: ElectionRule | None = setting(
+        None,
+        'Leader election algorithm: "paxos" or "raft". A new cluster uses "paxos" by default. A'
+        " running cluster switches once the config files of all members specify the same"
+        " algorithm.",
+        "raft",
+    )
+    store: Annotated[str, StoreUrl()] | None = setting(
+        None,
+        "URL of an external etcd, ZooKeeper or Redis store that holds the cluster state instead of"
+        " the embedded Raft/Paxos log. The scheme is etcd://, zookeeper:// or redis://. Put the"
+        " password in store_password, not in the URL.",
+        "etcd://10.0.0.9:2379,10.0.0.10:2379",
+    )
+    store_password: Annotated[str, PlainSecret()] = setting(
+        "", "Password of the user in the `store` URL.", repr=False
+    )
+    store_password_file: File | None = setting(
+        None,
+        "File that contains the store password, as an alternative to `store_password`.",
+        "store.password",
+    )
+    store_tls: StoreTls | None = setting(
+        None,
+        "Connect to the external store over TLS.",
+        {"ca": "store-ca.pem", "cert": "a.pem", "key": "a.key"},
+    )
+    tls: GroupTls | None = setting(
+        None,
+        "Authenticate cluster members with mutual TLS (mTLS). Certificates are reloaded when their"
+        " files change.",
+        {"cert": "a.pem", "key": "a.key", "ca": "cluster-ca.pem"},
+    )
+    secret: Annotated[tuple[str, ...], SharedSecrets()] = setting(
+        (),
+        "Shared secret that authenticates cluster members. To rotate it, give two secrets on"
+        " separate lines: the first is sent, and both are accepted.",
+        repr=False,
+    )
+    secret_file: File | None = setting(
+        None,
+        "File that contains the shared secret, as an alternative to `secret`. It is read again on"
+        " reload.",
+        "cluster.secret",
+    )
+
+    @property
+    def security(self) -> Literal["tls", "secret", "none"]:
+        """How members authenticate each other."""
+        if self.tls is not None:
+            return "tls"
+        return "secret" if self.secret or self.secret_file else "none"
+
+    @model_validator(mode="after")
+    def _others_are_known(self) -> Group:
+        if self.store is None and not self.members and not self.join:
+            raise wrong(
+                "[cluster] requires members, join or store to find the other members",
+                'add members = { a = "10.0.0.1:9901", b = "10.0.0.2:9901" }',
+            )
+        if self.store is not None and self.join:
+            raise wrong(
+                "join cannot be used with store, because the store records the members",
+                "remove join",
+                at=("join",),
+            )
+        if self.voters % 2 == 0:
+            raise wrong(
+                f"voters must be odd: {self.voters} voters tolerate no more failures than"
+                f" {self.voters - 1}",
+                f"use {self.voters - 1} or {self.voters + 1}",
+                at=("voters",),
+            )
+        seen: dict[str, str] = {}
+        for name, address in self.members.items():
+            if address in seen:
+                raise wrong(
+                    f"{shown(address)} is already the address of member {seen[address]}",
+                    "each member needs its own address",
+                    at=("members", name),
+                )
+            seen[address] = name
+        return self

@@ -1,0 +1,303 @@
+"""
+A subprocess that orders one certificate from an ACME CA (RFC 8555).
+
+The `acme` library blocks on I/O and is needed only here, so it runs in a short-lived process whose
+memory is freed on exit. The request arrives as JSON on stdin, and the certificate or the error is
+written as JSON to stdout. This process does not serve the challenges: every worker in the cluster
+can (see `lb.control.acme.account`).
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import ssl
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from http import HTTPStatus
+from typing import Any, Final
+
+from acme import challenges, client, errors, messages
+from acme.crypto_util import make_csr
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
+from josepy.errors import DeserializationError
+from josepy.jwa import ES256
+from josepy.jwk import JWKEC
+from requests import PreparedRequest, RequestException, Response, exceptions
+from requests.adapters import HTTPAdapter
+
+from lb import __version__
+from lb.errors import reason_of
+
+ORDER_SECONDS_MAX: Final = 150
+ANSWER_BYTES_MAX: Final = 1 << 20  # Per response. The largest is a certificate chain.
+REQUEST_SECONDS_MAX: Final = 15  # Inactivity timeout, after which the request is retried.
+POLL_SECONDS_MAX: Final = 3  # Between two polls of an order, whatever Retry-After says.
+RETRY_PAUSES_S: Final = (0.5, 1.0, 2.0)  # Delay before each retry of a request.
+# Once a certificate may have been issued, a new order would count against the CA's rate limits.
+FINAL_PAUSES_S: Final = (*RETRY_PAUSES_S, *[4.0] * 7)
+BAD_NONCES_MAX: Final = 20  # Per request. Each is retried immediately (RFC 8555, section 6.5).
+TRANSIENT_CODES: Final = ("badNonce", "serverInternal")
+
+
+class Bounded(HTTPAdapter):
+    """An HTTP adapter that limits the size of a response body after decompression."""
+
+    def send(self, request: PreparedRequest, *args: Any, **more: Any) -> Response:
+        """Send a request, and return the response with its body fully read."""
+        answer = super().send(request, *args, **more)
+        body = b""
+        for piece in answer.iter_content(1 << 16):
+            body += piece
+            if len(body) > ANSWER_BYTES_MAX:
+                answer.close()
+                raise RequestException(f"the response is larger than {ANSWER_BYTES_MAX} bytes")
+        answer._content = body
+        return answer
+
+
+class UnavailableError(errors.Error):
+    """The response reports a fault of the CA or a proxy in front of it, not of the order."""
+
+
+class Retrying(client.ClientNetwork):
+    """Retries requests after transient errors. `repeated` is True if the last one was retried."""
+
+    pauses: tuple[float, ...] = RETRY_PAUSES_S
+    repeated = False
+
+    def get(self, *args: Any, **more: Any) -> Response:
+        """Send a GET request."""
+        send = super().get
+        return self._retry(lambda: send(*args, **more))
+
+    def post(self, *args: Any, **more: Any) -> Response:
+        """Send a POST request; each attempt is signed with a new nonce."""
+        send = super().post
+        return self._retry(lambda: send(*args, **more))
+
+    def _retry(self, send: Callable[[], Response]) -> Response:
+        pauses, nonces = list(self.pauses), BAD_NONCES_MAX
+        self.repeated = False
+        while True:
+            try:
+                return send()
+            except (errors.Error, RequestException) as error:
+                if isinstance(error, messages.Error) and error.code == "badNonce" and nonces:
+                    nonces -= 1
+                    continue
+                if not pauses or not is_transient(error) or isinstance(error, errors.TimeoutError):
+                    raise
+            self.repeated = True
+            time.sleep(pauses.pop(0))
+
+    @classmethod
+    def _check_response(cls, response: Response, content_type: str | None = None) -> Response:
+        # The status decides: Let's Encrypt sheds load with a 503 of the type `rateLimited`, and
+        # returns 404 for a new order or authorization that has not reached its replicas yet.
+        status = response.status_code
+        transient = (
+            status >= HTTPStatus.INTERNAL_SERVER_ERROR
+            or status == HTTPStatus.REQUEST_TIMEOUT
+            or (status == HTTPStatus.NOT_FOUND and response.request.method == "POST")
+        )
+        try:
+            checked = super()._check_response(response, content_type)
+        except errors.Error as error:
+            if transient or response.ok:
+                raise UnavailableError(in_words(error)) from None
+            raise
+        except (AttributeError, TypeError):  # The body is JSON, but no problem document.
+            kind = UnavailableError if transient else errors.Error
+            raise kind(in_words(errors.ClientError(response))) from None
+        is_page = response.headers.get("Content-Type", "").startswith("text/html")
+        if is_page and response.content.lstrip().startswith(b"<"):
+            raise UnavailableError("the CA returned a web page instead of an ACME response")
+        return checked
+
+
+class Polling(client.ClientV2):
+    """Keeps polling an order: the library would sleep for as long as Retry-After says."""
+
+    @classmethod
+    def retry_after(cls, response: Response, default: int) -> datetime:
+        """Return when to poll next."""
+        latest = datetime.now() + timedelta(seconds=POLL_SECONDS_MAX)
+        try:
+            return min(super().retry_after(response, default), latest)
+        except OverflowError:
+            return latest
+
+
+def is_transient(error: Exception) -> bool:
+    """Return whether an error is a CA or network fault that may clear up soon."""
+    match error:
+        case errors.IssuanceError():
+            return is_transient(error.error)
+        case errors.ValidationError():
+            return all(map(is_transient, _problems(error)))
+        case messages.Error():
+            return error.code in TRANSIENT_CODES
+        case exceptions.ConnectionError():
+            return not isinstance(_root(error), ssl.SSLCertVerificationError)
+        case _:
+            return isinstance(error, _TRANSIENT)
+
+
+_TRANSIENT: Final = (
+    UnavailableError,
+    errors.NonceError,
+    errors.TimeoutError,
+    exceptions.Timeout,
+    exceptions.ChunkedEncodingError,
+    exceptions.ContentDecodingError,
+    exceptions.JSONDecodeError,
+    DeserializationError,
+)
+
+
+def order(question: dict[str, Any]) -> dict[str, str]:
+    """Place the order, and return the certificate, its chain and its key under `pem`."""
+    signer = JWKEC(key=load_pem_private_key(question["account"].encode(), None))
+    net = Retrying(
+        signer,
+        alg=ES256,
+        verify_ssl=question["ca"] or True,
+        user_agent=f"accord-lb/{__version__}",
+        timeout=REQUEST_SECONDS_MAX,
+    )
+    # The CA's URLs could point anywhere, including the local network, so allow only HTTPS.
+    del net.session.adapters["http://"]
+    net.session.mount("https://", Bounded())
+    authority = Polling(Polling.get_directory(question["directory"], net), net)
+    _enter(authority, signer, question)
+    key = ec.generate_private_key(ec.SECP256R1()).private_bytes(
+        Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()
+    )
+    placed = authority.new_order(make_csr(key, [question["name"]]))
+    for each in placed.authorizations:
+        if each.body.status == messages.STATUS_PENDING:
+            ways = [one for one in each.body.challenges if isinstance(one.chall, challenges.HTTP01)]
+            if not ways:
+                raise errors.Error(
+                    "the CA does not offer the HTTP-01 challenge, the only type that Accord "
+                    "supports"
+                )
+            with _ignoring_out_of_turn(net):
+                authority.answer_challenge(ways[0], ways[0].response(signer))
+    until = datetime.now() + timedelta(seconds=ORDER_SECONDS_MAX)
+    placed = authority.poll_authorizations(placed, until)
+    net.pauses = FINAL_PAUSES_S
+    with _ignoring_out_of_turn(net):
+        authority.begin_finalization(placed)
+    done = authority.poll_finalization(placed, until)
+    return {"pem": f"{_judged(done.fullchain_pem, key, question['name'])}{key.decode()}"}
+
+
+@contextmanager
+def _ignoring_out_of_turn(net: Retrying) -> Iterator[None]:
+    """Ignore the CA's error that a step is out of order. The next poll shows the real state."""
+    try:
+        yield
+    except messages.Error as error:
+        # If only the response was lost, the CA has already acted on the first attempt.
+        if error.code != "orderNotReady" and not (net.repeated and error.code == "malformed"):
+            raise
+
+
+def _judged(chain: str, key: bytes, name: str) -> str:
+    """Return the chain if it matches the hostname and key, since it may replace a valid one."""
+    try:
+        found = x509.load_pem_x509_certificates(chain.encode())
+        names = found[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, x509.ExtensionNotFound):
+        raise errors.Error("the CA returned an invalid certificate") from None
+    if name.lower() not in map(str.lower, names.get_values_for_type(x509.DNSName)):
+        raise errors.Error("the CA returned a certificate for a different hostname")
+    if found[0].public_key() != load_pem_private_key(key, None).public_key():
+        raise errors.Error("the CA returned a certificate for a different key")
+    return "".join(each.public_bytes(Encoding.PEM).decode() for each in found)
+
+
+def _enter(authority: client.ClientV2, signer: JWKEC, question: dict[str, Any]) -> None:
+    """Register the account, or use the existing one: any member may have registered it."""
+    binding = None
+    if question["eab_id"]:
+        binding = messages.ExternalAccountBinding.from_data(
+            signer.public_key(), question["eab_id"], question["eab_key"], authority.directory
+        )
+    ours = messages.NewRegistration.from_data(
+        email=question["email"], external_account_binding=binding, terms_of_service_agreed=True
+    )
+    try:
+        authority.new_account(ours)
+    except errors.ConflictError as known:
+        found = messages.RegistrationResource(uri=known.location, body=messages.Registration())
+        authority.net.account = found
+
+
+def in_words(error: Exception) -> str:
+    """Describe an error, using the CA's own message if there is one."""
+    if isinstance(error, errors.IssuanceError):
+        error = error.error
+    match error:
+        case errors.ValidationError():
+            return "; ".join(map(in_words, _problems(error)))
+        case messages.Error():
+            return f"{error.detail or error.description} ({error.code or error.typ})"
+        case RequestException():
+            return f"cannot reach the CA: {reason_of(_root(error))}"
+        case errors.ClientError(args=[Response() as answer, *_]):
+            return f"the CA returned {answer.status_code} {answer.reason}".rstrip()
+        case errors.TimeoutError():
+            return f"the CA did not complete the order within {ORDER_SECONDS_MAX} s"
+        case _:
+            return str(error) or type(error).__name__
+
+
+def _problems(error: errors.ValidationError) -> list[messages.Error]:
+    bodies = [each.body for each in error.failed_authzrs]
+    return [one.error for body in bodies for one in body.challenges if one.error]
+
+
+def _root(error: BaseException) -> BaseException:
+    """Return the root cause, because the wrapping exceptions describe it by class names."""
+    while error.__context__ is not None:
+        error = error.__context__
+    return error
+
+
+def outcome(question: dict[str, Any]) -> dict[str, str]:
+    """Order; return `pem`, or the reason for the failure as `transient`, `refused` or `error`."""
+    try:
+        return order(question)
+    except (errors.Error, DeserializationError, ValueError, OSError) as error:
+        kind = "refused" if isinstance(error, errors.Error) else "error"
+        return {"transient" if is_transient(error) else kind: in_words(error)}
+
+
+def _too_late(*_: object) -> None:
+    raise errors.TimeoutError
+
+
+def main() -> int:
+    """Read one request from stdin, run the order, and print the outcome."""
+    signal.signal(signal.SIGALRM, _too_late)
+    # Some CAs stall for hours, and the parent may no longer be there to kill this process.
+    signal.alarm(ORDER_SECONDS_MAX + 10)
+    print(json.dumps(outcome(json.load(sys.stdin))))  # noqa: T201  # The controller reads stdout.
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,371 @@
+"""
+Records the backends in this instance's last-applied config, and plans the registry updates.
+
+The record makes each edit take effect once: a proposal carries both the file's previous and current
+backends, and the registry compares them (`lb.registry.file_merge`). The record is updated after the
+commit. Before the commit, only the attempt and its time are stored. After a crash in between, the
+registry's file view shows whether that attempt was the last to change it, and if so the attempt
+counts as applied.
+
+The record of an upstream is retained if the upstream, or its backend list, is removed from the
+file. If it is added again, only the differences from that record count as changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from dataclasses import field
+from pathlib import Path
+from typing import Any
+
+from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, Store, UnknownOutcome
+from lb.config.schema import Config
+from lb.errors import StartError, reason_of
+from lb.model import State
+from lb.registry import (
+    ApplyFile,
+    By,
+    Membership,
+    Outcome,
+    Registry,
+    RemoveUpstream,
+    Reply,
+    Said,
+    SyncFile,
+    apply,
+    from_plain,
+    said_by_key,
+    to_plain,
+)
+from lb.renames import public_name
+from lb.storage.atomic_file import DamagedError, Disk, UnsettledError, seal, unseal
+from lb.support.fast_dataclass import dataclass
+
+MEMORY_FILE = "file-memory.json"
+MEMORY_FORMAT = 1
+PROPOSED_AT_ONCE = 256  # Upstreams proposed concurrently, so that they share disk syncs.
+LEFT_NAMED_MAX = 5  # Maximum number of backends listed in one warning.
+UPSTREAMS_MAX = 10_000  # Maximum records, including upstreams no longer in the file.
+
+SaidList = tuple[Said, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Remembered:
+    """One upstream's last-applied backends (`said`) and last attempted proposal (`tried`)."""
+
+    said: SaidList | None = None
+    tried: SaidList | None = None
+    tried_at: float = 0.0
+
+
+class FileMemory:
+    """
+    The last-applied config, stored as `file-memory.json` in the data_dir.
+
+    `warning` is set if the file was corrupt. The instance then behaves like a new one, which
+    reverts nothing.
+    """
+
+    def __init__(
+        self, path: Path, upstreams: Mapping[str, Remembered], disk: Disk, warning: str = ""
+    ) -> None:
+        self._path = path
+        self._upstreams = dict(upstreams)
+        self._disk = disk
+        self._writing = threading.Lock()  # A cancelled caller's thread may still be writing.
+        self.warning = warning
+
+    @classmethod
+    def open(cls, data_dir: str | Path, disk: Disk | None = None) -> FileMemory:
+        """Load the record if it exists. Raise StartError if the file cannot be read."""
+        disk = disk or Disk()
+        path = Path(data_dir) / MEMORY_FILE
+        try:
+            data = disk.read(path)
+        except OSError as error:
+            raise StartError(
+                f"cannot read {path}: {error.strerror}", "make the file readable, or remove it"
+            ) from error
+        if data is None:
+            return cls(path, {}, disk)
+        try:
+            return cls(path, _from_file(data), disk)
+        except (DamagedError, KeyError, TypeError, ValueError, AttributeError) as error:
+            reason = str(error) if isinstance(error, DamagedError) else repr(error)
+            return cls(
+                path,
+                {},
+                disk,
+                f"cannot load {path}: {reason}; the record of the last-applied config is "
+                "lost; run `lb config sync` to make the cluster's backend list match the "
+                "config file",
+            )
+
+    def last_said(self, upstream: str, registry: Registry, member: str) -> SaidList | None:
+        """Return the backends that this member's file last applied to an upstream, or None."""
+        remembered = self._upstreams.get(upstream, Remembered())
+        entry = registry.upstreams.get(upstream)
+        if remembered.tried is not None and entry is not None and entry.view is not None:
+            moved = entry.view.changed
+            if moved.by.member == member and moved.at == remembered.tried_at:
+                return remembered.tried
+        return remembered.said
+
+    def note_tried(self, tried: Mapping[str, SaidList], at: float) -> None:
+        """Persist the backends about to be proposed. `at` must be the commands' timestamp."""
+        with self._writing:
+            self._write(
+                {
+                    name: Remembered(self._upstreams.get(name, Remembered()).said, said, at)
+                    for name, said in tried.items()
+                }
+            )
+
+    def note_said(self, said: Mapping[str, SaidList]) -> None:
+        """Persist the file's backends after they have been committed."""
+        with self._writing:
+            self._write({name: Remembered(each) for name, each in said.items()})
+
+    def _write(self, news: Mapping[str, Remembered]) -> None:
+        """Persist the updates. On OSError or UnsettledError, the in-memory record is unchanged."""
+        upstreams = {name: each for name, each in self._upstreams.items() if name not in news}
+        upstreams |= news  # Append, so that upstreams no longer in the file are evicted first.
+        while len(upstreams) > UPSTREAMS_MAX:
+            del upstreams[next(iter(upstreams))]
+        if upstreams == self._upstreams:
+            return
+        self._disk.replace(
+            self._path,
+            seal(MEMORY_FORMAT, {name: to_plain(each) for name, each in upstreams.items()}),
+        )
+        self._upstreams = upstreams
+
+
+@dataclass(frozen=True, slots=True)
+class FileSays(Membership):
+    """The upstreams and backends that a config file declares."""
+
+    @classmethod
+    def of(cls, config: Config) -> FileSays:
+        """Extract them from a validated config."""
+        return cls(
+            upstreams={
+                name: None
+                if upstream.backends is None
+                else tuple(
+                    Said(backend.address, backend.name, backend.weight, backend.backup)
+                    for backend in upstream.backends
+                )
+                for name, upstream in config.upstream.items()
+            },
+            version=config.serial or 0,
+            active_min={name: upstream.active_min for name, upstream in config.upstream.items()},
+        )
+
+
+def left_behind(before: Container[str], file: FileSays, registry: Registry) -> Iterator[str]:
+    """
+    Yield a warning for each upstream that is new in the file but has runtime changes.
+
+    `before` holds the upstreams of the previous config. The changes may have been made through the
+    API months ago and forgotten.
+    """
+    for name, said in file.upstreams.items():
+        entry = registry.upstreams.get(name)
+        if said is None or entry is None or name in before:
+            continue
+        named = said_by_key(said)
+        unlike = [f"{key} was removed" for key in named if key not in entry.backends]
+        for key, backend in entry.backends.items():
+            if backend.ttl is None and key not in named:
+                unlike.append(f"{key} was added")
+            elif backend.ttl is None and backend.state is not State.ACTIVE:
+                unlike.append(f"{key} is {backend.state.value}")
+        if unlike:
+            more = f" and {len(unlike) - LEFT_NAMED_MAX} more" * (len(unlike) > LEFT_NAMED_MAX)
+            yield (
+                f"upstream {name} was changed at runtime before it was added to the config file, "
+                f"and those changes are kept: {', '.join(unlike[:LEFT_NAMED_MAX])}{more}; see `lb "
+                f"backend list {name}`"
+            )
+
+
+def plan_proposals(
+    memory: FileMemory,
+    says: FileSays,
+    registry: Registry,
+    *,
+    by: By,
+    at: float,
+    force: bool = False,
+) -> list[ApplyFile]:
+    """Return one command for each upstream that is new or whose backends changed in the file."""
+    plans = []
+    for name, said in says.upstreams.items():
+        last = memory.last_said(name, registry, by.member)
+        if name in registry.upstreams and (said is None or _same(said, last)):
+            continue
+        plans.append(
+            ApplyFile(
+                upstream=name,
+                by=by,
+                at=at,
+                force=force,
+                active_min=says.active_min.get(name, 0.0),
+                remembered=last,
+                said=said,
+                version=says.version,
+            )
+        )
+    return plans
+
+
+def plan_sync(says: FileSays, *, by: By, at: float) -> list[SyncFile]:
+    """Return the commands for `lb config sync`, which resets the file view to this file."""
+    return [
+        SyncFile(
+            upstream=name,
+            by=by,
+            at=at,
+            active_min=says.active_min.get(name, 0.0),
+            said=said,
+            version=says.version,
+        )
+        for name, said in says.upstreams.items()
+        if said is not None
+    ]
+
+
+@dataclass(slots=True)
+class FileOutcome:
+    """
+    The results of a config file's proposals.
+
+    Attributes:
+        replies: The registry's reply for each upstream.
+        turned_away: Proposals rejected before they reached the registry, for example because the
+            log is full.
+        pending: Upstreams whose proposal could not be decided and must be retried.
+        why_pending: The reason for `pending`, for the operator.
+        warnings: Other messages for the operator.
+    """
+
+    replies: dict[str, Reply] = field(default_factory=dict)
+    turned_away: dict[str, RefusedError] = field(default_factory=dict)
+    pending: list[str] = field(default_factory=list)
+    why_pending: str = ""
+    warnings: list[str] = field(default_factory=list)
+
+    def changed(self) -> list[dict[str, Any]]:
+        """Return the applied changes, each as `{"upstream", "backend", "what", "fields"}`."""
+        return [
+            {
+                "upstream": name,
+                "backend": change.key,
+                "what": change.what,
+                "fields": list(change.fields),
+            }
+            for name, reply in self.replies.items()
+            for change in reply.changes
+        ]
+
+    def refused(self) -> list[dict[str, str]]:
+        """Return the refusals for a reload response: `{"upstream", "reason", "detail", "hint"}`."""
+        said = [
+            (name, reply.refusal.code.value, reply.refusal.detail, reply.refusal.hint)
+            for name, reply in self.replies.items()
+            if reply.refusal is not None
+        ]
+        said += [(name, e.code, e.message, e.hint) for name, e in self.turned_away.items()]
+        return [
+            {"upstream": name, "reason": public_name(code), "detail": detail, "hint": hint}
+            for name, code, detail, hint in said
+        ]
+
+    def stale(self) -> list[dict[str, str]]:
+        """Return the backends that were skipped because other members applied newer changes."""
+        return [
+            {"upstream": name, "backend": key, "reason": "stale-file"}
+            for name, reply in self.replies.items()
+            for key in reply.stale
+        ]
+
+    def differs(self) -> list[dict[str, str]]:
+        """Return the backends in which a first-time file differs from the registry's file view."""
+        return [
+            {"upstream": name, "backend": key}
+            for name, reply in self.replies.items()
+            for key in reply.differs
+        ]
+
+
+async def propose_all(
+    store: Store, memory: FileMemory, commands: Sequence[ApplyFile | SyncFile]
+) -> FileOutcome:
+    """
+    Propose the planned commands, and record the committed ones in `memory`.
+
+    The record of a refused upstream is not updated, so the next reload tries again.
+    """
+    outcome = FileOutcome()
+    speaking = {command.upstream: command for command in commands if command.said is not None}
+    tried = {name: command.said or () for name, command in speaking.items()}
+    if speaking:
+        at = next(iter(speaking.values())).at
+        await _note(lambda: memory.note_tried(tried, at), outcome)
+    for start in range(0, len(commands), PROPOSED_AT_ONCE):
+        some = commands[start : start + PROPOSED_AT_ONCE]
+        replies = await asyncio.gather(*map(store.propose, some), return_exceptions=True)
+        for command, reply in zip(some, replies, strict=True):
+            if isinstance(reply, Reply):
+                outcome.replies[command.upstream] = reply
+            elif isinstance(reply, RefusedError):
+                outcome.turned_away[command.upstream] = reply
+            elif isinstance(reply, NoQuorum | NotStored | UnknownOutcome):
+                # Retrying is safe, because an edit takes effect only once.
+                outcome.pending.append(command.upstream)
+                outcome.why_pending = reply.message
+            else:
+                raise reply
+    said = {
+        name: tried[name]
+        for name, reply in outcome.replies.items()
+        if name in tried and reply.outcome is not Outcome.REFUSED
+    }
+    if said:
+        await _note(lambda: memory.note_said(said), outcome)
+    return outcome
+
+
+def try_all(
+    registry: Registry, commands: Sequence[ApplyFile | SyncFile | RemoveUpstream]
+) -> tuple[FileOutcome, Registry]:
+    """Dry-run `propose_all`: return its outcome and the resulting registry, changing nothing."""
+    outcome = FileOutcome()
+    for command in commands:
+        registry, outcome.replies[command.upstream] = apply(registry, command)
+    return outcome, registry
+
+
+async def _note(note: Callable[[], None], outcome: FileOutcome) -> None:
+    try:
+        await asyncio.to_thread(note)
+    except (OSError, UnsettledError) as error:
+        # Harmless: after a restart the same change is proposed again and has no effect.
+        outcome.warnings.append(f"cannot save the last-applied config: {reason_of(error)}")
+
+
+def _same(said: SaidList, last: SaidList | None) -> bool:
+    return last is not None and said_by_key(said) == said_by_key(last)
+
+
+def _from_file(data: bytes) -> dict[str, Remembered]:
+    form, body = unseal(data)
+    if form != MEMORY_FORMAT:
+        raise DamagedError(
+            f"the file has format {form}, but this version reads format {MEMORY_FORMAT}"
+        )
+    return {name: from_plain(Remembered, each) for name, each in body.items()}

@@ -1,1 +1,0 @@
-"""Backend state in the controller: service discovery, health checks, ejections and overrides."""

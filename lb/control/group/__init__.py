@@ -1,1 +1,0 @@
-"""Cluster membership and replication for this instance. The code calls a cluster a "group"."""

@@ -1,0 +1,30 @@
+"""Runs one `Controller` after another for the lifetime of the controller process."""
+
+from __future__ import annotations
+
+import logging
+import os
+
+from lb.control.controller import Controller
+from lb.control.parser_client import Parser, ParserProcess
+
+log = logging.getLogger(__name__)
+
+
+async def work(config_path: str, fd: int, first: ParserProcess) -> int:
+    """
+    Run the controller, and restart it whenever the supervisor requests that.
+
+    `first` is the already running parser process. During an upgrade, this process releases its
+    resources but stays alive: if the upgrade fails, its code may no longer be on disk.
+    """
+    parser = Parser(config_path, first)
+    try:
+        while await Controller(config_path, parser).main(os.dup(fd)):
+            log.debug(
+                "controller paused: the controller of the other version is active during the "
+                "upgrade"
+            )
+    finally:
+        parser.close()
+    return 0

@@ -1,0 +1,1 @@
+"""Service discovery: resolves DNS names, SRV records and Kubernetes Services to endpoints."""

@@ -1,0 +1,57 @@
+"""Persists the last resolved addresses of backend hostnames, in case DNS is down at startup."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from lb.discovery.resolver import Resolver
+from lb.errors import reason_of
+from lb.storage.atomic_file import DamagedError, Disk, UnsettledError, seal, unseal
+
+log = logging.getLogger(__name__)
+
+NAMES_FILE: Final = "names.json"
+NAMES_FORMAT: Final = 1
+WRITE_EVERY_S: Final = 5.0
+
+
+class KeptNames:
+    """Reads and writes `names.json` in the data_dir."""
+
+    def __init__(self, data_dir: str | Path) -> None:
+        self._path = Path(data_dir) / NAMES_FILE
+        self._disk = Disk()
+        self._written: Mapping[str, list[str]] = {}
+
+    def read(self) -> Mapping[str, list[str]]:
+        """Return the stored addresses, or none if the file is unusable. DNS is queried anyway."""
+        try:
+            data = self._disk.read(self._path)
+            if data is not None:
+                form, body = unseal(data)
+                if form == NAMES_FORMAT:
+                    self._written = {str(name): list(map(str, body[name])) for name in body}
+        except (OSError, DamagedError, TypeError) as error:
+            log.warning("cannot load %s: %s", self._path, reason_of(error))
+        return self._written
+
+    async def follow(self, resolver: Resolver) -> None:
+        """Periodically persist the resolver's addresses if they have changed, until cancelled."""
+        while True:
+            await asyncio.sleep(WRITE_EVERY_S)
+            await asyncio.to_thread(self.write, resolver.to_plain())
+
+    def write(self, names: Mapping[str, list[str]]) -> None:
+        """Write the addresses in the calling thread. Disk failures are reported elsewhere."""
+        if names == self._written:
+            return
+        try:
+            self._disk.replace(self._path, seal(NAMES_FORMAT, names))
+        except (OSError, UnsettledError) as error:
+            log.debug("cannot write %s: %s", self._path, reason_of(error))
+            return
+        self._written = names

@@ -1,0 +1,485 @@
+"""
+Looks up hostnames and SRV records, with their TTLs: in the hosts file first, then in DNS.
+
+It uses dnspython because the system's `getaddrinfo` blocks a thread, hides the TTL and cannot query
+SRV records. If no DNS server is configured, it falls back to `getaddrinfo`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import math
+import os
+import socket
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+import dns.asyncresolver
+import dns.exception
+import dns.message
+import dns.name
+import dns.nameserver
+import dns.resolver
+
+from lb.ipc.endpoints import SRV
+from lb.net.ip import unmapped
+
+log = logging.getLogger(__name__)
+
+HOSTS: Final = "/etc/hosts"
+RESOLV_CONF: Final = "/etc/resolv.conf"
+FILE_TTL_S: Final = 5.0  # TTL of results from the hosts file or getaddrinfo.
+ASK_S: Final = 2.0  # Timeout per server, before the next one is queried.
+ASK_ALL_S: Final = 5.0
+ASK_TCP_S: Final = 1.0  # Short, since some networks drop DNS over TCP and startup waits only 2 s.
+TARGETS_MAX: Final = 1_000  # Maximum targets of one SRV name.
+ASKED_MAX: Final = 32  # Maximum concurrent queries per record type for those targets.
+QUERIES_MAX: Final = 256  # Maximum concurrent queries per record type, over all names.
+PRIORITIES_MAX: Final = 4  # SRV priorities that are tried in turn until one has an address.
+GRACE_S: Final = 0.1  # If no response arrives for this long, a lookup returns a partial result.
+LATE_TTL_S: Final = 1.0  # TTL of a partial result. The next lookup collects the late responses.
+TTL_MAX: Final = 60.0  # Maximum seconds for which a response is reused.
+EARLY_S: Final = 0.5  # A response expires this much before its TTL, since timers may fire early.
+UNUSED_S: Final = 600.0  # A cached query that is unused for this long is dropped.
+VERSIONS: Final = {"A": 4, "AAAA": 6}
+NXDOMAIN: Final = "the name does not exist (NXDOMAIN)"
+EDNS: Final = 0  # The EDNS version.
+NO_EDNS: Final = -1
+DATAGRAM_BYTES: Final = 1232  # UDP payload size that avoids fragmentation.
+SHORT_ANSWER_MAX: Final = 8  # This many records fit in a datagram, whatever their names.
+DNS_PORT: Final = 53
+FAR_AWAY: Final = ("2001:4860:4860::8888", 53)  # Only tests for a route; nothing is sent.
+
+Slots = defaultdict[str, asyncio.Semaphore]  # By record type.
+
+
+class LookupFailedError(OSError):
+    """The lookup failed, so the previously known addresses remain valid."""
+
+
+class NoSuchNameError(LookupFailedError):
+    """The source reports that the name does not exist or has no address."""
+
+
+@dataclass(frozen=True, slots=True)
+class DnsAnswer:
+    """
+    The result of a lookup.
+
+    Attributes:
+        answers: The addresses of a host (`ip`), or the endpoints of a service (`ip:port`).
+        ttl: How long the result is valid, in seconds.
+        without: The service's targets that yielded no address.
+        weights: The SRV weight of each endpoint. Empty if all records have the same weight.
+        unanswered: The IP versions (4, 6) whose addresses may be missing, because a query has had
+            no response yet.
+    """
+
+    answers: tuple[str, ...]
+    ttl: float
+    without: tuple[str, ...] = ()
+    weights: Mapping[str, float] = field(default_factory=dict)
+    unanswered: frozenset[int] = frozenset()
+
+
+@dataclass(slots=True)
+class _Query:
+    """
+    A query for one record type of one name. It can outlive a lookup, which need not wait.
+
+    `records` is the last response. It is retained after a failure, unless the name or record type
+    no longer exists.
+    """
+
+    name: str
+    kind: str
+    task: asyncio.Task[None] | None = None
+    records: Any = None
+    error: Exception | None = None  # From the last attempt.
+    answered_at: float = -math.inf
+    used_at: float = 0.0
+
+    @property
+    def running(self) -> bool:
+        return self.task is not None and not self.task.done()
+
+    @property
+    def current(self) -> bool:
+        """Whether it has records from its latest attempt, rather than from an earlier one."""
+        return self.records is not None and self.error is None and not self.running
+
+    @property
+    def unanswered(self) -> bool:
+        """Whether there is no result yet, not even a negative one."""
+        return self.records is None and not isinstance(self.error, NoSuchNameError)
+
+    def ttl(self, now: float) -> float:
+        """Return the seconds until it should be checked again. `now` is the loop clock."""
+        if self.error is not None:
+            return math.inf  # A failed query is retried along with the others.
+        if self.running:
+            return LATE_TTL_S
+        return min(_ttl(self.records), TTL_MAX) - int(now - self.answered_at)
+
+
+class DnsClient:
+    """
+    Looks up a hostname, or an SRV name prefixed with `srv://`.
+
+    `servers` are `ip` or `ip:port`. If there are none, the system's DNS servers are used.
+    """
+
+    def __init__(self, servers: Sequence[str] = (), hosts: str = HOSTS) -> None:
+        self._servers = tuple(servers)
+        self._hosts = hosts
+        self._hosts_read: tuple[float, dict[str, list[str]]] = (-1.0, {})
+        self._resolver: dns.asyncresolver.Resolver | None = None
+        self._conf_at = -1.0
+        self._queries: dict[tuple[str, str], _Query] = {}
+        self._running: set[asyncio.Task[None]] = set()
+        self._swept_at = 0.0
+        self._slots = _slots(QUERIES_MAX)
+
+    def use(self, servers: Sequence[str]) -> None:
+        """Use these DNS servers from the next lookup on."""
+        if tuple(servers) != self._servers:
+            self._servers = tuple(servers)
+            self._conf_at = -1.0
+
+    async def close(self) -> None:
+        """Cancel the queries that are still waiting for a response."""
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+    async def __call__(self, question: str) -> DnsAnswer:
+        """Look up a name. Raise LookupFailedError if there is no result."""
+        if question.startswith(SRV):
+            return await self._service(question.removeprefix(SRV))
+        return await self._host(question)
+
+    async def _host(self, host: str) -> DnsAnswer:
+        if listed := self._listed(host):
+            return listed
+        resolver = self._ready()
+        if resolver is None:
+            return await _ask_the_system(host)
+        slots = _slots(ASKED_MAX)
+        queries = [self._query(resolver, host, kind, slots) for kind in _kinds()]
+        await _wait_for(queries, lambda: any(each.current for each in queries))
+        if not any(each.current for each in queries):
+            raise _failure(queries)
+        return _addresses(queries)
+
+    async def _service(self, name: str) -> DnsAnswer:
+        resolver = self._ready()
+        if resolver is None:
+            raise LookupFailedError(0, "no DNS server is configured for SRV lookups")
+        query = self._query(resolver, name, "SRV", _slots(1))
+        await _wait_for([query], lambda: False)
+        if not query.current:
+            raise _failure([query])
+        said, ttl = query.records, query.ttl(_now())
+        offered = [record for record in said if record.target != dns.name.root and record.port]
+        brought = _brought_along(said.response)
+        failures: list[LookupFailedError] = []
+        for priority in sorted({record.priority for record in offered})[:PRIORITIES_MAX]:
+            targets = [record for record in offered if record.priority == priority]
+            found = await self._targets(resolver, targets, brought)
+            if isinstance(found, DnsAnswer):
+                return replace(found, ttl=min(ttl, found.ttl))
+            failures.append(found)
+        raise (
+            failures[0]
+            if failures
+            else NoSuchNameError(0, "the SRV record marks the service as unavailable")
+        )
+
+    async def _targets(
+        self,
+        resolver: dns.asyncresolver.Resolver,
+        records: Sequence[Any],
+        brought: Mapping[str, DnsAnswer],
+    ) -> DnsAnswer | LookupFailedError:
+        """Return the endpoints of the SRV records of one priority, or the error if none."""
+        without = [_target(record) for record in records[TARGETS_MAX:]]
+        records = records[:TARGETS_MAX]
+        kinds, slots = _kinds(), _slots(ASKED_MAX)
+        hosts: dict[str, DnsAnswer] = {}
+        asked: dict[str, list[_Query]] = {}
+        for host in map(_target, records):
+            if known := brought.get(f"{host}.") or self._listed(host):
+                hosts[host] = known
+            else:
+                asked[host] = [self._query(resolver, host, kind, slots) for kind in kinds]
+        queries = [query for each in asked.values() for query in each]
+        await _wait_for(queries, lambda: bool(hosts) or any(each.records for each in queries))
+        if not hosts and not any(each.records for each in queries):
+            return _failure(queries)
+        hosts |= {host: _addresses(each) for host, each in asked.items()}
+        weights: dict[str, float] = {}
+        for record in records:
+            host = _target(record)
+            if ips := hosts[host].answers:
+                # RFC 2782: next to positive weights, weight 0 gets a very small share.
+                share = max(record.weight, 0.1) / len(ips)
+                weights |= {f"{in_brackets(ip)}:{record.port}": share for ip in ips}
+            elif any(each.error is not None for each in asked[host]):
+                without.append(host)
+        return DnsAnswer(
+            tuple(sorted(weights)),
+            min(each.ttl for each in hosts.values()),
+            tuple(without),
+            weights if len({record.weight for record in records}) > 1 else {},
+            # Only until the first failure, or one dead target would keep removed ones in use.
+            frozenset(VERSIONS[q.kind] for q in queries if q.unanswered and q.error is None),
+        )
+
+    def _listed(self, host: str) -> DnsAnswer | None:
+        listed = self._in_hosts_file().get(host.rstrip("."))
+        return DnsAnswer(tuple(listed), FILE_TTL_S) if listed else None
+
+    def _query(
+        self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, slots: Slots
+    ) -> _Query:
+        """Return a query, starting it unless it is running or its last response is still valid."""
+        now = _now()
+        if now - self._swept_at > UNUSED_S:
+            self._swept_at = now
+            known = self._queries.items()
+            self._queries = {key: each for key, each in known if now - each.used_at < UNUSED_S}
+        query = self._queries.setdefault((name, kind), _Query(name, kind))
+        query.used_at = now
+        expired = not query.current or (
+            now - query.answered_at > min(_ttl(query.records), TTL_MAX) - EARLY_S
+        )
+        if expired and not query.running:
+            query.task = asyncio.get_running_loop().create_task(self._run(resolver, query, slots))
+            self._running.add(query.task)
+            query.task.add_done_callback(self._running.discard)
+        return query
+
+    async def _run(self, resolver: dns.asyncresolver.Resolver, query: _Query, slots: Slots) -> None:
+        try:
+            async with slots[query.kind], self._slots[query.kind]:
+                query.records = await self._ask(resolver, query.name, query.kind)
+        except Exception as error:  # `_wait_for` re-raises unexpected errors.
+            query.error = error
+            if isinstance(error, NoSuchNameError):
+                query.records = None
+        else:
+            query.error, query.answered_at = None, _now()
+
+    async def _ask(self, resolver: dns.asyncresolver.Resolver, name: str, kind: str) -> Any:
+        """
+        Return all records of one type for a name.
+
+        Consul truncates a response to fit a datagram without setting the TC flag. A response that
+        may be truncated is therefore requested again over TCP. If that fails, the UDP response is
+        used.
+        """
+        said = await self._ask_once(resolver, name, kind)
+        if len(said) > SHORT_ANSWER_MAX:
+            with suppress(LookupFailedError):
+                return await self._ask_once(resolver, name, kind, tcp=True)
+        return said
+
+    async def _ask_once(
+        self, resolver: dns.asyncresolver.Resolver, name: str, kind: str, *, tcp: bool = False
+    ) -> Any:
+        edns = resolver.edns  # A concurrent query may disable EDNS while this one is in flight.
+        seconds = ASK_TCP_S if tcp else None
+        try:
+            return await resolver.resolve(
+                name, kind, search=not self._servers, tcp=tcp, lifetime=seconds
+            )
+        except dns.resolver.NXDOMAIN:
+            raise NoSuchNameError(0, NXDOMAIN) from None
+        except dns.resolver.NoAnswer:
+            raise NoSuchNameError(0, f"the name has no {kind} record") from None
+        except dns.exception.Timeout:
+            raise LookupFailedError(0, "the DNS query timed out") from None
+        except dns.resolver.NoNameservers as error:
+            codes = _faults(error.kwargs.get("errors", ()))
+            if "FORMERR" in codes and edns == EDNS:  # The servers do not support EDNS.
+                resolver.use_edns(NO_EDNS)
+                return await self._ask_once(resolver, name, kind, tcp=tcp)
+            raise LookupFailedError(0, f"all DNS servers failed: {codes}") from None
+        except (dns.exception.DNSException, OSError) as error:
+            raise LookupFailedError(0, str(error) or type(error).__name__) from None
+
+    def _ready(self) -> dns.asyncresolver.Resolver | None:
+        """Return the resolver, rebuilt if the servers changed. None means there are no servers."""
+        conf_at = 0.0 if self._servers else _changed_at(RESOLV_CONF)
+        if conf_at == self._conf_at:
+            return self._resolver
+        self._conf_at = conf_at
+        self._queries = {}  # Discard the responses of the previous servers.
+        try:
+            resolver = dns.asyncresolver.Resolver(RESOLV_CONF, configure=not self._servers)
+        except (dns.exception.DNSException, ValueError) as error:
+            # Fall back to the system resolver, which skips lines that it cannot parse.
+            if not isinstance(error, dns.resolver.NoResolverConfiguration):
+                log.warning("%s: %s", RESOLV_CONF, str(error) or type(error).__name__)
+            self._resolver = None
+            return None
+        if self._servers:
+            resolver.nameservers = [_server(each) for each in self._servers]
+        resolver.timeout, resolver.lifetime = ASK_S, ASK_ALL_S
+        # Otherwise Consul returns 3 random records.
+        resolver.use_edns(EDNS, payload=DATAGRAM_BYTES)
+        self._resolver = resolver if resolver.nameservers else None
+        return self._resolver
+
+    def _in_hosts_file(self) -> dict[str, list[str]]:
+        changed_at = _changed_at(self._hosts)
+        if changed_at != self._hosts_read[0]:
+            listed: dict[str, list[str]] = {}
+            try:
+                with open(self._hosts, encoding="utf-8", errors="replace") as lines:
+                    for ip, names in _host_lines(lines):
+                        for name in names:
+                            listed.setdefault(name, []).append(ip)
+            except OSError:
+                listed = {}
+            listed.setdefault("localhost", ["127.0.0.1"])
+            self._hosts_read = (changed_at, listed)
+        return self._hosts_read[1]
+
+
+def _kinds() -> tuple[str, ...]:
+    return ("A", "AAAA") if _has_ipv6() else ("A",)
+
+
+def _target(record: Any) -> str:
+    return str(record.target).rstrip(".").lower()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _slots(count: int) -> Slots:
+    """Return a semaphore per record type, so that an unresponsive type blocks no other."""
+    return defaultdict(lambda: asyncio.Semaphore(count))
+
+
+async def _wait_for(queries: Sequence[_Query], usable: Callable[[], bool]) -> None:
+    """Wait until all queries finish, or until the result is `usable` and the rest stall."""
+    running = {each.task for each in queries if each.task is not None and each.running}
+    while running:
+        done, running = await asyncio.wait(running, timeout=GRACE_S)
+        if not done and usable():
+            break
+    for each in queries:
+        if each.error is not None and not isinstance(each.error, LookupFailedError):
+            raise each.error
+
+
+def _addresses(queries: Sequence[_Query]) -> DnsAnswer:
+    """Combine one host's A and AAAA queries into a result, which may be empty."""
+    # Sort, because servers rotate their records and each rotation would cause a config snapshot.
+    ips = (ip for each in queries for ip in sorted(one.address for one in each.records or ()))
+    unanswered = frozenset(VERSIONS[each.kind] for each in queries if each.unanswered)
+    return DnsAnswer(tuple(ips), min(each.ttl(_now()) for each in queries), unanswered=unanswered)
+
+
+def _failure(queries: Sequence[_Query]) -> LookupFailedError:
+    """Return the error for queries without current records; NoSuchNameError only if certain."""
+    # NXDOMAIN holds for all types, but broken servers also return it for AAAA alone (RFC 4074).
+    errors = [(each, each.error) for each in queries if isinstance(each.error, LookupFailedError)]
+    gone = {each.name for each, error in errors if each.kind == "A" and error.strerror == NXDOMAIN}
+    for each, error in errors:
+        if not isinstance(error, NoSuchNameError) and each.name not in gone:
+            return LookupFailedError(0, error.strerror)
+    if not errors:  # Another lookup has restarted a query that it shares with this one.
+        return LookupFailedError(0, "no DNS server has responded yet")
+    return NoSuchNameError(0, errors[0][1].strerror)
+
+
+def _ttl(said: Any) -> float:
+    """Return a response's TTL in seconds: the minimum along its CNAME chain."""
+    return float(said.chaining_result.minimum_ttl)
+
+
+def _brought_along(response: dns.message.Message) -> dict[str, DnsAnswer]:
+    """Return the addresses in the additional section, which saves one query per SRV target."""
+    kinds = _kinds()
+    found: dict[str, DnsAnswer] = {}
+    for each in response.additional:
+        if each.rdtype.name in kinds:
+            name = each.name.to_text().lower()
+            before = found.get(name, DnsAnswer((), math.inf))
+            ips = (*before.answers, *sorted(record.address for record in each))
+            found[name] = DnsAnswer(ips, min(before.ttl, float(each.ttl)))
+    return found
+
+
+def _faults(errors: Iterable[Any]) -> str:
+    """Describe each server's error response, or why it did not respond."""
+    return ", ".join(
+        sorted(
+            {f"{os.strerror(what.errno)} (TCP)"
+             if by_tcp and isinstance(what, OSError) and what.errno else str(what)
+             for _, by_tcp, _, what, _ in errors
+             # A truncated response is retried over TCP, and only that result matters.
+             if not isinstance(what, dns.message.Truncated)}
+        )
+    )  # fmt: skip
+
+
+def in_brackets(ip: str) -> str:
+    """Format an IP address for use before a port: IPv6 addresses get brackets."""
+    return f"[{ip}]" if ":" in ip else ip
+
+
+def _host_lines(lines: Iterable[str]) -> Iterable[tuple[str, list[str]]]:
+    for line in lines:
+        ip, *names = line.partition("#")[0].split() or [""]
+        try:
+            yield str(unmapped(ipaddress.ip_address(ip))), [name.lower() for name in names]
+        except ValueError:
+            continue  # An empty or invalid line, which the system resolver also skips.
+
+
+def _server(text: str) -> dns.nameserver.Nameserver:
+    host, mark, port = text.rpartition(":")
+    if not mark or (text.count(":") > 1 and not text.startswith("[")):
+        host, port = text, str(DNS_PORT)
+    return dns.nameserver.Do53Nameserver(host.strip("[]"), int(port))
+
+
+async def _ask_the_system(host: str) -> DnsAnswer:
+    loop = asyncio.get_running_loop()
+    try:
+        said = await loop.getaddrinfo(
+            host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG
+        )
+    except socket.gaierror as error:
+        kind = NoSuchNameError if error.errno == socket.EAI_NONAME else LookupFailedError
+        raise kind(0, error.strerror or str(error)) from None
+    except UnicodeError as error:  # A label that is not valid in DNS.
+        raise NoSuchNameError(0, str(error)) from None
+    return DnsAnswer(tuple(str(where[0]) for *_, where in said), FILE_TTL_S)
+
+
+def _has_ipv6() -> bool:
+    """Return whether this machine has a route to the IPv6 internet."""
+    try:
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sock:
+            sock.connect(FAR_AWAY)
+    except OSError:
+        return False
+    return True
+
+
+def _changed_at(path: str) -> float:
+    try:
+        return os.stat(path).st_mtime
+    except OSError:
+        return 0.0

@@ -1,0 +1,1 @@
+"""Backend health in the controller: active checks, ejections and operator overrides."""

@@ -1,0 +1,84 @@
+"""
+Backends that an operator has forced up or down on this instance only.
+
+Use an override if the cluster has no quorum, or if this instance sees a problem that others do not.
+It takes precedence over the registry state, health checks and ejections. It needs no quorum, is not
+replicated, and is lost when the instance restarts. It appears in the status, metrics and log.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from lb.ipc.config_snapshot import Sources
+from lb.ipc.endpoints import backends_of, endpoint_ids_of
+from lb.model import Health
+
+log = logging.getLogger(__name__)
+
+UP, DOWN, AUTO = "up", "down", "auto"
+WORDS: Final = (UP, DOWN, AUTO)
+
+Forced = Mapping[str, Mapping[str, str]]  # Upstream -> backend key -> UP or DOWN.
+
+
+class Overrides:
+    """Maintains `forced`, and calls `on_change` whenever it is replaced by a new mapping."""
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+        self.forced: Forced = {}
+
+    def force(self, upstream: str, key: str, to: str, why: str) -> None:
+        """Force a backend `up` or `down`, or clear the override with `auto`. `why` is logged."""
+        assert to in WORDS, "the admin API validates the value"
+        of_upstream = dict(self.forced.get(upstream, {}))
+        before = of_upstream.pop(key, AUTO)
+        if to == before:
+            return
+        if to != AUTO:
+            of_upstream[key] = to
+        forced = {name: each for name, each in self.forced.items() if name != upstream}
+        if of_upstream:
+            forced[upstream] = of_upstream
+        self.forced = forced
+        words = f"forced {to} on this instance only"
+        if to == AUTO:
+            words = f"no longer forced {before} and follows the cluster state again"
+        about = {"upstream": upstream, "backend": key}
+        log.warning("%s/%s is %s%s", upstream, key, words, why, extra=about)
+        self._on_change()
+
+    def over(self, sources: Sources) -> Sources:
+        """Return the inputs of a config snapshot with the overrides applied."""
+        if not self.forced:
+            return sources
+        verdicts = dict(sources.verdicts)
+        ejections = dict(sources.ejections)
+        for name, keys in self.forced.items():
+            upstream = sources.config.upstream.get(name)
+            if upstream is None:
+                continue
+            up = {
+                endpoint
+                for row in backends_of(name, upstream, sources.registry.upstreams.get(name))
+                if keys.get(row.key) == UP
+                for endpoint in endpoint_ids_of(row.address, sources.resolved)
+            }
+            if name in verdicts:
+                verdicts[name] = {**verdicts[name], **dict.fromkeys(up, Health.HEALTHY)}
+            if name in ejections:
+                left = {each: said for each, said in ejections[name].items() if each not in up}
+                ejections[name] = left
+        return replace(sources, verdicts=verdicts, ejections=ejections, forced=self.forced)
+
+    def to_plain(self) -> dict[str, Any]:
+        """Return the state for the next controller, as JSON data."""
+        return {name: dict(each) for name, each in self.forced.items()}
+
+    def restore(self, plain: Mapping[str, Any]) -> None:
+        """Restore the state saved by the previous controller."""
+        self.forced = {name: dict(each) for name, each in plain.items()}

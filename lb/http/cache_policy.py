@@ -1,0 +1,413 @@
+"""
+Cacheability, freshness, cache keys and invalidation for a shared cache (RFC 9111).
+
+The rules are stricter than the RFC where a mistake would show one user's page to another. A
+response is stored only if the backend or the route gives it a freshness lifetime. A response to a
+request with credentials is stored only if it has `public` or `s-maxage`. There is no heuristic
+freshness from Last-Modified.
+
+Throughout this module, `lines` are the forwarded header lines of a message, each preceded by CRLF.
+If a response is not cacheable, the reason is returned as text for the operator.
+"""
+
+from __future__ import annotations
+
+import re
+from string import punctuation
+from typing import Final, NamedTuple
+from urllib.parse import quote, urljoin
+
+from lb.http.conditional import read_date
+from lb.http.header_policy import folded, tells_place, tells_user
+from lb.http.message import NAME_KEPT_BYTES_MAX, NAMES_KEPT_MAX, field_values
+
+SECONDS_MAX: Final = 2**31  # Larger delta-seconds are clamped to this (RFC 9111 1.2.2).
+TAGS_MAX: Final = 2_000  # Per response. A shop's category page has one tag per product.
+VARY_MAX: Final = 16  # Header names in Vary.
+
+# The roles of a request header, as bits. Names are compared after `folded`, because many backends
+# read `X.Name` and `X_Name` as `X-Name`.
+_BYPASSES: Final = 1
+_IDENTIFIES: Final = 2
+_SELECTS: Final = 4
+_KEYED: Final = 8
+_ACCEPT: Final = 16
+_ORIGIN: Final = 32
+_ROLES: Final = {
+    # Some applications use these instead of the request's path or method.
+    **dict.fromkeys(
+        b"x-original-uri x-original-url x-rewrite-url x-method x-method-override x-http-method"
+        b" x-http-method-override".split(),
+        _BYPASSES,
+    ),
+    # Only the backend may evaluate these (RFC 9111 4.3.2).
+    **dict.fromkeys((b"if-match", b"if-unmodified-since"), _BYPASSES),
+    **dict.fromkeys((b"if-none-match", b"if-modified-since", b"range"), _SELECTS),
+    # With these, scripts request a page fragment or its data: htmx, Turbo, jQuery, Next.js.
+    **dict.fromkeys(
+        b"hx-request hx-boosted hx-target hx-trigger turbo-frame x-requested-with rsc"
+        b" next-router-prefetch x-nextjs-data x-middleware-prefetch".split(),
+        _KEYED,
+    ),
+    b"accept": _ACCEPT,
+    b"origin": _ORIGIN,
+}
+_KEYED_PREFIXES: Final = (b"x-inertia", b"x-pjax", b"x-up")  # Inertia, PJAX, Unpoly
+# Parts of names that identify a user: APIs have many names for keys and tokens.
+_CREDENTIALS: Final = (
+    b"cookie", b"auth", b"token", b"apikey", b"api-key", b"session", b"secret", b"credential",
+    b"signature", b"password", b"jwt",
+)  # fmt: skip
+_roles_by_name: Final[dict[bytes, int]] = {}  # Memo by original spelling, up to NAMES_KEPT_MAX.
+# A translation table that applies `folded` to a whole header block and keeps its delimiters.
+_FOLD: Final = bytes(
+    byte if byte in b"\r\n:" else folded(bytes([byte]).lower())[0] for byte in range(256)
+)
+
+_CONDITIONAL: Final = re.compile(rb"\r\nif-(?:none-match|modified-since):[^\r]*", re.IGNORECASE)
+
+_DIRECTIVE: Final = re.compile(
+    rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+)(?:=(\"(?:[^\"\\]|\\.)*\"?|[^\s,]*))?"
+)
+# A Structured Fields dictionary without inner lists (RFC 8941 3.2).
+_ITEM: Final = (
+    rb'(?:-?\d{1,15}(?:\.\d{1,3})?|"(?:[ !#-\[\]-~]|\\["\\])*"|\?[01]'
+    rb"|[A-Za-z*][!#$%&'*+.^_`|~:/0-9A-Za-z-]*)"
+)
+_NAMED: Final = rb"([a-z*][a-z0-9_.*-]*)(?:=(" + _ITEM + rb"))?"
+_MEMBER: Final = re.compile(_NAMED + rb"(?:; *[a-z*][a-z0-9_.*-]*(?:=" + _ITEM + rb")?)*")
+_DICTIONARY: Final = re.compile(_MEMBER.pattern + rb"(?:[ \t]*,[ \t]*" + _MEMBER.pattern + rb")*")
+
+# Headers that the proxy generates for each client or request.
+_EACH_ITS_OWN: Final = frozenset(
+    {b"forwarded", b"x-client-cert-subject", b"x-forwarded-for", b"x-real-ip", b"x-request-id"}
+)
+_KEPT_AS_THEY_ARE: Final = frozenset(  # A 304 does not update these (RFC 9111 3.2).
+    {b"content-encoding", b"content-length", b"content-range", b"content-type"}
+)
+# The cache tag headers of Cloudflare, Fastly, Varnish, API Platform, Symfony, Drupal and Magento.
+_TAGS_LINE: Final = re.compile(
+    rb"\r\n(?:cache-tag|surrogate-key|xkey|(?:x-|purge-)?cache-tags|x-magento-tags):([^\r]*)", re.I
+)
+_AGE_LINE: Final = re.compile(rb"\r\nage:[^\r]*", re.I)
+
+KEPT_STATUSES: Final = frozenset({200, 203, 204, 300, 301, 302, 303, 307, 308, 404, 410})
+GUESSED_STATUSES: Final = frozenset({200, 301})  # A route's default `lifetime` applies to these.
+
+
+class Terms(NamedTuple):
+    """
+    How long a stored response may be reused (RFC 9111 4.2), in seconds.
+
+    Attributes:
+        lifetime: The freshness lifetime, counted from when the response was generated.
+        age: The response's Age when it was fetched.
+        for_all: The response has `public` or `s-maxage`, so it is shared across users.
+        while_asked: The stale-while-revalidate period (RFC 5861 3).
+        if_failed: The stale-if-error period (RFC 5861 4).
+    """
+
+    lifetime: float
+    age: float = 0.0
+    for_all: bool = False
+    while_asked: float = 0.0
+    if_failed: float = 0.0
+
+
+class Limits(NamedTuple):
+    """A route's default lifetime and stale period, in seconds. See `lb.model.RouteCache`."""
+
+    lifetime: float = 0.0
+    stale: float = 0.0
+
+
+class Question(NamedTuple):
+    """The properties of a request's headers that affect caching."""
+
+    told: bool = False  # The request has credentials or otherwise identifies a user.
+    selects: bool = False  # The request is conditional or has a Range.
+    # Header lines that become part of the cache key: those that request a page fragment, and those
+    # in which a proxy gives the original URL.
+    script: bytes = b""
+    foreign: bool = False  # The request has an Origin, so CORS headers may apply.
+
+
+def question_in(received: bytes, forwarded: bytes) -> Question | None:
+    """
+    Read the headers of a GET or HEAD. Return None if the request must bypass the cache.
+
+    Args:
+        received: The header lines that the client sent. They only decide `told`: a request with
+            credentials stays personal even if a plugin removes them.
+        forwarded: The header lines that the backend would get, after all changes.
+    """
+    roles = 0
+    keyed: list[bytes] = []
+    accept: list[bytes] = []
+    for line in forwarded.split(b"\r\n"):
+        name, _, value = line.partition(b":")
+        role = _role_of(name)
+        roles |= role
+        if role & (_KEYED | _ACCEPT):
+            (keyed if role & _KEYED else accept).append(name.lower() + b":" + value.strip(b" \t"))
+    if roles & _BYPASSES:
+        return None
+    types = b"".join(accept).lower()
+    if b"json" in types or b"turbo-stream" in types:
+        keyed += accept
+    told = any(_role_of(each.partition(b":")[0]) & _IDENTIFIES for each in received.split(b"\r\n"))
+    return Question(told, bool(roles & _SELECTS), b"\r".join(keyed), bool(roles & _ORIGIN))
+
+
+def _role_of(name: bytes) -> int:
+    """Return the roles of a request header, given its name in any spelling."""
+    role = _roles_by_name.get(name, -1)
+    if role < 0:
+        plain = name.translate(_FOLD)
+        role = _ROLES.get(plain, 0)
+        if plain.startswith(_KEYED_PREFIXES) or tells_place(plain):
+            role |= _KEYED
+        if tells_user(plain) or any(part in plain for part in _CREDENTIALS):
+            role |= _IDENTIFIES
+        if len(_roles_by_name) >= NAMES_KEPT_MAX:
+            _roles_by_name.clear()
+        if len(name) <= NAME_KEPT_BYTES_MAX:
+            _roles_by_name[name] = role
+    return role
+
+
+def judge(status: int, lines: bytes, limits: Limits, *, told: bool, now: float) -> Terms | str:
+    """
+    Return the freshness of a cacheable response, or the reason why it is not cacheable.
+
+    Args:
+        status: The response's status code.
+        lines: The response's header lines.
+        limits: The route's defaults.
+        told: The request had credentials or otherwise identified a user.
+        now: Unix time in seconds, used if the response has Expires but no Date.
+    """
+    said, targeted = _directives(lines)
+    barred = _bar(status, lines, said)
+    if barred:
+        return f"CDN-{barred}" if targeted and barred.startswith("Cache-Control") else barred
+    terms = _terms(said, b"" if targeted else lines, limits, now)
+    if terms is None and not said and limits.lifetime and status in GUESSED_STATUSES and not told:
+        terms = Terms(limits.lifetime, 0.0, False, limits.stale, limits.stale)
+    if terms is None:
+        return "the response has no freshness lifetime, such as max-age or Expires"
+    age = _age(lines)
+    if terms.lifetime <= age:
+        return "the response has a freshness lifetime of zero"
+    if told and not terms.for_all:
+        return "the request has credentials, and the response has neither public nor s-maxage"
+    return terms._replace(age=age)
+
+
+def _bar(status: int, lines: bytes, said: dict[str, bytes]) -> str:
+    """
+    Return the reason why a response must not be stored regardless of its lifetime, or "" if none.
+    """
+    if status not in KEPT_STATUSES:
+        return f"status {status}"
+    if field_values(lines, b"set-cookie") or field_values(lines, b"set-cookie2"):
+        return "Set-Cookie"
+    varies = vary_of(lines)
+    if varies is None:
+        return "Vary: *"
+    if not _EACH_ITS_OWN.isdisjoint(map(folded, varies)):
+        return "Vary lists a header that differs for each client"
+    if len(tags_of(lines)) > TAGS_MAX:
+        return f"more than {TAGS_MAX} tags"  # A purge by an excess tag would miss it.
+    words = (word for word in ("no-store", "private", "no-cache") if word in said)
+    return next((f"Cache-Control: {word}" for word in words), "")
+
+
+def _terms(said: dict[str, bytes], lines: bytes, limits: Limits, now: float) -> Terms | None:
+    """Compute freshness from the directives and Expires. Return None if no lifetime is given."""
+    shared = "s-maxage" in said
+    if shared or "max-age" in said:
+        lifetime = _seconds(said["s-maxage" if shared else "max-age"])
+    elif expires := field_values(lines, b"expires"):
+        lifetime = _until(expires, field_values(lines, b"date"), now)
+    elif field_values(lines, b"pragma"):
+        lifetime = 0.0
+    else:
+        return None
+    for_all = shared or "public" in said
+    if "must-revalidate" in said or "proxy-revalidate" in said:
+        return Terms(lifetime, 0.0, for_all)
+    # s-maxage implies proxy-revalidate (RFC 9111 5.2.2.10), so only the backend's own directives
+    # can then allow stale responses.
+    ours = 0.0 if shared else limits.stale
+    while_asked = max(_seconds(said.get("stale-while-revalidate", b"")), ours)
+    return Terms(
+        lifetime, 0.0, for_all, while_asked, max(_seconds(said.get("stale-if-error", b"")), ours)
+    )
+
+
+def _directives(lines: bytes) -> tuple[dict[str, bytes], bool]:
+    """Return the cache directives, and whether they come from CDN-Cache-Control (RFC 9213)."""
+    targeted = b", ".join(field_values(lines, b"cdn-cache-control"))
+    if targeted and _DICTIONARY.fullmatch(targeted) is not None:
+        members = _MEMBER.findall(targeted)
+        return {
+            name.decode(): b"" if value[:1] == b'"' else value
+            for name, value in members
+            if value != b"?0"
+        }, True
+    said: dict[str, bytes] = {}
+    for value in field_values(lines, b"cache-control"):
+        for name, argument in _DIRECTIVE.findall(value):
+            said.setdefault(name.decode().lower(), argument)  # The first one wins (RFC 9111 4.2.1).
+    return said, False
+
+
+def _seconds(value: bytes) -> float:
+    """Parse delta-seconds. An invalid value gives 0, which means stale (RFC 9111 4.2.1)."""
+    digits = value.strip(b'"')
+    if not digits.isdigit():
+        return 0.0
+    return float(min(int(digits[-99:]), SECONDS_MAX))
+
+
+def _age(lines: bytes) -> float:
+    """Return the first Age value in seconds, or 0 if it is missing or invalid."""
+    values = field_values(lines, b"age")
+    return _seconds(values[0].partition(b",")[0].strip(b" \t")) if values else 0.0
+
+
+def _until(expires: list[bytes], dates: list[bytes], now: float) -> float:
+    """Return the seconds from Date to Expires. An invalid Expires counts as already expired."""
+    end = read_date(expires[0]) if len(expires) == 1 else None
+    begin = read_date(dates[0]) if dates else None
+    return 0.0 if end is None else max(0.0, end - (now if begin is None else begin))
+
+
+# Variant selection (RFC 9111 4.1).
+
+
+def vary_of(lines: bytes) -> tuple[bytes, ...] | None:
+    """Return the lower-case names in Vary, or None for `*` or more than `VARY_MAX` names."""
+    names: set[bytes] = set()
+    for value in field_values(lines, b"vary"):
+        names.update(name.strip(b" \t").lower() for name in value.split(b","))
+    names.discard(b"")
+    return None if b"*" in names or len(names) > VARY_MAX else tuple(sorted(names))
+
+
+def differs_by(lines: bytes, *, foreign: bool) -> tuple[bytes, ...]:
+    """
+    Return the request headers that select this response among the variants of its URL.
+
+    Many servers send an incomplete Vary. So an encoded response always varies by Accept-Encoding,
+    and a response to a request with an Origin (`foreign`) varies by Origin unless it allows all
+    origins.
+    """
+    names = {*(vary_of(lines) or ())}
+    if field_values(lines, b"content-encoding"):
+        names.add(b"accept-encoding")
+    if foreign and field_values(lines, b"access-control-allow-origin") != [b"*"]:
+        names.add(b"origin")
+    return tuple(sorted(names))
+
+
+def variant(names: tuple[bytes, ...], lines: bytes) -> tuple[bytes, ...]:
+    """
+    Return what a forwarded request has in the headers `names`: one item for each (RFC 9111 4.1).
+
+    Values are not normalised, because the backend gets them as they are and may distinguish any two
+    spellings. An item also covers the headers that a backend may read under that name, such as
+    `X.Name` for `X-Name`.
+    """
+    if not names:
+        return ()
+    searched = lines.translate(_FOLD)
+    items: list[bytes] = []
+    for name in names:
+        start = b"\r\n" + name.translate(_FOLD) + b":"
+        found: list[bytes] = []
+        at = searched.find(start)
+        while at >= 0:
+            value = at + len(start)
+            end = lines.find(b"\r", value)
+            if end < 0:
+                end = len(lines)
+            found.append(lines[at + 2 : value].lower() + lines[value:end].strip(b" \t"))
+            at = searched.find(start, end)
+        items.append(b"\r".join(found))
+    return tuple(items)
+
+
+# Stored headers, revalidation and invalidation.
+
+
+def kept_lines(lines: bytes) -> bytes:
+    """Return the header lines to store, without cache tags and Age. Each hit gets a new Age."""
+    return _AGE_LINE.sub(b"", without_tags(lines))
+
+
+def without_tags(lines: bytes) -> bytes:
+    """Remove the cache tag headers, which are meant for the proxy and not for clients."""
+    return _TAGS_LINE.sub(b"", lines)
+
+
+def tags_of(lines: bytes) -> frozenset[str]:
+    """Return the cache tags by which a response can be purged."""
+    tags: list[bytes] = []
+    for value in field_values(lines, b"cache-groups"):  # A list of strings (RFC 9875).
+        # The closing quote is optional, so that no match fails and no byte is scanned twice.
+        tags += re.findall(rb'"((?:[^"\\]|\\.)*+)"?', value)
+    for value in field_values(lines, b"cache-tag"):
+        tags += value.split(b",")  # A Cache-Tag item may contain spaces.
+    for value in _TAGS_LINE.findall(lines):
+        tags += value.replace(b",", b" ").split()  # Separators may be commas, spaces or both.
+    return frozenset(tag.strip().decode("latin-1") for tag in tags if tag.strip())
+
+
+def renewed(lines: bytes, newer: bytes) -> bytes:
+    """Update stored header lines with those of a 304, given in `newer` (RFC 9111 3.2)."""
+    fresh = [
+        line
+        for line in newer.split(b"\r\n")[1:]
+        if line.partition(b":")[0].lower() not in _KEPT_AS_THEY_ARE
+    ]
+    said = {line.partition(b":")[0].lower() for line in fresh}
+    old = [line for line in lines.split(b"\r\n")[1:] if line.partition(b":")[0].lower() not in said]
+    return b"".join(b"\r\n" + line for line in (*old, *fresh))
+
+
+def conditions(lines: bytes) -> bytes:
+    """Return the conditional header lines that revalidate a stored response (RFC 9111 4.3.1)."""
+    asked = b""
+    for value in field_values(lines, b"etag")[:1]:
+        asked += b"\r\nIf-None-Match: " + value
+    for value in field_values(lines, b"last-modified")[:1]:
+        asked += b"\r\nIf-Modified-Since: " + value
+    return asked
+
+
+def without_conditions(lines: bytes) -> bytes:
+    """Remove If-None-Match and If-Modified-Since from a request's header lines."""
+    return _CONDITIONAL.sub(b"", lines)
+
+
+def changed_by(host: bytes, target: bytes, lines: bytes) -> list[bytes]:
+    """
+    Return the targets on `host` that an unsafe request invalidates (RFC 9111 4.4).
+
+    These are the request's own target and those in the response's Location and Content-Location.
+    """
+    here = b"//" + host.lower()
+    changed = {target}
+    for name in (b"location", b"content-location"):
+        for value in field_values(lines, name)[:1]:
+            named = quote(value.partition(b"#")[0], safe=punctuation)  # As a client would send it.
+            try:
+                where = urljoin(here + target, named.encode())
+            except ValueError:  # An invalid URL cannot name a stored response.
+                continue
+            authority, slash, rest = where.partition(b"//")[2].partition(b"/")
+            if authority.lower() == here[2:]:
+                changed.add(slash + rest or b"/")
+    return sorted(changed)

@@ -1,0 +1,124 @@
+"""
+Determines the client of a request: the connection's peer, or the client that trusted proxies
+report.
+
+By default no peer is trusted, and its X-Forwarded-* headers are replaced. If the peer is in
+`trusted_proxies`, X-Forwarded-For is read from right to left, and the first untrusted address is
+the client. Entries further to the left are ignored, because the client could have forged them.
+"""
+
+from __future__ import annotations
+
+import re
+from ipaddress import IPv4Address, IPv6Address
+from typing import Final
+
+from lb.http.message import field_values
+from lb.net.cidr import Networks
+from lb.net.ip import UNIX, client_ip
+
+# Entries of X-Forwarded-For that are examined. If all of them are trusted, the last one that was
+# examined counts as the client: only trusted addresses can have written such a chain.
+HOPS_MAX: Final = 32
+ENTRY_CHARS_MAX: Final = 128  # An IPv6 address with brackets, a zone and a port has about 70.
+
+_PORT = re.compile(r"\[([0-9A-Fa-f:.]+(?:%[^\]]*)?)\](?::\d{1,5})?|([0-9.]+):\d{1,5}")
+_PROTO = re.compile(rb"https?|wss?")
+_PROTO_OF_WEBSOCKET = {b"ws": b"http", b"wss": b"https"}  # Traefik sends these.
+_REQUEST_ID = re.compile(rb"[!-~]{1,128}")
+_HOST = re.compile(rb"[A-Za-z0-9._~:\[\]-]{1,255}")
+
+
+class ClientInfo:
+    """
+    The origin of a request. Treat it as immutable.
+
+    This is not a dataclass, for speed: every connection creates one.
+
+    Attributes:
+        address: The client's address, for logs and load balancing.
+        chain: The X-Forwarded-For value for the backend.
+        proto: The X-Forwarded-Proto value for the backend.
+        real_ip: The complete X-Real-IP line. It is b"" for a Unix socket client, because backends
+            expect an IP address in this header.
+        host: The X-Forwarded-Host from a trusted proxy, or None.
+        request_id: The X-Request-Id from a trusted proxy, or None.
+        subject: The subject of the peer's client certificate, or b"".
+        believed: The peer is a trusted proxy.
+    """
+
+    __slots__ = (
+        "address", "believed", "chain", "host", "proto", "real_ip", "request_id", "subject",
+    )  # fmt: skip
+
+    def __init__(self, address: str, chain: bytes, proto: bytes, subject: bytes) -> None:
+        self.address = address
+        self.chain = chain
+        self.proto = proto
+        self.subject = subject
+        self.real_ip = b"" if address == UNIX else b"\r\nX-Real-IP: " + address.encode()
+        self.host: bytes | None = None
+        self.request_id: bytes | None = None
+        self.believed = False
+
+    def who_asked(self, host: bytes | None) -> ClientInfo:
+        """Return a copy that records the original host, for use when a plugin rewrites Host."""
+        info = ClientInfo(self.address, self.chain, self.proto, self.subject)
+        info.host, info.request_id, info.believed = host, self.request_id, self.believed
+        return info
+
+
+def direct(address: str, proto: bytes = b"http", subject: bytes = b"") -> ClientInfo:
+    """Return the client info for a connection's direct peer."""
+    chain = b"unknown" if address == UNIX else address.encode()
+    return ClientInfo(address, chain, proto, subject)
+
+
+def behind(block: bytes, client: ClientInfo, trust: Networks) -> ClientInfo:
+    """Return the client info for a request from the trusted proxy `client`, given its headers."""
+    chain = b", ".join(field_values(block, b"x-forwarded-for"))
+    address = client.address
+    entries = chain.decode("latin-1").rsplit(",", HOPS_MAX) if chain else []
+    rewritten, trusted = False, address in trust
+    for place in range(len(entries) - 1, max(len(entries) - HOPS_MAX, 0) - 1, -1):
+        if not trusted:
+            break
+        entry = entries[place].strip(" \t")
+        parsed = _address(entry)
+        if parsed is None:
+            break  # Entries to the left of an invalid one could be forged.
+        address = named = str(parsed)
+        trusted = trust.has_address(parsed)
+        if named != entry:
+            # Azure's gateway writes `203.0.113.5:4711`. Many backends treat that whole string as
+            # the address, and would see a new client for each connection.
+            entries[place] = f" {named}" if place else named
+            rewritten = True
+    if rewritten:
+        chain = ",".join(entries).encode("latin-1")
+    proto = _one(block, b"x-forwarded-proto", _PROTO) or client.proto
+    chain = (chain + b", " if chain else b"") + client.chain
+    info = ClientInfo(address, chain, _PROTO_OF_WEBSOCKET.get(proto, proto), client.subject)
+    info.host = _one(block, b"x-forwarded-host", _HOST)
+    info.request_id = _one(block, b"x-request-id", _REQUEST_ID)
+    info.believed = True
+    return info
+
+
+def _address(entry: str) -> IPv4Address | IPv6Address | None:
+    """Return an entry's address without its port, or None if it is not an address."""
+    if len(entry) > ENTRY_CHARS_MAX:
+        return None
+    port = _PORT.fullmatch(entry)
+    if port is not None:
+        entry = port[1] or port[2]
+    try:
+        return client_ip(entry)
+    except ValueError:
+        return None
+
+
+def _one(block: bytes, name: bytes, form: re.Pattern[bytes]) -> bytes | None:
+    """Return a header's value if it occurs exactly once and matches `form`, otherwise None."""
+    values = field_values(block, name)
+    return values[0] if len(values) == 1 and form.fullmatch(values[0]) else None

@@ -1,0 +1,25 @@
+"""Custom error pages, which replace the plain-text body of a response that the proxy generates."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from html import escape
+from typing import Final
+
+from lb.http.local_reply import REASONS, Reply
+
+CONTENT_TYPE: Final = ("Content-Type", "text/html; charset=utf-8")
+
+
+def on_page(reply: Reply, page: str, request_id: str, upstream: str) -> Reply:
+    """Return `reply` with the template `page` as its body. Substituted values are HTML-escaped."""
+    for word, value in (
+        ("{status}", str(reply.status)),
+        ("{reason}", REASONS.get(reply.status, b"").decode()),
+        ("{id}", request_id),
+        ("{upstream}", upstream),
+        ("{detail}", reply.detail),  # Last, because it may contain client input.
+    ):
+        if word in page:
+            page = page.replace(word, escape(value))
+    return replace(reply, headers=(*reply.headers, CONTENT_TYPE), body=page)

@@ -1,0 +1,128 @@
+"""
+Responses that the proxy generates itself.
+
+An error response has a `Proxy-Status` header (RFC 9209) with the registered error type. Its
+`details` parameter gives the reason and the relevant setting, so that the operator can see which
+limit was reached.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Final
+
+from lb.http.message import RequestHead, field_values
+
+REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
+RETRY_AFTER_S: Final = 1
+BODILESS: Final = frozenset({204, 304})  # RFC 9110 15.3.5, 15.4.5
+
+# Proxy error types (RFC 9209 2.3), keyed by the access log's `outcome`.
+PROXY_ERRORS: Final = {
+    "backend_refused": "connection_refused",
+    "backend_connect_timeout": "connection_timeout",
+    "backend_dns": "dns_error",
+    "backend_reset": "connection_terminated",
+    "backend_closed": "connection_terminated",
+    "backend_reset_stream": "connection_terminated",
+    "backend_timeout": "http_response_timeout",
+    "backend_bad_response": "http_protocol_error",
+    "backend_unprocessed": "connection_limit_reached",
+    "no_backend": "destination_unavailable",
+    "queue_timeout": "connection_limit_reached",
+    "resource_limited": "connection_limit_reached",
+    "rate_limited": "http_request_denied",
+    "overloaded": "proxy_internal_error",
+    "too_large": "http_request_error",
+    "client_error": "http_request_error",
+    "client_limited": "connection_limit_reached",
+    "client_slow": "http_request_error",
+    "client_timeout": "http_request_error",
+    "denied": "http_request_denied",
+    "plugin_error": "proxy_internal_error",
+    "no_route": "http_request_denied",
+    "shutdown": "proxy_internal_error",
+    "loop": "proxy_loop_detected",
+    "our_error": "proxy_internal_error",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """
+    A response that Accord generates itself. Plugins create one with `reply`.
+
+    `outcome` is the value for the access log. It is "ok" for a configured response (`respond`).
+    """
+
+    status: int
+    outcome: str
+    detail: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+    body: str | bytes | None = None
+
+
+NO_BACKEND: Final = Reply(503, "no_backend", "no backend is available")
+
+
+def ends_events(reply: Reply, head: RequestHead) -> bool:
+    """
+    Whether sending this error would permanently stop a browser's EventSource.
+
+    An EventSource reconnects after a closed or refused connection, but never after a status other
+    than 200.
+    """
+    return (
+        reply.status in (502, 503, 504)
+        and reply.outcome != "ok"
+        and head.method == b"GET"
+        and field_values(head.fields.block, b"accept") == [b"text/event-stream"]
+    )
+
+
+def render(reply: Reply, *, name: bytes, date: bytes, close: bool, method: bytes) -> bytes:
+    """Serialise a complete response. `name` identifies this instance in Proxy-Status."""
+    reason = REASONS.get(reply.status, b"Unknown")
+    body = body_of(reply)
+    given = {key.lower() for key, _ in reply.headers}
+    lines = [b"HTTP/1.1 %d %b" % (reply.status, reason)]
+    if "date" not in given:
+        lines.append(b"Date: " + date)
+    lines += [f"{key}: {value}".encode("latin-1") for key, value in reply.headers]
+    if reply.outcome != "ok":
+        error = PROXY_ERRORS.get(reply.outcome, "proxy_internal_error").encode()
+        details = b'; details="%b"' % _quoted(reply) if reply.detail else b""
+        lines.append(b"Proxy-Status: %b; error=%b%b" % (name, error, details))
+    if reply.status >= 400 and reply.outcome != "ok" and "cache-control" not in given:
+        lines.append(b"Cache-Control: no-store")  # Caches may otherwise store a 404 indefinitely.
+    if reply.status in (502, 503, 504) and "retry-after" not in given:
+        lines.append(b"Retry-After: %d" % RETRY_AFTER_S)
+    if body and "content-type" not in given:
+        lines.append(b"Content-Type: text/plain; charset=utf-8")
+    if reply.status not in BODILESS:
+        lines.append(b"Content-Length: %d" % len(body))
+    if close:
+        lines.append(b"Connection: close")
+    head = b"\r\n".join(lines) + b"\r\n\r\n"
+    return head + body if has_body(reply, method) else head
+
+
+def has_body(reply: Reply, method: bytes) -> bool:
+    """Whether the response is sent with its body (RFC 9110 9.3.2, 15.3.5, 15.4.5)."""
+    return method != b"HEAD" and reply.status not in BODILESS
+
+
+def body_of(reply: Reply) -> bytes:
+    """Return the body of `reply`. The default is its status, reason phrase and detail."""
+    if reply.body is not None:
+        return reply.body if isinstance(reply.body, bytes) else reply.body.encode()
+    text = b"%d %b" % (reply.status, REASONS.get(reply.status, b"Unknown"))
+    return text + (b": " + reply.detail.encode() if reply.detail else b"") + b"\n"
+
+
+def _quoted(reply: Reply) -> bytes:
+    """Escape the detail for use inside a Structured Field string (RFC 8941 3.3.3)."""
+    plain = reply.detail.encode("ascii", "replace")
+    safe = bytes(octet if 0x20 <= octet <= 0x7E else 0x3F for octet in plain)
+    return safe.replace(b"\\", b"\\\\").replace(b'"', b'\\"')

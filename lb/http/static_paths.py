@@ -1,0 +1,221 @@
+"""
+Maps a request path to a static file's name, MIME type and precompressed variants.
+
+The file name is the path after the route's prefix, percent-decoded once. It cannot leave the
+route's directory. MIME types come from a built-in table, because /etc/mime.types differs between
+machines.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+from urllib.parse import quote
+
+from lb.errors import ClientError
+from lb.http.header_lists import list_items
+from lb.http.paths import normalise, percent_decoded
+from lb.http.routing import normal_pattern
+
+INDEX: Final = "index.html"
+PAGE: Final = ".html"  # Many sites omit this extension from their URLs.
+NOT_FOUND: Final = "404.html"  # The name that static site generators use.
+UNKNOWN_TYPE: Final = "application/octet-stream"
+# Content codings and their file extensions, in order of preference: Brotli files are smaller.
+CODINGS: Final = (("br", ".br"), ("gzip", ".gz"))
+_SHOWN: Final = ".well-known"  # The only dot-prefixed name that is served (RFC 8615).
+_UTF8: Final = "; charset=utf-8"
+
+# Files under `.well-known` that have no extension but must be served as JSON. They are listed by
+# the text after the last dot in their path, so that they can be looked up like extensions.
+_JSON_BY_NAME: Final = "".join(
+    f" well-known/{name}"
+    for name in (
+        *("apple-app-site-association", "webauthn", "passkey-endpoints", "openid-configuration"),
+        *("oauth-authorization-server", "oauth-protected-resource", "matrix/client"),
+        *("matrix/server", "matrix/support", "nodeinfo"),
+    )
+)
+
+_TYPES: Final = {
+    ending: kind
+    for kind, endings in {
+        "text/html" + _UTF8: "html htm",
+        "text/css" + _UTF8: "css",
+        "text/javascript" + _UTF8: "js mjs cjs",
+        "text/plain" + _UTF8: "txt text log conf ini toml",
+        "text/markdown" + _UTF8: "md markdown",
+        "text/csv" + _UTF8: "csv",
+        "text/calendar" + _UTF8: "ics",
+        "text/vcard" + _UTF8: "vcf",
+        "text/vtt" + _UTF8: "vtt",
+        "text/xml" + _UTF8: "xml xsl xsd",
+        "application/json": "json map" + _JSON_BY_NAME,
+        "application/ld+json": "jsonld",
+        "application/manifest+json": "webmanifest",
+        "application/geo+json": "geojson",
+        "application/rss+xml": "rss",
+        "application/atom+xml": "atom",
+        "application/xhtml+xml": "xhtml",
+        "application/yaml": "yaml yml",
+        "application/wasm": "wasm",
+        "application/pdf": "pdf",
+        "application/rtf": "rtf",
+        "application/epub+zip": "epub",
+        "application/zip": "zip",
+        "application/gzip": "gz tgz",
+        "application/x-tar": "tar",
+        "application/x-bzip2": "bz2",
+        "application/x-xz": "xz",
+        "application/zstd": "zst",
+        "application/x-7z-compressed": "7z",
+        "application/vnd.rar": "rar",
+        "application/java-archive": "jar war",
+        "application/vnd.android.package-archive": "apk",
+        "application/vnd.debian.binary-package": "deb",
+        "application/x-rpm": "rpm",
+        "application/vnd.ms-fontobject": "eot",
+        "application/msword": "doc",
+        "application/vnd.ms-excel": "xls",
+        "application/vnd.ms-powerpoint": "ppt",
+        "application/vnd.openxmlformats-officedocument.wordprocessingml.document": "docx",
+        "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet": "xlsx",
+        "application/vnd.openxmlformats-officedocument.presentationml.presentation": "pptx",
+        "application/vnd.oasis.opendocument.text": "odt",
+        "application/vnd.oasis.opendocument.spreadsheet": "ods",
+        "application/vnd.apple.mpegurl": "m3u8",
+        "application/dash+xml": "mpd",
+        "font/woff2": "woff2",
+        "font/woff": "woff",
+        "font/ttf": "ttf",
+        "font/otf": "otf",
+        "font/collection": "ttc",
+        "image/png": "png",
+        "image/jpeg": "jpg jpeg jfif",
+        "image/gif": "gif",
+        "image/webp": "webp",
+        "image/avif": "avif",
+        "image/heic": "heic",
+        "image/jxl": "jxl",
+        "image/svg+xml": "svg",
+        "image/x-icon": "ico",
+        "image/bmp": "bmp",
+        "image/tiff": "tif tiff",
+        "image/apng": "apng",
+        "audio/mpeg": "mp3",
+        "audio/mp4": "m4a",
+        "audio/aac": "aac",
+        "audio/ogg": "oga ogg opus",
+        "audio/wav": "wav",
+        "audio/flac": "flac",
+        "audio/midi": "mid midi",
+        "audio/webm": "weba",
+        "video/mp4": "mp4 m4v",
+        "video/webm": "webm",
+        "video/ogg": "ogv",
+        "video/mpeg": "mpg mpeg",
+        "video/mp2t": "ts",
+        "video/quicktime": "mov",
+        "video/x-matroska": "mkv",
+        "video/x-msvideo": "avi",
+        "video/3gpp": "3gp",
+        "model/gltf-binary": "glb",
+        "model/gltf+json": "gltf",
+        "model/stl": "stl",
+    }.items()
+    for ending in endings.split()
+}
+
+
+def type_of(name: str, more: Mapping[str, str]) -> str:
+    """Return a file's MIME type. `more` holds overrides, keyed by extension without the dot."""
+    _, dot, ending = name.rpartition(".")
+    ending = ending.lower() if dot else ""
+    return more.get(ending) or _TYPES.get(ending, UNKNOWN_TYPE)
+
+
+def prefix_of(pattern: str | None) -> str:
+    """
+    Return the prefix to strip from a request path before the file lookup.
+
+    It is empty for an exact path or a regular expression, so the whole path is looked up.
+    """
+    path = normal_pattern(pattern)
+    return path if path and path[0] == "/" and path != "/" else ""
+
+
+def name_below(target: bytes, prefix: str) -> str | None:
+    """
+    Return the file name that a request target refers to, relative to the route's directory.
+
+    Args:
+        target: The request target, with or without a query.
+        prefix: The route's normalised path prefix, or "" if there is nothing to strip.
+
+    Returns:
+        The name. "" is the directory itself, "." is the directory requested without its trailing
+            slash, and a name that ends with a slash is a subdirectory. None means that the target
+            could escape the directory or names a dotfile.
+    """
+    try:
+        path = normalise(target.partition(b"?")[0].decode("ascii"))
+    except (ClientError, UnicodeDecodeError):
+        return None
+    if path == prefix:
+        return "."
+    if not path.startswith(prefix + "/"):
+        return None
+    name = path[len(prefix) + 1 :]
+    if "%" in name:
+        if "%2F" in name or "%00" in name:
+            return None  # A file name cannot contain a slash or NUL.
+        name = percent_decoded(name).decode(errors="surrogateescape")
+    for at, part in enumerate(name.split("/") if "." in name else ()):
+        if part[:1] == "." and (at or part != _SHOWN):
+            return None
+    return name
+
+
+def with_slash(target: bytes) -> str:
+    """
+    Return the Location that adds the missing trailing slash to a directory's URL.
+
+    The path is normalised first, because a leading `//` would redirect to another host.
+    """
+    path, mark, query = target.partition(b"?")
+    plain = quote(percent_decoded(normalise(path.decode("ascii"))), safe="/!$&'()*+,;=:@-._~")
+    return f"{plain}/{(mark + query).decode('latin-1')}"
+
+
+def codings_taken(values: list[bytes]) -> tuple[str, ...]:
+    """Return the names in `CODINGS` that Accept-Encoding allows (RFC 9110 12.5.3)."""
+    said = b",".join(values)
+    taken = _taken.get(said)
+    if taken is None:
+        if len(_taken) >= ACCEPTED_KEPT_MAX:
+            _taken.clear()
+        items = [item.removeprefix(b"x-").partition(b";") for item in list_items(values)]
+        weights = {name.rstrip(b" \t"): weight for name, _, weight in reversed(items)}
+        taken = _taken[said] = tuple(name for name, _ in CODINGS if _takes(weights, name))
+    return taken
+
+
+def _takes(weights: dict[bytes, bytes], coding: str) -> bool:
+    weight = weights.get(coding.encode(), weights.get(b"*"))
+    return weight is not None and _NONE.fullmatch(weight) is None
+
+
+def takes_pages(values: list[bytes]) -> bool:
+    """
+    Whether Accept explicitly lists HTML, as page loads do but script, image or API requests do not.
+    """
+    return any(
+        each.partition(b";")[0].strip() in (b"text/html", b"application/xhtml+xml")
+        for each in list_items(values)
+    )
+
+
+ACCEPTED_KEPT_MAX: Final = 32  # Memoised Accept-Encoding values. Browsers use only a few.
+_taken: Final[dict[bytes, tuple[str, ...]]] = {}
+_NONE: Final = re.compile(rb"\s*+q\s*+=\s*+0(?:\.0{0,3})?\s*+")

@@ -1,0 +1,210 @@
+"""
+Conversion between HTTP/2 field lists and HTTP/1.1 header sections.
+
+Received HTTP/2 headers are serialised as HTTP/1.1 and parsed by `lb.http1`. Both protocols thus
+share one set of request smuggling checks, and later code handles one representation.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from lb.errors import BackendError, ClientError
+from lb.http.header_policy import folded, tells_who
+from lb.http.local_reply import REASONS
+from lb.http.message import RequestHead, ResponseHead, field_values
+from lb.http1 import fast_parser as plain_head
+from lb.http1.forwarding import NOT_IN_TRAILERS
+from lb.http1.parser import WITH_RULES
+from lb.http2.stream import is_length
+
+HTTP2: Final = 2  # the value of `RequestHead.minor` for a request received over HTTP/2
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
+Fields = list[tuple[bytes, bytes]]
+
+# Connection-specific fields, which HTTP/2 forbids (RFC 9113 8.2.2).
+_CONNECTIONS_OWN: Final = frozenset(
+    {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
+)
+_SINGLE: Final = frozenset(
+    {b":authority", b":method", b":path", b":scheme", b"content-length", b"host"}
+)
+_WITH_CONTENT: Final = frozenset({b"POST", b"PUT", b"PATCH"})
+_UNDERSCORED: Final = re.compile(rb"\r\n([^\r:_]*_[^\r:]*):([^\r]*)")
+_WITHOUT_LENGTH: Final = frozenset({b"204", b"304"})
+
+
+def read_request(
+    fields: Iterable[tuple[bytes, bytes]],
+    before: RequestHead | None,
+    line_max: int,
+    fields_max: int,
+    *,
+    whole: bool,
+) -> RequestHead:
+    """
+    Convert the fields of an HTTP/2 request to a `RequestHead`.
+
+    Args:
+        fields: The decoded fields, including pseudo-headers.
+        before: The previous request on this connection, if any.
+        line_max: The request line limit for the HTTP/1.1 parser.
+        fields_max: The header limit for the HTTP/1.1 parser.
+        whole: HEADERS had END_STREAM, so there is no body.
+
+    Raises:
+        ClientError: The request is malformed or exceeds a limit.
+    """
+    pseudo: dict[bytes, bytes] = {}
+    lines = [b""]
+    cookies: list[bytes] = []
+    for name, value in fields:
+        if name in _SINGLE:
+            if name in pseudo:
+                raise ClientError(400, f"more than one {name.decode()}")
+            pseudo[name] = value
+        elif name == b"cookie":
+            cookies.append(value)
+        elif name in _CONNECTIONS_OWN or b":" in name:
+            raise ClientError(400, "a header is not allowed in HTTP/2")
+        else:
+            lines.append(b"%b: %b" % (name, value))
+    method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
+    if target[:1] != b"/" and (target != b"*" or method != b"OPTIONS") and method != b"CONNECT":
+        raise ClientError(400, "malformed :path")
+    lines += _host_line(pseudo)
+    if cookies:  # RFC 9113 8.2.3
+        lines.append(b"cookie: " + b"; ".join(cookies))
+    lines += _framing_line(pseudo.get(b"content-length"), method, whole=whole)
+    octets = b"%b %b HTTP/1.1%b\r\n\r\n" % (method, target, b"\r\n".join(lines))
+    if _has_more_lines(octets, len(lines)):
+        raise ClientError(400, "CR or LF in a header field")
+    head = plain_head.read_request(octets, before, line_max, fields_max)
+    head.minor = HTTP2
+    return head
+
+
+def _host_line(pseudo: dict[bytes, bytes]) -> list[bytes]:
+    authority, host = pseudo.get(b":authority"), pseudo.get(b"host")
+    if authority and host is not None and authority != host:
+        raise ClientError(400, "Host and :authority differ")  # RFC 9113 8.3.1
+    host = authority or host
+    return [] if host is None else [b"host: " + host]
+
+
+def _framing_line(length: bytes | None, method: bytes, *, whole: bool) -> list[bytes]:
+    """Return the HTTP/1.1 header that delimits the body, if one is needed."""
+    if length is not None:
+        if not is_length(length):
+            raise ClientError(400, "malformed Content-Length")
+        return [b"content-length: " + length]
+    if not whole:
+        return [b"transfer-encoding: chunked"]
+    # Some servers return 411 if these methods have no Content-Length.
+    return [b"content-length: 0"] if method in _WITH_CONTENT else []
+
+
+def request_fields(block: bytes) -> Fields:
+    """Convert HTTP/1.1 request headers to HTTP/2, without Host and connection-specific fields."""
+    return [
+        field
+        for field in fields_of(block[:-4])
+        if field[0] != b"host" and field[0] not in _CONNECTIONS_OWN
+    ]
+
+
+def metadata_of(head: RequestHead, others: Fields, claimed: Iterable[str]) -> Fields:
+    """
+    Return the request's fields that have `_` in their names, as gRPC metadata often does.
+
+    WSGI and CGI treat `_` as `-`, even behind HTTP/2. A field is therefore dropped if it would
+    collide with one of `others`, one that the proxy manages, or one that a plugin has `claimed`.
+    """
+    found = _UNDERSCORED.findall(head.fields.block)
+    if not found:
+        return []
+    taken = {folded(name.encode("latin-1")) for name in claimed}
+    taken.update(WITH_RULES, (folded(name) for name, _ in others))
+    return [
+        (name.lower(), value.strip(b" \t"))
+        for name, value in found
+        if (plain := folded(name.lower())) not in taken and not tells_who(plain)
+    ]
+
+
+def with_underscored(head: RequestHead, claimed: Iterable[str]) -> RequestHead:
+    """Return a request that also forwards the fields that `metadata_of` allows."""
+    options = b",".join(field_values(head.fields.block, b"connection")).decode("latin-1")
+    ended = [name.strip().lower() for name in options.split(",")]  # hop-by-hop fields
+    found = metadata_of(head, fields_of(head.fields.kept), [*claimed, *ended])
+    if not found:
+        return head
+    fields = head.fields.copy()
+    fields.kept += b"".join(b"\r\n%b: %b" % field for field in found)
+    return RequestHead(head.octets, head.method, head.target, head.minor, fields, head.normal)
+
+
+def read_response(
+    fields: Iterable[tuple[bytes, bytes]],
+    before: ResponseHead | None,
+    method: bytes,
+    *,
+    whole: bool,
+) -> ResponseHead:
+    """
+    Convert the fields of an HTTP/2 response to a `ResponseHead`.
+
+    `whole` means that HEADERS had END_STREAM. Raises BackendError if the response is malformed.
+    """
+    status, sized = b"", False
+    lines = [b""]
+    for name, value in fields:
+        if name == b":status":
+            status = value
+        elif name in _CONNECTIONS_OWN or b":" in name:
+            raise BackendError("a header is not allowed in HTTP/2")
+        else:
+            if name == b"content-length":
+                sized = True
+                if not is_length(value):
+                    raise BackendError("malformed Content-Length")
+            lines.append(b"%b: %b" % (name, value))
+    if not sized and method != b"HEAD" and status not in _WITHOUT_LENGTH and status[:1] != b"1":
+        lines.append(b"content-length: 0" if whole else b"transfer-encoding: chunked")
+    reason = REASONS.get(int(status), b"") if status.isdigit() else b""
+    head = b"HTTP/1.1 %b %b%b\r\n\r\n" % (status, reason, b"\r\n".join(lines))
+    if _has_more_lines(head, len(lines)):
+        raise BackendError("CR or LF in a header field")
+    return plain_head.read_response(head, before)
+
+
+def _has_more_lines(head: bytes, count: int) -> bool:
+    """Whether a CR or LF in a value has injected lines beyond the expected `count`."""
+    return head.count(b"\n") != count + 1 or head.count(b"\r") != count + 1
+
+
+def fields_of(lines: bytes) -> Fields:
+    """Convert header lines, each preceded by CRLF, to HTTP/2 fields."""
+    fields = []
+    for line in lines[2:].split(b"\r\n") if lines else ():
+        name, _, value = line.partition(b":")
+        fields.append((name.lower(), value.strip(b" \t")))
+    return fields
+
+
+def trailers_of(lines: bytes) -> Fields:
+    """Convert CRLF-terminated trailer lines to fields, dropping those forbidden in trailers."""
+    fields = fields_of(b"\r\n" + lines[:-2]) if lines else []
+    return [field for field in fields if field[0] not in NOT_IN_TRAILERS]
+
+
+def lines_of(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
+    """Convert trailers to CRLF-terminated lines. Raises ClientError on CR, LF or NUL."""
+    lines = [b"%b: %b\r\n" % field for field in fields]
+    data = b"".join(lines)
+    if data.count(b"\n") != len(lines) or data.count(b"\r") != len(lines) or b"\0" in data:
+        raise ClientError(400, "CR, LF or NUL in a trailer")
+    return data

@@ -1,0 +1,390 @@
+"""
+The messages between the processes of one instance, and their transports.
+
+The supervisor and each child share a `Channel`: a SEQPACKET socket pair that carries JSON and file
+descriptors. It uses raw sockets, because uvloop's transports silently drop SCM_RIGHTS. The
+controller and each worker share a `FrameStream`: a Unix stream socket pair, created by the
+supervisor, that carries editions (config snapshots) part by part.
+
+A child sends `hello` first. It is controlled only by its channel's messages and closure.
+
+The messages and their fields ("fd" is an attached file descriptor):
+
+supervisor -> child
+    unready    Fail readiness checks, but serve for `grace`. The child replies with a beat.
+    reopen     Reopen log files.
+    stop       Exit immediately.
+    link       One end of a FrameStream. The controller also gets the slot.
+supervisor -> worker
+    welcome    slot, workers, drain, log, stopping; fds: counters, edition.
+    sockets    open: [[address, slot], ...], with one fd each.
+    return     slot: the accept queues of this slot have their own worker again.
+    forget     addresses: empty their accept queues, then close them. given: those whose
+               socket another process also holds. slots: null means all.
+    settings   drain, log.
+    edition    The edition to use while no controller is running; one fd.
+    drain      seconds: stop accepting, finish in-flight requests, and exit.
+supervisor -> controller
+    welcome    stopping, held {address: own}, ended, upgrade, taking, slots, disk_failed,
+               pid, age; fd: edition.
+    rest       Release all resources, send hello again, and wait.
+    yours      An upgrade has finished, and this controller now owns the instance.
+    metrics    slots, with one fd each.
+    workers    The worker in each slot, sent on every change.
+    bound      id, error, hint; one fd for each address in `own`.
+    reload     SIGHUP was received.
+    upgraded   id (0 if not requested), error, at, pid of the new supervisor.
+child -> supervisor
+    hello      build.
+    beat       Sent every second. asked: a readiness probe arrived since the last beat.
+worker -> supervisor
+    serving    An edition is loaded, and its listeners are open.
+controller -> supervisor
+    settings   workers, grace, drain, log.
+    bind       id, addresses, own: bind and hold a socket for each address.
+    forget     addresses.
+    edition    number; one sealed fd.
+    restart    slot: replace this unresponsive worker.
+    stop       drain (null means the configured value).
+    reloading  A reload has started.
+    reloaded   error: the reload has finished.
+    upgrade    id: switch to the installed version.
+    up         Startup has finished. in_doubt: its log must not be used any further.
+worker -> controller
+    hello      number, and the parts {name: digest} that the worker has.
+    live       number.
+    outlier    upstream, address, cause: the endpoint fails too often.
+    returned   upstream, address: an ejected endpoint responds again.
+    exchanges  number; the body lists the queried requests.
+controller -> worker
+    part       name; the body is the part.
+    gone       name: the part was removed.
+    commit     number: switch to the parts that were sent.
+    cut        upstream, key: abort in-flight requests to a removed backend.
+    exchanges  number, id: report this request, or the failed requests if there is no id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import struct
+from array import array
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from lb.errors import OurError
+from lb.support import linux
+
+Message = dict[str, Any]
+
+MESSAGE_BYTES_MAX = 128 * 1024  # A SEQPACKET message must fit into the socket's buffer.
+MESSAGE_FDS_MAX = 64  # The kernel's limit is 253.
+CHANNEL_QUEUE_MAX = 1024  # Messages queued for a peer that is not reading.
+SPARE_FDS = 8  # Reserved so that a child with no free descriptors can still receive a new link.
+FRAME_BYTES_MAX = 16 * 1024 * 1024
+BEAT = 1.0  # Seconds between two `beat`s.
+
+_FRAME = struct.Struct("!II")  # The length of the rest of the frame, and the length of its fields.
+
+
+def make_channel() -> tuple[socket.socket, socket.socket]:
+    """Create a channel's socket pair: the supervisor's end and the child's end."""
+    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+def make_stream() -> tuple[socket.socket, socket.socket]:
+    """Create a stream's socket pair: the controller's end and the worker's end."""
+    return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+
+
+def seal(name: str, body: bytes) -> int:
+    """Return a sealed, immutable memfd that contains `body`."""
+    fd = linux.memory_file(name)
+    view = memoryview(body)
+    while view:
+        view = view[os.write(fd, view) :]
+    linux.seal(fd, content=True)
+    return fd
+
+
+def unseal(fd: int) -> bytes:
+    """Read a whole memfd without moving its file offset, which other processes share."""
+    size = os.fstat(fd).st_size
+    pieces = []
+    offset = 0
+    while offset < size:
+        piece = os.pread(fd, size - offset, offset)
+        assert piece, "a sealed memory does not shrink"
+        pieces.append(piece)
+        offset += len(piece)
+    return b"".join(pieces)
+
+
+class Channel:
+    """
+    One end of a supervisor channel, which carries whole messages and file descriptors.
+
+    `send` never blocks. The caller still owns the descriptors that it sends, and `on_message` must
+    close those that it receives. `on_end` is called once, when the peer exits or stops reading.
+    `spare` descriptors are reserved, so that this many can be received even at the process's limit.
+    """
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        loop: asyncio.AbstractEventLoop,
+        on_message: Callable[[Message, list[int]], None],
+        on_end: Callable[[], None],
+        spare: int = 0,
+    ) -> None:
+        sock.setblocking(False)
+        self._sock = sock
+        self._loop = loop
+        self._on_message = on_message
+        self._on_end = on_end
+        self._waiting: deque[tuple[bytes, list[int]]] = deque()
+        self._open = True
+        self._room = spare
+        self._spare = _take_room(spare)
+        loop.add_reader(sock.fileno(), self._readable)
+
+    def send(self, kind: str, fds: Sequence[int] = (), **fields: Any) -> None:
+        """Send or queue a message. This does nothing after the channel has ended."""
+        if not self._open:
+            return
+        data = json.dumps({"kind": kind, **fields}, separators=(",", ":")).encode()
+        if len(data) > MESSAGE_BYTES_MAX or len(fds) > MESSAGE_FDS_MAX:
+            raise OurError(
+                f"the internal {kind!r} message is too large: {len(data)} bytes and "
+                f"{len(fds)} file "
+                "descriptors"
+            )
+        try:
+            if not self._waiting and self._push(data, fds):
+                return
+        except OSError:
+            self._lost()
+            return
+        if len(self._waiting) >= CHANNEL_QUEUE_MAX:
+            self._end()
+            return
+        if not self._waiting:
+            self._loop.add_writer(self._sock.fileno(), self._writable)
+        self._waiting.append((data, [os.dup(fd) for fd in fds]))
+
+    def fileno(self) -> int:
+        """Return this end's file descriptor, for handing it to a successor process."""
+        return self._sock.fileno()
+
+    def close(self) -> None:
+        """Close this end without calling `on_end`."""
+        if not self._open:
+            return
+        self._open = False
+        self._loop.remove_reader(self._sock.fileno())
+        self._loop.remove_writer(self._sock.fileno())
+        for _, fds in self._waiting:
+            close_all(fds)
+        self._waiting.clear()
+        close_all(self._spare)
+        self._sock.close()
+
+    def _push(self, data: bytes, fds: Sequence[int]) -> bool:
+        try:
+            socket.send_fds(self._sock, [data], list(fds))
+        except BlockingIOError:
+            return False
+        return True
+
+    def _writable(self) -> None:
+        try:
+            while self._waiting and self._push(*self._waiting[0]):
+                close_all(self._waiting.popleft()[1])
+        except OSError:
+            self._lost()
+            return
+        if not self._waiting:
+            self._loop.remove_writer(self._sock.fileno())
+
+    def _lost(self) -> None:
+        """Handle a failed send: deliver the messages that the peer sent earlier, and then end."""
+        self._readable()
+        self._end()
+
+    def _readable(self) -> None:
+        while self._open:
+            close_all(self._spare)
+            try:
+                data, fds, flags = _receive(self._sock)
+            except BlockingIOError:
+                return
+            except ConnectionError:
+                data, fds, flags = b"", [], 0
+            finally:
+                self._spare = _take_room(self._room)
+            if not data:
+                self._end()
+                return
+            assert not flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC), (
+                "the sender must respect the size limits"
+            )
+            self._on_message(json.loads(data), fds)
+
+    def _end(self) -> None:
+        if self._open:
+            self.close()
+            self._on_end()
+
+
+def _take_room(count: int) -> list[int]:
+    """Reserve up to `count` file descriptors by opening /dev/null."""
+    taken: list[int] = []
+    with suppress(OSError):
+        while len(taken) < count:
+            taken.append(os.open(os.devnull, os.O_RDONLY))
+    return taken
+
+
+def _receive(sock: socket.socket) -> tuple[bytes, list[int], int]:
+    """
+    Receive one message, and return its data, descriptors and flags.
+
+    `socket.recv_fds` does not pass on MSG_CMSG_CLOEXEC, so child processes would inherit the
+    descriptors.
+    """
+    fds = array("i")
+    data, ancillary, flags, _ = sock.recvmsg(
+        MESSAGE_BYTES_MAX,
+        socket.CMSG_SPACE(MESSAGE_FDS_MAX * fds.itemsize),
+        socket.MSG_CMSG_CLOEXEC,
+    )
+    for level, kind, piece in ancillary:
+        if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
+            fds.frombytes(piece)
+    return data, fds.tolist(), flags
+
+
+def close_all(fds: Sequence[int]) -> None:
+    """Close all of these file descriptors."""
+    for fd in fds:
+        os.close(fd)
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    """One message on a stream: a `kind`, small JSON `fields` and an opaque `body`."""
+
+    kind: str
+    fields: Message = field(default_factory=dict)
+    body: bytes = b""
+
+    def pack(self) -> bytes:
+        head = json.dumps({"kind": self.kind, **self.fields}, separators=(",", ":")).encode()
+        length = _FRAME.size - 4 + len(head) + len(self.body)
+        if length > FRAME_BYTES_MAX:
+            raise OurError(
+                f"the {self.kind!r} frame is too large ({length} bytes) to pass between "
+                "Accord's processes"
+            )
+        return b"".join((_FRAME.pack(length, len(head)), head, self.body))
+
+
+class Framer:
+    """An incremental parser that splits a byte stream into frames."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[Frame]:
+        """Buffer `data`, and yield each complete frame."""
+        buffer = self._buffer
+        buffer += data
+        start = 0
+        while len(buffer) - start >= _FRAME.size:
+            length, head_length = _FRAME.unpack_from(buffer, start)
+            if length > FRAME_BYTES_MAX or head_length > length:
+                raise OurError(
+                    "malformed message between Accord's processes: invalid frame length "
+                    f"of {length} bytes"
+                )
+            end = start + 4 + length
+            if len(buffer) < end:
+                break
+            head_start = start + _FRAME.size
+            head = json.loads(bytes(buffer[head_start : head_start + head_length]))
+            body = bytes(buffer[head_start + head_length : end])
+            yield Frame(head.pop("kind"), head, body)
+            start = end
+        del buffer[:start]
+
+
+class FrameStream(asyncio.Protocol):
+    """
+    One end of the stream between the controller and a worker. Create it with `open_stream`.
+
+    `send` never blocks, and `waiting` gives the backlog. `on_end` is called once, regardless of
+    which side closed.
+    """
+
+    def __init__(
+        self,
+        on_frame: Callable[[FrameStream, Frame], None],
+        on_end: Callable[[FrameStream], None] | None = None,
+    ) -> None:
+        self._on_frame = on_frame
+        self._on_end = on_end
+        self._framer = Framer()
+        self._transport: asyncio.WriteTransport | None = None
+
+    def send(self, kind: str, body: bytes = b"", **fields: Any) -> None:
+        """Send a frame. This does nothing after the connection is lost."""
+        if self._transport is not None:
+            self._transport.write(Frame(kind, fields, body).pack())
+
+    @property
+    def waiting(self) -> int:
+        """The number of bytes in the transport's write buffer."""
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+
+    def close(self) -> None:
+        """Close the stream after flushing buffered frames."""
+        if self._transport is not None:
+            self._transport.close()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the transport (asyncio callback)."""
+        # uvloop's transports have asyncio's methods, but do not inherit from its classes.
+        self._transport = cast(asyncio.WriteTransport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Dispatch each complete frame (asyncio callback)."""
+        for frame in self._framer.feed(data):
+            self._on_frame(self, frame)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Drop the transport and call `on_end` (asyncio callback)."""
+        self._transport = None
+        if self._on_end is not None:
+            self._on_end(self)
+
+
+async def open_stream(
+    sock: socket.socket,
+    on_frame: Callable[[FrameStream, Frame], None],
+    on_end: Callable[[FrameStream], None] | None = None,
+) -> FrameStream:
+    """
+    Wrap one socket from `make_stream` in a FrameStream, which takes ownership of it.
+
+    Frames may arrive before this function returns, so both callbacks receive the stream.
+    """
+    sock.setblocking(False)
+    loop = asyncio.get_running_loop()
+    _, stream = await loop.create_unix_connection(lambda: FrameStream(on_frame, on_end), sock=sock)
+    return stream

@@ -1,0 +1,566 @@
+"""
+Worker config snapshots ("editions"): everything that a worker needs in order to serve.
+
+An edition is numbered and immutable, and a worker switches to it atomically. It is split into
+parts, so that only changes are sent and each part is quick to decode:
+
+- `config`: a `model.WorkerConfig`.
+- `upstream/<name>/<k>`: up to 500 backends each.
+- `verdicts`: the results of active health checks.
+- `ejections`, `blocks` and `purges`: present only while they are not empty.
+- `tls/<digest>` and `plugin/<digest>`: certificates and plugin source.
+- `control/...`: state for the next controller, which is never sent to workers.
+
+The controller builds editions (`Composer`), the supervisor stores them (`pack`), and workers read
+them (`Assembly`). The registry determines the backends. The config file is used only for an
+upstream that is not in the registry yet.
+
+Editions have no compression or checksums, because they never leave the machine or reach a disk.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import (
+    Callable,
+    Collection,
+    Container,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from dataclasses import dataclass, field, is_dataclass
+from functools import cache
+from hashlib import blake2b
+from operator import is_not
+from types import UnionType
+from typing import TYPE_CHECKING, Any, get_args, get_origin, get_type_hints
+
+import orjson
+
+from lb.balance.outlier import Ejected, Ejection, ejections_from_plain, ejections_to_plain
+from lb.errors import OurError
+from lb.ipc.endpoints import BackendRow, Resolved, Weights, backends_of, dialled, found_by, is_name
+from lb.ipc.worker_config import NO_CERTIFICATES, Certificates, plan, sources_of
+from lb.model import Endpoint, Health, State, WorkerConfig
+
+if TYPE_CHECKING:
+    from lb.config import schema
+    from lb.registry import Block, Purge, Registry
+
+FORMAT = 1
+READABLE = frozenset({FORMAT})  # When FORMAT is increased, add the previous format.
+MAGIC = b"ACCE"
+PREFACE = struct.Struct(">4sHI")  # Magic, format, and length of the table that follows.
+
+CONFIG = "config"
+VERDICTS = "verdicts"
+STARTING = "/starting"  # Appended to an upstream's name within `verdicts`.
+EJECTIONS = "ejections"
+BLOCKS = "blocks"
+PURGES = "purges"
+UPSTREAM = "upstream/"
+CONTROL = "control/"
+TLS = "tls/"  # Certificate-key pairs and CA bundles, by digest.
+PLUGIN = "plugin/"  # Plugin source, by digest.
+
+PART_BACKENDS_MAX = 500
+SCALE_MAX = 5_040  # The maximum weight multiplier. It is divisible by 1-10, 12, 14, 15 and 16.
+
+Verdicts = Mapping[str, Mapping[str, Health]]  # By upstream, then by `Endpoint.id`.
+
+_STATES = {state.value: state for state in State}
+_HEALTHS = {health.value: health for health in Health}
+
+
+class FormatError(OurError):
+    """A packed edition has an unsupported format, or is truncated or corrupt."""
+
+
+@dataclass(frozen=True, slots=True)
+class Edition:
+    """One snapshot, made at registry `revision`. Unchanged parts are shared between editions."""
+
+    number: int
+    revision: int
+    parts: dict[str, bytes]
+
+    def for_workers(self) -> dict[str, bytes]:
+        """Return the parts that are sent to workers."""
+        return {name: body for name, body in self.parts.items() if not name.startswith(CONTROL)}
+
+
+@dataclass(frozen=True, slots=True)
+class UpstreamPart:
+    """Up to 500 of an upstream's backends."""
+
+    upstream: str
+    index: int
+    endpoints: tuple[Endpoint, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """The inputs of an edition. Their values are replaced, but never mutated."""
+
+    config: schema.Config
+    registry: Registry
+    verdicts: Verdicts = field(default_factory=dict)
+    resolved: Resolved = field(default_factory=dict)
+    weights: Weights = field(default_factory=dict)
+    certificates: Certificates = NO_CERTIFICATES
+    ejections: Ejected = field(default_factory=dict)
+    forced: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    instances: int = 1  # Live instances in the cluster.
+    isolated: bool = False  # See `lb.control.readiness`.
+    admins: Container[str] = ()  # Admin API endpoints, which only a config file may use.
+
+
+# Building editions, in the controller
+
+
+@dataclass(slots=True)
+class _Composed:
+    """The encoded parts of one upstream, and the inputs that produced them."""
+
+    source: object  # The registry entry or the file's list, retained so that `is` is safe.
+    forced: Mapping[str, str] | None  # "up" or "down" by backend key; overrides the state.
+    names: tuple[str, ...]  # The addresses that need resolving.
+    answers: tuple[object, ...]  # Their resolved addresses and weights.
+    rows: Sequence[BackendRow]
+    bodies: dict[str, bytes]
+    admins: Container[str]
+
+
+class Composer:
+    """
+    Builds editions, and caches the parts of the previous one.
+
+    A part is re-encoded only if one of its inputs was replaced. For example, a health change of one
+    backend among a thousand re-encodes only `verdicts`.
+    """
+
+    def __init__(self, node: str, via: str) -> None:
+        self._node = node
+        self._via = via
+        self._config: tuple[tuple[object, ...], bytes] = ((None,), b"")
+        self._verdicts: tuple[object, bytes] = (None, b"")
+        self._ejections: tuple[object, bytes] = (None, b"")
+        self._blocks: tuple[object, bytes] = (None, b"")
+        self._purges: tuple[object, bytes] = (None, b"")
+        self._plugins: tuple[object, dict[str, bytes]] = (None, {})
+        self._upstreams: dict[str, _Composed] = {}
+
+    def compose(
+        self, sources: Sources, number: int, extra: Mapping[str, bytes] | None = None
+    ) -> Edition:
+        """Build the edition `number`. `extra` holds the `control/` parts."""
+        parts = {CONFIG: self._config_part(sources)}
+        upstreams = {}
+        for name, upstream in sources.config.upstream.items():
+            upstreams[name] = self._upstream_parts(name, upstream, sources)
+            parts.update(upstreams[name].bodies)
+        self._upstreams = upstreams  # Drops removed upstreams from the cache.
+        parts[VERDICTS] = self._verdicts_part(sources.verdicts)
+        if sources.ejections:
+            parts[EJECTIONS] = self._ejections_part(sources.ejections)
+        if sources.registry.blocks:
+            parts[BLOCKS] = self._blocks_part(sources.registry.blocks)
+        if sources.registry.purges:
+            parts[PURGES] = self._purges_part(sources.registry.purges)
+        parts.update(sources.certificates.parts)
+        parts.update(self._plugin_parts(sources.config))
+        if extra:
+            assert all(name.startswith(CONTROL) for name in extra)
+            parts.update(extra)
+        return Edition(number, sources.registry.revision, parts)
+
+    def _plugin_parts(self, config: schema.Config) -> dict[str, bytes]:
+        last, parts = self._plugins
+        if last is not config:
+            parts = {PLUGIN + mark: source for mark, source in sources_of(config).items()}
+            self._plugins = (config, parts)
+        return parts
+
+    def _config_part(self, sources: Sources) -> bytes:
+        config, registry = sources.config, sources.registry
+        # Only plugins use the instance count. Without them, membership changes need no new part.
+        count = sources.instances if config.plugins.code else 1
+        terms = sources.certificates, count, registry.splits, sources.isolated
+        last, body = self._config
+        if any(map(is_not, last, (config, *terms))):
+            body = orjson.dumps(plan(config, self._node, self._via, *terms))
+            self._config = (config, *terms), body
+        return body
+
+    def _verdicts_part(self, verdicts: Verdicts) -> bytes:
+        last, body = self._verdicts
+        if last is not verdicts:
+            body = _encode_verdicts(verdicts)
+            self._verdicts = (verdicts, body)
+        return body
+
+    def _ejections_part(self, ejections: Ejected) -> bytes:
+        last, body = self._ejections
+        if last is not ejections:
+            plain = {name: ejections_to_plain(each) for name, each in ejections.items()}
+            body = orjson.dumps(plain)
+            self._ejections = (ejections, body)
+        return body
+
+    def _blocks_part(self, blocks: Mapping[str, Block]) -> bytes:
+        last, body = self._blocks
+        if last is not blocks:
+            body = orjson.dumps({client: block.until for client, block in blocks.items()})
+            self._blocks = (blocks, body)
+        return body
+
+    def _purges_part(self, purges: Sequence[Purge]) -> bytes:
+        last, body = self._purges
+        if last is not purges:
+            body = orjson.dumps([(each.revision, each.at, *each.scope) for each in purges])
+            self._purges = (purges, body)
+        return body
+
+    def _upstream_parts(self, name: str, upstream: schema.Upstream, sources: Sources) -> _Composed:
+        entry = sources.registry.upstreams.get(name)
+        source = upstream.backends if entry is None else entry
+        last = self._upstreams.get(name)
+        forced = sources.forced.get(name)
+        if (
+            last is not None
+            and last.source is source
+            and source is not None
+            and last.forced == forced
+            and last.admins is sources.admins
+            and _answers(last.names, sources) == last.answers
+        ):
+            return last
+        rows = backends_of(name, upstream, entry)
+        if forced:
+            rows = [_forced(row, forced.get(row.key)) for row in rows]
+        names = tuple({row.address: None for row in rows if is_name(row.address)})
+        answers = _answers(names, sources)
+        # If one backend among thousands changed, re-encode only its part.
+        known = last is not None and (last.names, last.answers) == (names, answers)
+        alike = last if known and last and last.admins is sources.admins else None
+        addresses = [dialled(row, sources.resolved, sources.admins) for row in rows]
+        bodies = _encode_upstream(name, rows, addresses, sources.weights, alike)
+        return _Composed(source, forced, names, answers, rows, bodies, sources.admins)
+
+
+def _answers(names: Iterable[str], sources: Sources) -> tuple[object, ...]:
+    return tuple((sources.resolved.get(each), sources.weights.get(each)) for each in names)
+
+
+def _forced(row: BackendRow, to: str | None) -> BackendRow:
+    if to is None:
+        return row
+    state = State.ACTIVE if to == "up" else State.DISABLED
+    return row._replace(state=state.value)
+
+
+def _encode_upstream(
+    name: str,
+    rows: Sequence[BackendRow],
+    addresses: Sequence[tuple[str, ...]],
+    weights: Weights,
+    last: _Composed | None,
+) -> dict[str, bytes]:
+    """
+    Encode an upstream's parts. Even an empty upstream has one part.
+
+    A part whose rows are unchanged is reused from `last`, as the same object.
+    """
+    uneven = any(weights.get(row.address) for row in rows) if weights else False
+    scale = SCALE_MAX if uneven else share_scale({len(each) for each in addresses})
+    parts = {}
+    for index, start in enumerate(range(0, len(rows) or 1, PART_BACKENDS_MAX)):
+        end = start + PART_BACKENDS_MAX
+        part = f"{UPSTREAM}{name}/{index}"
+        if last is not None and part in last.bodies and last.rows[start:end] == rows[start:end]:
+            parts[part] = last.bodies[part]
+            continue
+        endpoints: list[tuple[object, ...]] = []
+        for row, each in zip(rows[start:end], addresses[start:end], strict=True):
+            if each == (row.address,) and scale == 1:  # The common case: a literal address.
+                endpoints.append((row.key, row.address, row.weight, row.state, row.backup))
+                continue
+            host = (found_by(row.address),) if is_name(row.address) else ()
+            said = weights.get(row.address) or dict.fromkeys(each, 1.0)
+            total = sum(said.get(address, 1.0) for address in each)
+            for address in each or ("",):
+                weight = share_weight(row.weight, total / said.get(address, 1.0), scale)
+                endpoints.append((row.key, address, weight, row.state, row.backup, *host))
+        # Older versions need `revision`, and they read this part after a downgrade.
+        plain = {"upstream": name, "index": index, "revision": 0, "endpoints": endpoints}
+        parts[part] = orjson.dumps(plain)
+    return parts
+
+
+def share_scale(counts: Collection[int]) -> int:
+    """Return the weight multiplier that lets each backend's weight divide among its endpoints."""
+    scale = math.lcm(*(count for count in counts if count))
+    return min(scale, SCALE_MAX)
+
+
+def share_weight(weight: int, count: float, scale: int) -> int:
+    """Return one of `count` endpoints' scaled weight. It is within 0.1% if the scale was capped."""
+    if weight == 0 or count == 0:
+        return 0
+    return max(1, round(weight * scale / count))
+
+
+# Serialising editions
+
+
+def pack(edition: Edition) -> bytes:
+    """Serialise an edition as a preface, a table of its parts, and the parts."""
+    table = orjson.dumps(
+        {
+            "number": edition.number,
+            "revision": edition.revision,
+            "parts": [(name, len(body)) for name, body in edition.parts.items()],
+        }
+    )
+    return b"".join(
+        (PREFACE.pack(MAGIC, FORMAT, len(table)), table, *edition.parts.values()),
+    )
+
+
+def unpack(data: bytes) -> Edition:
+    """Deserialise the output of `pack`. Raise FormatError if it cannot be read."""
+    if len(data) < PREFACE.size:
+        raise FormatError(f"the config snapshot is truncated ({len(data)} bytes)")
+    magic, number, table_bytes = PREFACE.unpack_from(data)
+    if magic != MAGIC:
+        raise FormatError("the data is not a config snapshot")
+    if number not in READABLE:
+        raise FormatError(
+            f"the config snapshot has format {number}, but this version reads format {FORMAT}"
+        )
+    start = PREFACE.size + table_bytes
+    try:
+        table = orjson.loads(data[PREFACE.size : start])
+    except orjson.JSONDecodeError as error:
+        raise FormatError("the config snapshot's section table is corrupt") from error
+    if len(data) != start + sum(length for _, length in table["parts"]):
+        raise FormatError("the config snapshot's sections are truncated")
+    parts = {}
+    for name, length in table["parts"]:
+        parts[name] = data[start : start + length]
+        start += length
+    return Edition(table["number"], table["revision"], parts)
+
+
+def digest(body: bytes) -> str:
+    """Return a digest for comparing parts."""
+    return blake2b(body, digest_size=12).hexdigest()
+
+
+# Reading editions, in the worker
+
+
+def decode_config(body: bytes) -> WorkerConfig:
+    """Read the `config` part."""
+    config: WorkerConfig = _reader(WorkerConfig)(orjson.loads(body))
+    return config
+
+
+@cache
+def _reader(kind: Any) -> Callable[[Any], Any]:
+    """Return a function that converts parsed JSON to `kind`, a type used in `lb.model`."""
+    kinds = get_args(kind)
+    if isinstance(kind, UnionType):  # Always `X | None`.
+        read = _reader(kinds[0])
+        return _as_it_is if read is _as_it_is else lambda plain: plain and read(plain)
+    if get_origin(kind) is tuple:
+        read = _reader(kinds[0])
+        return tuple if read is _as_it_is else lambda plain: tuple(map(read, plain))
+    if not (isinstance(kind, type) and is_dataclass(kind)):
+        return _as_it_is
+    readers = {name: _reader(each) for name, each in get_type_hints(kind).items()}
+    some = [(name, read) for name, read in readers.items() if read is not _as_it_is]
+
+    def make(plain: dict[str, Any]) -> Any:
+        for name in plain.keys() - readers.keys():  # Another version may write extra fields.
+            del plain[name]
+        for name, read in some:
+            if name in plain:  # It may also omit some.
+                plain[name] = read(plain[name])
+        return kind(**plain)
+
+    return make
+
+
+def _as_it_is(plain: Any) -> Any:
+    return plain
+
+
+def decode_upstream(body: bytes) -> UpstreamPart:
+    """Read one `upstream/<name>/<k>` part."""
+    plain = orjson.loads(body)
+    endpoints = tuple(
+        Endpoint(key, address, weight, _STATES[state], backup, *host)
+        for key, address, weight, state, backup, *host in plain["endpoints"]
+    )
+    return UpstreamPart(plain["upstream"], plain["index"], endpoints)
+
+
+def _encode_verdicts(verdicts: Verdicts) -> bytes:
+    """
+    Write the `verdicts` part.
+
+    After a downgrade, older workers start from this part, and they do not know the status
+    `starting`. Such endpoints are therefore written as unhealthy and listed a second time.
+    """
+    plain: dict[str, dict[str, Health]] = {}
+    for name, each in verdicts.items():
+        starting = {at: Health.UNHEALTHY for at, one in each.items() if one is Health.STARTING}
+        plain[name] = {**each, **starting}
+        if starting:
+            plain[name + STARTING] = starting
+    return orjson.dumps(plain)
+
+
+def decode_verdicts(body: bytes) -> dict[str, dict[str, Health]]:
+    """Decode the `verdicts` part: each checked endpoint's health, by upstream and endpoint ID."""
+    plain: dict[str, dict[str, str]] = orjson.loads(body)
+    return {
+        upstream: {address: _HEALTHS[value] for address, value in verdicts.items()}
+        | dict.fromkeys(plain.get(upstream + STARTING, ()), Health.STARTING)
+        for upstream, verdicts in plain.items()
+        if not upstream.endswith(STARTING)
+    }
+
+
+def decode_ejections(body: bytes) -> dict[str, dict[str, Ejection]]:
+    """Decode the `ejections` part: the ejected endpoints, by upstream and endpoint ID."""
+    plain = orjson.loads(body)
+    return {upstream: ejections_from_plain(each) for upstream, each in plain.items()}
+
+
+_DECODERS: dict[str, Callable[[bytes], Any]] = {
+    CONFIG: decode_config,
+    VERDICTS: decode_verdicts,
+    EJECTIONS: decode_ejections,
+    BLOCKS: orjson.loads,  # Expiry time by client.
+    PURGES: orjson.loads,  # See `proxy.purges`.
+}
+
+
+@dataclass(frozen=True, slots=True)
+class EditionChange:
+    """
+    The changes that a commit made. A field is None if it is unchanged.
+
+    If `upstreams` is set, it contains all upstreams. An unchanged upstream has the same tuple
+    object as before.
+    """
+
+    number: int
+    plans: WorkerConfig | None
+    upstreams: dict[str, tuple[Endpoint, ...]] | None
+    verdicts: dict[str, dict[str, Health]] | None
+    material: dict[str, bytes] | None = field(default=None, repr=False)
+    ejections: dict[str, dict[str, Ejection]] | None = None
+    sources: dict[str, bytes] | None = field(default=None, repr=False)  # Set together with `plans`.
+    blocks: dict[str, float] | None = None
+    purges: list[list[object]] | None = None
+
+
+class Assembly:
+    """
+    Collects parts as they arrive, and combines them into an edition at each commit.
+
+    Each `put` decodes one part, so yield to the event loop between calls. Memory use is limited by
+    the sender, which has only a few editions in flight.
+    """
+
+    def __init__(self) -> None:
+        self.number = 0  # The last committed edition.
+        self.digests: dict[str, str] = {}  # By part name; sent in the worker's hello.
+        self._parts: dict[str, Any] = {}
+        self._changed: set[str] = set()
+        self._upstreams: dict[str, tuple[Endpoint, ...]] = {}
+
+    def put(self, name: str, body: bytes) -> None:
+        """Decode and store one part of the next edition."""
+        if name.startswith(CONTROL):
+            return
+        if name.startswith((TLS, PLUGIN)):
+            self._parts[name] = body
+        elif name.startswith(UPSTREAM):
+            self._parts[name] = decode_upstream(body)
+        elif name in _DECODERS:
+            self._parts[name] = _DECODERS[name](body)
+        else:
+            return  # An unknown part, written by another version.
+        self.digests[name] = digest(body)
+        self._changed.add(name)
+
+    def drop(self, name: str) -> None:
+        """Remove a part from the next edition."""
+        if self._parts.pop(name, None) is not None:
+            del self.digests[name]
+            self._changed.add(name)
+
+    def commit(self, number: int) -> EditionChange:
+        """Commit the current parts as edition `number`. Raise OurError if they are incomplete."""
+        changed, self._changed = self._changed, set()
+        if CONFIG not in self._parts or VERDICTS not in self._parts:
+            raise OurError(
+                f"config snapshot {number} was committed before it was complete; this is a bug"
+            )
+        self.number = number
+        return EditionChange(
+            number=number,
+            plans=self._parts[CONFIG] if CONFIG in changed else None,
+            upstreams=self._join_upstreams(changed),
+            verdicts=self._parts[VERDICTS] if VERDICTS in changed else None,
+            material=self._join_material(changed),
+            ejections=self._parts.get(EJECTIONS, {}) if EJECTIONS in changed else None,
+            sources=self._named_by_digest(PLUGIN) if CONFIG in changed else None,
+            blocks=self._parts.get(BLOCKS, {}) if BLOCKS in changed else None,
+            purges=self._parts.get(PURGES, []) if PURGES in changed else None,
+        )
+
+    def load(self, edition: Edition) -> EditionChange:
+        """Load and commit a whole edition, as at worker startup. Only changed parts are decoded."""
+        for name in self._parts.keys() - edition.parts.keys():
+            self.drop(name)
+        for name, body in edition.parts.items():
+            if self.digests.get(name) != digest(body):
+                self.put(name, body)
+        return self.commit(edition.number)
+
+    def _join_material(self, changed: Iterable[str]) -> dict[str, bytes] | None:
+        if not any(name.startswith(TLS) for name in changed):
+            return None
+        return self._named_by_digest(TLS)
+
+    def _named_by_digest(self, prefix: str) -> dict[str, bytes]:
+        return {
+            name.removeprefix(prefix): body
+            for name, body in self._parts.items()
+            if name.startswith(prefix)
+        }
+
+    def _join_upstreams(self, changed: Iterable[str]) -> dict[str, tuple[Endpoint, ...]] | None:
+        touched = {name.split("/")[1] for name in changed if name.startswith(UPSTREAM)}
+        if not touched:
+            return None
+        pieces: dict[str, list[UpstreamPart]] = {}
+        for name, part in self._parts.items():
+            if name.startswith(UPSTREAM):
+                pieces.setdefault(part.upstream, []).append(part)
+        joined = {}
+        for upstream, parts in pieces.items():
+            if upstream in self._upstreams and upstream not in touched:
+                joined[upstream] = self._upstreams[upstream]
+                continue
+            parts.sort(key=lambda part: part.index)
+            joined[upstream] = tuple(endpoint for part in parts for endpoint in part.endpoints)
+        self._upstreams = joined
+        return dict(joined)

@@ -1,0 +1,1 @@
+"""IP addresses, CIDR ranges, TLS contexts, the PROXY protocol and connection admission."""

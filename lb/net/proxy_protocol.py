@@ -1,0 +1,184 @@
+"""
+Parses and writes PROXY protocol headers (versions 1 and 2), which carry a client's address.
+
+Headers are read from trusted proxies and written to backends. Anyone can forge a header, so the
+caller must know that the peer is supposed to send one. There is no auto-detection: a connection
+that does not begin with a complete, well-formed header is rejected.
+
+Of the version 2 TLVs, only the TLS one is interpreted; the others are only checked for length. Unix
+socket and datagram addresses are not supported.
+
+https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Final
+
+from lb.net.ip import unmapped
+
+V1_BYTES_MAX: Final = 107  # The protocol's maximum, including CRLF.
+V2_BYTES_MAX: Final = 4096  # Including TLVs. The fixed part and the addresses take up to 52.
+TLVS_MAX: Final = 128  # Proxies send fewer than ten.
+V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
+V1_WORD: Final = b"PROXY "
+UNKNOWN: Final = b"PROXY UNKNOWN\r\n"
+LOCAL: Final = V2_SIGNATURE + b"\x20\x00\x00\x00"
+
+_V2_HEAD = struct.Struct("!12sBBH")
+_V1 = re.compile(rb"PROXY (TCP4|TCP6) ([0-9A-Fa-f:.]+) ([0-9A-Fa-f:.]+) ([0-9]{1,5}) ([0-9]{1,5})")
+# family: bytes per address, and of the address block
+_STREAMS: Final = {0x11: (4, 12), 0x21: (16, 36)}
+# Unspecified and Unix socket: accepted, without addresses.
+_UNTOLD: Final = frozenset({0x00, 0x31})
+_TLV_OF_TLS: Final = 0x20
+_SPOKE_TLS: Final = 0x01  # PP2_CLIENT_SSL, in the first byte of that TLV.
+
+Address = tuple[str, int]
+
+
+class ProxyHeaderError(Exception):
+    """The data is not a valid PROXY header. The message gives the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ends:
+    """A client connection's source and destination. `tls` is true if the proxy terminated TLS."""
+
+    source: Address
+    target: Address
+    tls: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ProxyHeader:
+    """A parsed header of `size` bytes. `ends` is None if it carries no client address."""
+
+    ends: Ends | None
+    size: int
+
+
+def read_proxy_header(data: bytes) -> ProxyHeader | None:
+    """
+    Parse the header at the start of `data`. Return None if it is incomplete.
+
+    Raises:
+        ProxyHeaderError: The data does not start with a valid header.
+    """
+    if data[:12] == V2_SIGNATURE[: len(data)]:
+        return _read_v2(data) if len(data) >= _V2_HEAD.size else None
+    if data[:6] == V1_WORD[: len(data)]:
+        return _read_v1(data)
+    raise ProxyHeaderError("the connection did not start with a PROXY header")
+
+
+def write_proxy_header(version: str, ends: Ends | None) -> bytes:
+    """Serialise a `v1` or `v2` header. Pass None for a connection that has no client."""
+    if ends is None:
+        return UNKNOWN if version == "v1" else LOCAL
+    source, target = ip_address(ends.source[0]), ip_address(ends.target[0])
+    if source.version != target.version:  # The header has one address family for both.
+        source, target = _as_ipv6(source), _as_ipv6(target)
+    ports = ends.source[1], ends.target[1]
+    if version == "v1":
+        return b"PROXY TCP%d %b %b %d %d\r\n" % (
+            source.version, str(source).encode(), str(target).encode(), *ports
+        )  # fmt: skip
+    family = 0x11 if source.version == 4 else 0x21
+    addresses = source.packed + target.packed + struct.pack("!HH", *ports)
+    return _V2_HEAD.pack(V2_SIGNATURE, 0x21, family, len(addresses)) + addresses
+
+
+def _read_v1(data: bytes) -> ProxyHeader | None:
+    end = data.find(b"\r\n", 0, V1_BYTES_MAX)
+    if end < 0:
+        if len(data) >= V1_BYTES_MAX:
+            raise ProxyHeaderError("the PROXY line is not terminated")
+        return None
+    line, size = data[:end], end + 2
+    if line == b"PROXY UNKNOWN" or line.startswith(b"PROXY UNKNOWN "):
+        return ProxyHeader(None, size)
+    found = _V1.fullmatch(line)
+    if found is None:
+        raise ProxyHeaderError("malformed PROXY line")
+    family = 4 if found[1] == b"TCP4" else 6
+    return ProxyHeader(
+        Ends(
+            (_address(found[2], family), _port(found[4])),
+            (_address(found[3], family), _port(found[5])),
+        ),
+        size,
+    )
+
+
+def _read_v2(data: bytes) -> ProxyHeader | None:
+    _, kind, family, length = _V2_HEAD.unpack_from(data)
+    if kind >> 4 != 2:
+        raise ProxyHeaderError(f"unsupported PROXY protocol version {kind >> 4}")
+    if kind & 15 > 1:
+        raise ProxyHeaderError("unknown PROXY command")
+    size = _V2_HEAD.size + length
+    if size > V2_BYTES_MAX:
+        raise ProxyHeaderError(f"the PROXY header is too large ({size} bytes)")
+    if len(data) < size:
+        return None
+    if kind & 15 == 0 or family in _UNTOLD:
+        return ProxyHeader(None, size)
+    if family not in _STREAMS:
+        raise ProxyHeaderError("the PROXY header does not describe a TCP connection")
+    octets, whole = _STREAMS[family]
+    if length < whole:
+        raise ProxyHeaderError("the PROXY header is too short for its addresses")
+    tls = _tell_of_tls(data[_V2_HEAD.size + whole : size])
+    rest = data[_V2_HEAD.size : _V2_HEAD.size + whole]
+    ports = struct.unpack("!HH", rest[2 * octets :])
+    source, target = (
+        str(unmapped(ip_address(packed))) for packed in (rest[:octets], rest[octets : 2 * octets])
+    )
+    return ProxyHeader(Ends((source, ports[0]), (target, ports[1]), tls), size)
+
+
+def _tell_of_tls(data: bytes) -> bool:
+    """Whether the TLVs report that the client connected to the proxy over TLS."""
+    tls, at, count = False, 0, 0
+    while at < len(data):
+        count += 1
+        if count > TLVS_MAX:
+            raise ProxyHeaderError(f"the PROXY header has more than {TLVS_MAX} TLVs")
+        start = at + 3
+        end = start + int.from_bytes(data[at + 1 : start], "big")
+        if end > len(data):
+            raise ProxyHeaderError("a TLV extends past the end of the PROXY header")
+        if data[at] == _TLV_OF_TLS and end > start:
+            tls = bool(data[start] & _SPOKE_TLS)
+        at = end
+    return tls
+
+
+def _address(text: bytes, family: int) -> str:
+    try:
+        address = ip_address(text.decode("ascii"))
+    except ValueError:
+        raise ProxyHeaderError("the PROXY line has an invalid address") from None
+    if address.version != family:
+        raise ProxyHeaderError("the PROXY line has an address of the wrong family")
+    return str(unmapped(address))
+
+
+def _port(digits: bytes) -> int:
+    port = int(digits)
+    if port > 65535 or (digits[:1] == b"0" and len(digits) > 1):
+        raise ProxyHeaderError("the PROXY line has an invalid port")
+    return port
+
+
+def _as_ipv6(address: IPv4Address | IPv6Address) -> IPv6Address:
+    return (
+        IPv6Address(b"\0" * 10 + b"\xff\xff" + address.packed)
+        if address.version == 4
+        else (IPv6Address(address.packed))
+    )

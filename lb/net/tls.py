@@ -1,0 +1,106 @@
+"""TLS helpers: creating contexts, loading certificates from memory, and formatting subjects."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterable
+from typing import Final
+
+from lb.support.linux import memory_file
+
+HTTP2: Final = "h2"
+ALPN: Final = ["http/1.1"]
+_SPECIAL: Final = frozenset(',+"\\<>;=')
+_SHORT: Final = {  # RFC 4514 3
+    "commonName": "CN",
+    "localityName": "L",
+    "stateOrProvinceName": "ST",
+    "organizationName": "O",
+    "organizationalUnitName": "OU",
+    "countryName": "C",
+    "streetAddress": "STREET",
+    "domainComponent": "DC",
+    "userId": "UID",
+}
+
+
+def new_context(side: int) -> ssl.SSLContext:
+    """
+    Create a TLS context with Accord's defaults. `side` is ssl.PROTOCOL_TLS_CLIENT or _SERVER.
+
+    Since Python 3.13, `ssl.create_default_context` rejects CA certificates that lack extensions
+    required by RFC 5280. Those from `openssl req -x509` lack some, and curl, nginx and browsers
+    accept them, so strict verification is off.
+    """
+    context = ssl.SSLContext(side)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+def client_context(
+    *, verify: bool = True, authorities: bytes | None = None, pair: bytes = b""
+) -> ssl.SSLContext:
+    """
+    Create a context for connecting to HTTP servers. Workers and health checks both use it.
+
+    Args:
+        verify: Verify the server's certificate and name.
+        authorities: The trusted CAs as PEM. None uses the system's CAs, and b"" trusts none.
+        pair: A client certificate and key as PEM, presented if the server requests one.
+    """
+    context = new_context(ssl.PROTOCOL_TLS_CLIENT)
+    if not verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    elif authorities is None:
+        context.load_default_certs()
+    elif authorities:
+        context.load_verify_locations(cadata=authorities.decode())
+    if pair:
+        load_pair(context, pair)
+    context.set_alpn_protocols(ALPN)
+    return context
+
+
+def load_pair(context: ssl.SSLContext, pem: bytes) -> None:
+    """
+    Load a certificate, its chain and its key from PEM data.
+
+    The ssl module only reads files, so the data passes through a temporary memfd.
+
+    Raises:
+        ssl.SSLError: The data is invalid, the key does not match, or the key is encrypted. OpenSSL
+            would otherwise prompt for the passphrase on the terminal.
+    """
+    fd = memory_file("pem")
+    with open(fd, "wb", buffering=0) as file:
+        file.write(pem)
+        context.load_cert_chain(f"/proc/self/fd/{fd}", password=_no_passphrase)
+
+
+def distinguished_name(subject: Iterable[Iterable[tuple[str, str]]]) -> bytes:
+    """Format a subject as an RFC 4514 string: most specific part first, in header-safe ASCII."""
+    parts = [
+        "+".join(f"{_SHORT.get(kind, kind)}={_escaped(value)}" for kind, value in each)
+        for each in subject
+    ]
+    return ",".join(reversed(parts)).encode("ascii")
+
+
+def _no_passphrase() -> bytes:
+    return b""
+
+
+def _escaped(value: str) -> str:
+    """Escape a value (RFC 4514 2.4). Characters outside printable ASCII become hex UTF-8 bytes."""
+    out = []
+    for at, letter in enumerate(value):
+        outer = at in (0, len(value) - 1)
+        if letter in _SPECIAL or (letter == " " and outer) or (letter == "#" and at == 0):
+            out.append(f"\\{letter}")
+        elif " " <= letter <= "~":
+            out.append(letter)
+        else:
+            out.append("".join(f"\\{octet:02X}" for octet in letter.encode()))
+    return "".join(out)

@@ -1,0 +1,351 @@
+"""
+Loads and validates plugin classes, and builds their `Config` objects from plain values.
+
+Each version of a source file becomes a module with a unique name, so old code can run alongside new
+code for as long as it is in use. Any failure during loading becomes a `PluginError` with the line
+number.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import inspect
+import logging
+import random
+import sys
+import traceback
+import typing
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from hashlib import blake2b
+from types import ModuleType, UnionType
+from typing import Any, Final
+
+from lb.errors import ExitCode, OperatorError
+from lb.plugin.api import API, HOOKS, Count, Plugin, Table, waits
+from lb.plugin.extensions import REGISTERED
+
+PREFIX: Final = "_lbp_"
+SOURCE_BYTES_MAX: Final = 512 * 1024
+FAILURES: Final = (Exception, SystemExit, GeneratorExit)
+"""The exceptions that count as a plugin's own failure, including a call of sys.exit()."""
+
+
+class PluginError(OperatorError):
+    """A plugin cannot be used. `file` and `line` give the location; line 0 means the whole file."""
+
+    exit_status = ExitCode.INVALID_CONFIG
+
+    def __init__(self, message: str, hint: str = "", file: str = "", line: int = 0) -> None:
+        super().__init__(message, hint)
+        self.file = file
+        self.line = line
+
+    @property
+    def where(self) -> str:
+        """The location as `file:line`, or only the file if there is no line."""
+        return f"{self.file}:{self.line}" if self.line else self.file
+
+
+def digest_of(source: bytes) -> str:
+    """Return a digest that identifies one version of a plugin's source."""
+    return blake2b(source, digest_size=8).hexdigest()
+
+
+def load(stem: str, source: bytes, file: str) -> ModuleType:
+    """
+    Execute a plugin's source as a new module, or return the module if this version is loaded.
+
+    `file` is used only in messages and tracebacks.
+
+    Raises:
+        PluginError: The source cannot be compiled or executed.
+    """
+    name = f"{PREFIX}{stem}_{digest_of(source)}"
+    if name in sys.modules:
+        return sys.modules[name]
+    module = ModuleType(name)
+    module.__file__ = file
+    del module.__spec__  # Python 3.15 warns about an empty spec in every traceback.
+    sys.modules[name] = module  # @dataclass looks up its module while the class is created.
+    loaded = False
+    try:
+        exec(compile(source, file, "exec", dont_inherit=True), module.__dict__)
+        loaded = True
+    except SyntaxError as error:
+        raise PluginError(
+            f"Python syntax error: {error.msg}", file=error.filename or file, line=error.lineno or 0
+        ) from None
+    except FAILURES as error:
+        raise PluginError(
+            f"cannot be imported: {described(error)}", file=file, line=line_in(error, file)
+        ) from None
+    finally:
+        if not loaded:
+            del sys.modules[name]
+    return module
+
+
+def forget(keep: set[str]) -> bool:
+    """
+    Unregister the plugin modules that are not in `keep`. Return whether there were any.
+
+    A module stays alive for as long as running code refers to it.
+    """
+    gone = [name for name in sys.modules if name.startswith(PREFIX) and name not in keep]
+    for name in gone:
+        del sys.modules[name]
+    return bool(gone)
+
+
+def plugin_in(module: ModuleType) -> type[Plugin[Any]] | None:
+    """Return a module's plugin class, or None. Raise PluginError if it is invalid or not unique."""
+    file = module.__file__ or module.__name__
+    found = [
+        value
+        for value in vars(module).values()
+        if isinstance(value, type)
+        and issubclass(value, Plugin)
+        and value.__module__ == module.__name__
+        and "name" in vars(value)
+    ]
+    if len(found) > 1:
+        names = " and ".join(cls.__name__ for cls in found)
+        raise PluginError(
+            f"a file must define only one plugin, but this one defines {names}", file=file
+        )
+    if not found:
+        return None
+    check(found[0], file)
+    return found[0]
+
+
+def check(cls: type[Plugin[Any]], file: str) -> None:
+    """Raise PluginError if a class has the wrong API version, `Config` or hooks."""
+    if cls.api != API:
+        raise PluginError(
+            f"{cls.__name__} requires plugin API {cls.api}, but Accord provides API {API}",
+            "see docs/how-to/writing-plugins.md for what changed",
+            file,
+        )
+    if cls.Config is not None and not dataclasses.is_dataclass(cls.Config):
+        raise PluginError(f"{cls.__name__}.Config is not a dataclass", "write @dataclass", file)
+    for hook, names in HOOKS.items():
+        _check_hook(cls, hook, names, file)
+    for hook in ("on_finish", "start", "stop"):
+        if waits(getattr(cls, hook, None)):
+            raise PluginError(
+                f"{cls.__name__}.{hook} cannot be async",
+                "use ctx.spawn to run asynchronous work",
+                file,
+                _line_of(getattr(cls, hook)),
+            )
+    unknown = [name for name in vars(cls) if name.startswith("on_") and name not in HOOKS]
+    if unknown:
+        raise PluginError(
+            f"{cls.__name__}.{unknown[0]} is not a known hook",
+            f"the hooks are {', '.join(HOOKS)}",
+            file,
+            _line_of(getattr(cls, unknown[0])),
+        )
+
+
+def _check_hook(cls: type[Plugin[Any]], hook: str, names: tuple[str, ...], file: str) -> None:
+    """Raise PluginError if a hook is not callable with the parameters `names`."""
+    if not hasattr(cls, hook):
+        return
+    found = inspect.getattr_static(cls, hook)
+    if not callable(getattr(cls, hook)):
+        raise PluginError(f"{cls.__name__}.{hook} is not a function", file=file)
+    if inspect.isfunction(found):
+        taken = ("self", *names)
+        try:
+            inspect.signature(found).bind(*taken)
+        except TypeError:
+            raise PluginError(
+                f"{cls.__name__}.{hook} has the wrong parameters",
+                f"write {hook}({', '.join(taken)})",
+                file,
+                _line_of(found),
+            ) from None
+
+
+def _line_of(function: Any) -> int:
+    code = getattr(function, "__code__", None)
+    return code.co_firstlineno if code is not None else 0
+
+
+def class_of(code: Mapping[str, str], name: str) -> type[Plugin[Any]]:
+    """Load the plugin class `name` from its `code` entry in the config. May raise PluginError."""
+    file = code["file"]
+    module = module_of(code)
+    if "entry" in code:
+        cls = getattr(module, code["entry"].partition(":")[2] or name, None)
+        if not (isinstance(cls, type) and issubclass(cls, Plugin)):
+            raise PluginError(
+                f"{code['entry']} is not a plugin", "it must be a subclass of Plugin", file
+            )
+        check(cls, file)
+    else:
+        cls = plugin_in(module)
+        if cls is None:
+            raise PluginError(
+                "the file does not define a plugin", "define a subclass of Plugin", file
+            )
+    if "entry" not in code and cls.name != name:
+        raise PluginError(
+            f'the plugin name changed from "{name}" to "{cls.name}" while it was being loaded',
+            file=file,
+        )
+    return cls
+
+
+def module_of(code: Mapping[str, str]) -> ModuleType:
+    """Load the module of a `code` entry, which has either source text or an entry point."""
+    if "entry" not in code:
+        return load(code["stem"], code["source"].encode(), code["file"])
+    try:
+        return importlib.import_module(code["entry"].partition(":")[0])
+    except FAILURES as error:
+        raise PluginError(
+            f"{code['entry']} cannot be imported: {described(error)}", file=code["file"]
+        ) from None
+
+
+def rehearsed(cls: type[Plugin[Any]], values: dict[str, Any], file: str) -> list[str]:
+    """
+    Dry-run a plugin: create, start and stop it as a worker would. Return the warnings it logged.
+
+    Raises:
+        PluginError: One of the steps raised an exception.
+    """
+    heard = _Heard(logging.WARNING)
+
+    def rehearse() -> None:
+        context = Rehearsal()
+        context.log.addHandler(heard)
+        plugin = cls(configure(cls, values), context)
+        plugin.start()
+        plugin.stop()
+
+    guarded(rehearse, f"plugin {cls.name}", file)
+    return heard.messages
+
+
+class _Heard(logging.Handler):
+    def __init__(self, level: int) -> None:
+        super().__init__(level)
+        self.messages: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.messages.append(record.getMessage())
+
+
+class Rehearsal:
+    """A `Context` without side effects, for dry runs."""
+
+    node = "rehearsal"
+    config_path = "rehearsal"
+    instances = 1
+
+    def __init__(self) -> None:
+        # Outside the logger hierarchy, so nothing propagates.
+        self.log = logging.Logger("lb.plugin")
+        self.rng = random.Random(0)
+
+    def now(self) -> float:
+        """Return a constant time."""
+        return 0.0
+
+    def count(self, event: str) -> Count:
+        """Return a counter that does nothing."""
+        return lambda by=1: None
+
+    def table(self, name: str) -> Table:
+        """Return a table that is always empty."""
+        return _NoTable()
+
+    def every(self, seconds: float, call: Callable[[], None]) -> None:
+        """Ignore the timer."""
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Discard the coroutine without running it."""
+        work.close()
+
+
+class _NoTable:
+    def get(self, key: bytes) -> float:
+        return 0.0
+
+    def put(self, key: bytes, value: float) -> None:
+        pass
+
+
+def registered_in(module: ModuleType, sort: str) -> dict[str, Any]:
+    """Return a module's registered balancers or health checks (chosen by `sort`), by name."""
+    found = {}
+    for value in vars(module).values():
+        mark = getattr(value, REGISTERED, None)
+        if mark is not None and mark[0] == sort:
+            found[mark[1]] = value
+    return found
+
+
+def described(error: BaseException) -> str:
+    """Format an exception as one line."""
+    said = " ".join(str(error).split())[:300]
+    return f"{type(error).__name__}: {said}" if said else type(error).__name__
+
+
+def line_in(error: BaseException, file: str) -> int:
+    """Return the innermost traceback line in `file`, or 0 if the traceback has none."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return next((each.lineno or 0 for each in reversed(frames) if each.filename == file), 0)
+
+
+async def contained(work: Awaitable[Any]) -> Any:
+    """Await plugin code. Turn an exit into RuntimeError, so that it cannot stop the event loop."""
+    try:
+        return await work
+    except (SystemExit, GeneratorExit) as error:
+        raise RuntimeError(described(error)) from error
+
+
+# --- Configs ----------------------------------------------------------------------------------
+
+
+def hints_of(cls: type) -> dict[str, Any]:
+    """Return the types of a dataclass's fields, including `Annotated` metadata."""
+    return typing.get_type_hints(cls, include_extras=True)
+
+
+def configure(cls: type[Plugin[Any]], values: dict[str, Any]) -> Any:
+    """Build a plugin's `Config` from validated plain values. Return None if it has no `Config`."""
+    return None if cls.Config is None else _revive(cls.Config, values)
+
+
+def _revive(sort: Any, value: Any) -> Any:
+    """Recursively convert dictionaries into the dataclasses that the type `sort` declares."""
+    origin, inner = typing.get_origin(sort), typing.get_args(sort)
+    if origin is typing.Annotated:
+        return _revive(inner[0], value)
+    if isinstance(sort, type) and dataclasses.is_dataclass(sort):
+        hints = hints_of(sort)
+        return sort(**{key: _revive(hints[key], each) for key, each in value.items()})
+    if origin in (typing.Union, UnionType) and value is not None:
+        return _revive(next(each for each in inner if each is not type(None)), value)
+    if origin is list:
+        return [_revive(inner[0], each) for each in value]
+    if origin is dict:
+        return {key: _revive(inner[1], each) for key, each in value.items()}
+    return value
+
+
+def guarded(call: Callable[[], None], what: str, file: str) -> None:
+    """Call plugin code, and convert any failure into a PluginError."""
+    try:
+        call()
+    except FAILURES as error:
+        raise PluginError(
+            f"{what} failed: {described(error)}", file=file, line=line_in(error, file)
+        ) from None

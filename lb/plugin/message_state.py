@@ -1,0 +1,79 @@
+"""
+The changes that plugins have made to a message, as the data path reads them.
+
+`Request` and `Response` in `api` extend these classes. This part is read several times per request,
+so it is compiled with mypyc. The public classes cannot be compiled, because plugins may set
+arbitrary attributes on them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from lb.http.headers import FRAMING_OF_RESPONSES, OF_REQUESTS, Headers
+from lb.support.mypyc import mypyc_attr
+
+if TYPE_CHECKING:
+    from lb.http.message import RequestHead
+    from lb.plugin.api import HeadSource, RequestSource, Transform
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class RequestState:
+    """The plugin state of one request."""
+
+    # Class-level defaults, so that a request pays only for the attributes that are set.
+    _headers: Headers | None = None
+    _path: str | None = None
+    _state: dict[str, Any] | None = None
+    _id: str | None = None
+    new_target: bytes | None = None
+    new_host: bytes | None = None
+    preferred: str = ""
+    forbidden: frozenset[str] = frozenset()
+    transforms: tuple[Transform, ...] = ()
+    resized: bool = False  # A transform may change the body's length.
+    new_body: bytes | None = None
+    touched: bool = False  # Something other than the headers has changed.
+    sampled: bool = False  # Hook calls are timed for the metrics.
+    asked: int = -1  # The index of the last plugin whose request hook was called.
+    answering: int = 0  # The index of the plugin that is processing the response.
+
+    def __init__(self, origin: RequestSource) -> None:
+        self._origin = origin
+        self._head: RequestHead = origin.head  # Saved here, because `origin` drops it at the end.
+
+    def _open_headers(self) -> Headers:
+        headers = self._headers
+        if headers is None:
+            fields = self._head.fields
+            headers = Headers(fields.block, fields.kept, OF_REQUESTS, fields.plain, fields.names)
+            self._headers = headers
+        return headers
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class ResponseState:
+    """The plugin state of one response."""
+
+    _headers: Headers | None = None
+    transforms: tuple[Transform, ...] = ()
+    resized: bool = False  # A transform may change the body's length.
+    new_status: int = 0
+
+    def __init__(
+        self, source: HeadSource, backend: str, has_body: bool, endpoint: str = ""
+    ) -> None:
+        self._source = source
+        self.backend = backend  # The backend's key, or "" if the proxy itself responds.
+        self.endpoint = backend and (endpoint or backend)  # As in `Request.endpoints`.
+        self.has_body = has_body  # False if the method or the status forbids a body.
+
+    def _open_headers(self) -> Headers:
+        headers = self._headers
+        if headers is None:
+            fields = self._source.fields
+            owned = FRAMING_OF_RESPONSES
+            headers = Headers(fields.block, fields.kept, owned, fields.plain, fields.names)
+            self._headers = headers
+        return headers

@@ -1,0 +1,158 @@
+"""
+The worker's access log: one line per finished request, written in batches.
+
+The request path only calls `records.append(record)`. Records are formatted and written every 200
+ms, or as soon as `FLUSH_LINES` have accumulated. If the log cannot be written, lines are dropped
+and counted, and requests are unaffected. See `line_writer` for the I/O and `access_log_format` for
+the formats.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Final
+
+from lb.model import AccessLog
+from lb.proxy.recent_requests import RecentExchanges
+from lb.telemetry.access_log_format import JsonFormat, Redaction, make_format
+from lb.telemetry.line_writer import LineWriter
+from lb.telemetry.metrics import Meters
+from lb.telemetry.record import Record
+
+FLUSH_LINES: Final = 256
+FLUSH_SECONDS = 0.2
+WARN_SECONDS = 60.0  # Minimum interval between a worker's warnings about the same log.
+
+_log = logging.getLogger("lb.accesslog")
+
+
+class AccessLogWriter:
+    """
+    The access log of one worker.
+
+    On the hot path, call `append(record)` if `enabled` is set, and then `flush()` if `full()`. Call
+    `tick` from the worker's timer at least every 200 ms. `records` and `append` are never rebound,
+    so callers may cache them. `configure` may change `enabled` and `wants_head`.
+    """
+
+    def __init__(self, settings: AccessLog, node: str, worker: int, meters: Meters) -> None:
+        self.records: list[Record] = []
+        self.append = self.records.append
+        self.recent = RecentExchanges()
+        self.enabled = False
+        self.wants_head = False
+        self._worker = worker
+        self._meters = meters
+        self._dropped = meters.counter("lb_access_log_dropped_total", worker=str(worker))
+        self._stale = meters.gauge("lb_access_log_stale", worker=str(worker))
+        self._writer: LineWriter | None = None
+        self._flushed_at = 0.0
+        self._lost = 0  # Lines lost by the current writer that the metrics already include.
+        self._warned_at: float | None = None  # Time of the last warning about lost lines.
+        self._adopt(settings, node)
+
+    def configure(self, settings: AccessLog, node: str) -> None:
+        """Apply new settings. Pending records are first written with the old settings."""
+        if (settings, node) == self._settings:
+            return
+        self.flush()
+        writer = self._writer
+        if writer is not None and writer.target != settings.output:
+            writer.close(wait=0.0)
+            self._count_lost(writer)
+            self._writer = None
+        self._adopt(settings, node)
+
+    def full(self) -> bool:
+        """Whether enough records are pending to flush before the next tick."""
+        return len(self.records) >= FLUSH_LINES
+
+    def tick(self, now: float) -> None:
+        """Flush if a flush is due, and report lost lines. `now` is monotonic time in seconds."""
+        if now - self._flushed_at >= FLUSH_SECONDS or self.full():
+            self._flushed_at = now
+            self.flush()
+            if self._writer is not None:
+                self._warn(self._writer, self._count_lost(self._writer), now)
+
+    def flush(self) -> None:
+        records = self.records.copy()
+        self.records.clear()
+        if not records:
+            return
+        if self._writer is not None:
+            lines = self._format.lines(records)
+            longest = self._writer.line_max
+            if longest is not None:
+                for at, line in enumerate(lines):
+                    if len(line) > longest:
+                        lines[at] = self._format.short_line(records[at], longest)
+            self._writer.write(lines)
+            for record in records if self.wants_head else ():
+                record.octets = b""  # Do not retain headers: they are large and may hold secrets.
+            self.recent.take(lines if isinstance(self._format, JsonFormat) else records)
+
+    def told(self, request_id: str) -> bytes:
+        """Return a JSON list of the recent requests with this ID, or of failures if it is ""."""
+        self.flush()
+        return self.recent.told(request_id.encode(), self._plainly)
+
+    def clients(self, now: float, connected: Iterable[str]) -> bytes:
+        """Return the top clients as JSON. See `RecentExchanges.clients`."""
+        self.flush()
+        return self.recent.clients(now, connected)
+
+    def reopen(self) -> None:
+        """Flush to the old file, then reopen the log by name, for log rotation."""
+        self.flush()
+        if self._writer is not None:
+            self._writer.reopen()
+            if (why := self._writer.stale) and self._worker == 0:
+                _log.warning(
+                    "cannot reopen access log %s: %s; still writing to the renamed file",
+                    *(self._writer.target, why),
+                )
+
+    def close(self) -> None:
+        """Flush and close the log, waiting up to one second for a stalled reader."""
+        self.flush()
+        if self._writer is not None:
+            self._writer.close()
+            self._count_lost(self._writer)
+            self._writer = None
+        self.enabled = False
+
+    def _adopt(self, settings: AccessLog, node: str) -> None:
+        self._settings = settings, node
+        self._format = make_format(settings, node, self._worker)
+        self._plainly = JsonFormat(Redaction(settings.redact), node, self._worker)
+        self.enabled = settings.output != "off"
+        self.wants_head = self.enabled and self._format.wants_head
+        if self.enabled and self._writer is None:
+            self._writer = LineWriter(settings.output)
+            self._lost = 0
+            self._warned_at = None
+            if self._writer.problem and self._worker == 0:  # Warn once, and before any request.
+                _log.warning("access log %s: %s", settings.output, self._writer.problem)
+
+    def _count_lost(self, writer: LineWriter) -> int:
+        lost = writer.lost - self._lost
+        self._lost += lost
+        self._meters.view[self._dropped] += lost
+        self._meters.view[self._stale] = bool(writer.stale)
+        return lost
+
+    def _warn(self, writer: LineWriter, lost: int, now: float) -> None:
+        if lost:
+            if self._warned_at is None or now - self._warned_at >= WARN_SECONDS:
+                self._warned_at = now
+                _log.warning(
+                    "access log %s: %s; lines are being dropped and counted in %s",
+                    writer.target,
+                    writer.problem or "writing failed temporarily",
+                    "lb_access_log_dropped_total",
+                )
+        elif self._warned_at is not None and now - self._warned_at >= WARN_SECONDS:
+            self._warned_at = None
+            _log.warning("access log %s is writable again", writer.target)

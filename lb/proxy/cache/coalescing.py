@@ -1,0 +1,102 @@
+"""
+Request coalescing: concurrent misses for one cache key share one fetch.
+
+Waiters are released together as soon as the response headers show that the response cannot be
+shared with them, so requests for uncacheable responses are never serialised. They are also released
+after `WAIT_S_MAX`. Compare nginx's proxy_cache_lock.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from lb.proxy.backends.local_origin import LocalOrigin
+from lb.proxy.cache.entry import Kept, Teller
+from lb.proxy.sockets.deadlines import NEVER
+
+if TYPE_CHECKING:
+    from lb.http.message import RequestHead
+    from lb.proxy.bodies.request_body import RequestBody
+    from lb.proxy.exchange_interface import RunningExchange
+
+WAIT_S_MAX: Final = 30.0  # After waiting this long, a request goes to the backend itself.
+# Fetches that one request may wait for. If the first is for another variant, is purged, or loses
+# its client, its waiters share one more fetch per variant. After that they all go to the backend.
+WAITS_MAX: Final = 2
+
+
+class Flight:
+    """A fetch in progress, and its waiters. `values` identifies the variant that they share."""
+
+    __slots__ = ("values", "waiting")
+
+    def __init__(self, values: tuple[bytes, ...]) -> None:
+        self.values = values
+        self.waiting: dict[Waiter, None] = {}  # an ordered set, with one item per request
+
+    def turn_away(self, kept: Kept) -> None:
+        """Wake the waiters that `kept` will not match, because of Vary or their identity."""
+        for waiter in tuple(self.waiting):
+            if not kept.fits(waiter.teller, waiter.lines):
+                waiter.wake()
+
+    def land(self) -> None:
+        """Wake all waiters, because the response has been stored or will not be."""
+        for waiter in tuple(self.waiting):
+            waiter.wake()
+
+
+class Waiter(LocalOrigin):
+    """The local origin of a waiting request. `lines` holds the headers it would forward."""
+
+    __slots__ = ("_exchange", "_flight", "deadline", "lines", "teller")
+
+    def __init__(
+        self, exchange: RunningExchange, flight: Flight, teller: Teller, lines: bytes
+    ) -> None:
+        super().__init__()
+        self._exchange: RunningExchange | None = exchange
+        self._flight = flight
+        self.teller = teller
+        self.lines = lines
+        self.deadline = NEVER
+
+    def begin(
+        self,
+        exchange: RunningExchange,
+        head: RequestHead,
+        host: bytes,
+        via: bytes,
+        body: RequestBody | None,
+        now: float,
+    ) -> None:
+        self._flight.waiting[self] = None
+        self.deadline = exchange.waited_since + WAIT_S_MAX
+        exchange.worker.deadlines.watch(self)
+
+    def on_deadline(self, now: float) -> None:
+        """Stop waiting, because `WAIT_S_MAX` has passed."""
+        self.wake()
+
+    def wake(self) -> None:
+        """Schedule the request to repeat its cache lookup in the next loop iteration."""
+        exchange = self._exchange
+        if exchange is not None and self in self._flight.waiting:
+            self._leave()
+            exchange.worker.loop.call_soon(self._go_on)
+
+    def close(self) -> None:
+        if self._exchange is not None:
+            self._leave()
+            self._exchange = None
+
+    def _go_on(self) -> None:
+        exchange, self._exchange = self._exchange, None
+        if exchange is not None:
+            exchange.look_again(monotonic())
+
+    def _leave(self) -> None:
+        assert self._exchange is not None, "the request must be sent first"
+        self._flight.waiting.pop(self, None)
+        self._exchange.worker.deadlines.forget(self)

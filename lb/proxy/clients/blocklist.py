@@ -1,0 +1,75 @@
+"""Enforcement of client blocks (`lb client block`), which apply to all listeners."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf
+from typing import TYPE_CHECKING, Final, Protocol
+
+from lb.http.local_reply import Reply
+from lb.net.cidr import Networks
+
+if TYPE_CHECKING:
+    from lb.proxy.exchange_interface import RunningExchange
+
+BLOCKED: Final = "denied"  # the outcome in the access log
+SAID: Final = "this client address is temporarily blocked"
+
+
+class Client(Protocol):
+    """An HTTP/1 or HTTP/2 client connection."""
+
+    @property
+    def peer(self) -> str:
+        """The client's address."""
+
+    @property
+    def exchanges(self) -> Sequence[RunningExchange]:
+        """The in-flight requests on this connection."""
+
+    def kill(self, end: str) -> None:
+        """Close the connection immediately, logging `end` as the outcome of its requests."""
+
+
+def is_blocked(client: Client, blocked: Networks, trust: Networks | None) -> bool:
+    """Whether the peer is blocked. Trusted proxies are exempt, because they carry many clients."""
+    address = client.peer
+    return address in blocked and not (trust and address in trust)
+
+
+def cut_blocked(client: Client, blocked: Networks, trust: Networks | None) -> None:
+    """Abort the in-flight requests of newly blocked clients, or a flood could last for hours."""
+    if is_blocked(client, blocked, trust):
+        client.kill(BLOCKED)
+        return
+    for exchange in client.exchanges:
+        if exchange.client_info.address in blocked:
+            exchange.end_early(Reply(403, BLOCKED, SAID))
+
+
+class Blocks:
+    """
+    The active blocks and their expiry times.
+
+    Times are Unix time in seconds. An expiry time comes from the clock of the instance that
+    accepted the block.
+    """
+
+    __slots__ = ("_next_end", "_until", "clients")
+
+    def __init__(self) -> None:
+        # None if there are no blocks, so requests skip the check
+        self.clients: Networks | None = None
+        self._until: Mapping[str, float] = {}
+        self._next_end = inf
+
+    def adopt(self, until: Mapping[str, float], now: float) -> None:
+        """Replace all blocks with `until`, which maps an address or network to its expiry time."""
+        self._until = {client: end for client, end in until.items() if end > now}
+        self._next_end = min(self._until.values(), default=inf)
+        self.clients = Networks(self._until) if self._until else None
+
+    def on_tick(self, now: float) -> None:
+        """Remove expired blocks."""
+        if now >= self._next_end:
+            self.adopt(self._until, now)

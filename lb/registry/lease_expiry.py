@@ -1,0 +1,96 @@
+"""
+The mass-expiry guard: decides which overdue leases expire and which become suspects.
+
+Backends that disappear one at a time have been stopped or have crashed. If many disappear together,
+it is more likely that they cannot reach the cluster. They are then retained as suspects, and health
+checks continue to apply to them.
+
+A single backend may always expire, unless it is the last active one. If the backends that are
+overdue, are suspect or expired within the last TTL exceed `GUARD_PERCENT` of the upstream's leased
+backends, the overdue ones become suspects. A suspect expires when it is next due and the percentage
+has dropped. It also expires if the leader saw other backends renew throughout, but then only a
+limited number expire per TTL.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+
+from lb.registry.values import BackendEntry, Expired, UpstreamEntry
+from lb.support.fast_dataclass import dataclass
+
+GUARD_PERCENT = 30
+PAST_EXPIRIES_MAX = 100  # Expiry records kept per upstream; older ones are merged.
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The keys of the backends that expire or become suspect, and the updated expiry history."""
+
+    ended: tuple[str, ...]
+    suspect: tuple[str, ...]
+    expired: tuple[Expired, ...]
+
+
+def judge_due(
+    upstream: UpstreamEntry,
+    due: Iterable[tuple[str, int]],
+    at: float,
+    witnessed: Collection[str] = (),
+) -> Verdict:
+    """
+    Decide what happens to the overdue leases of one upstream.
+
+    Args:
+        upstream: The upstream before the expiry.
+        due: (backend key, lease generation) pairs. Leases that were since restarted are skipped.
+        at: The wall-clock time of the command, in seconds.
+        witnessed: Keys of backends that stayed silent while others kept renewing.
+    """
+    fallen = dict(_still_leased(upstream, due))
+    past = tuple(gone for gone in upstream.expired if abs(at - gone.at) < gone.ttl)
+    leased = [entry for entry in upstream.backends.values() if entry.ttl is not None]
+    ended_lately = sum(gone.count for gone in past)
+    lost = ended_lately + sum(entry.suspect or entry.key in fallen for entry in leased)
+    # Include recently expired backends in the total, or each expiry would tighten the guard.
+    share = GUARD_PERCENT * (len(leased) + ended_lately) // 100
+    waiting: tuple[str, ...] = ()
+    if lost > 1 and lost > share:
+        # Retain all of them, except existing suspects that did not renew while the cluster was
+        # reachable.
+        before = [key for key, entry in fallen.items() if entry.suspect and key in witnessed]
+        going = before[: max(0, max(1, share) - ended_lately)]
+        waiting = tuple(key for key in fallen if key not in going)
+        fallen = {key: fallen[key] for key in going}
+    kept = tuple(key for key, entry in fallen.items() if entry.takes_traffic)
+    if not kept or _others_active(upstream, fallen):
+        kept = ()
+    ended = tuple(key for key in fallen if key not in kept)
+    ttls = Counter(fallen[key].ttl for key in ended)
+    news = [Expired(at, ttl, count) for ttl, count in ttls.items() if ttl is not None]
+    return Verdict(ended, (*waiting, *kept), _bounded((*past, *news)) if news else upstream.expired)
+
+
+def _still_leased(
+    upstream: UpstreamEntry, due: Iterable[tuple[str, int]]
+) -> Iterator[tuple[str, BackendEntry]]:
+    for key, lease in due:
+        entry = upstream.backends.get(key)
+        if entry is not None and entry.ttl is not None and entry.lease == lease:
+            yield key, entry
+
+
+def _others_active(upstream: UpstreamEntry, fallen: dict[str, BackendEntry]) -> bool:
+    return any(
+        entry.takes_traffic and key not in fallen for key, entry in upstream.backends.items()
+    )
+
+
+def _bounded(expired: tuple[Expired, ...]) -> tuple[Expired, ...]:
+    """Merge the oldest records to fit the limit. A merged record lasts as long as either would."""
+    while len(expired) > PAST_EXPIRIES_MAX:
+        one, other, *rest = expired
+        both = Expired(max(one.at, other.at), max(one.ttl, other.ttl), one.count + other.count)
+        expired = (both, *rest)
+    return expired

@@ -1,0 +1,45 @@
+"""Store migration: marks a registry as moved, after which writes must go to the new store."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from lb.registry.commands import Code, Command, Outcome, Refusal, Reply
+from lb.registry.state import Registry
+from lb.registry.validate import is_text
+from lb.support.fast_dataclass import dataclass, replace
+
+PLACE_LENGTH_MAX = 1_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MoveRegistry(Command):
+    """Reject further writes because the registry has moved to `to`. An empty `to` undoes this."""
+
+    kind: ClassVar[str] = "move-registry"
+    about_upstream: ClassVar[bool] = False
+
+    upstream: str = ""
+    to: str = ""
+
+
+def move(registry: Registry, command: MoveRegistry) -> tuple[Registry, Reply]:
+    """Apply a `MoveRegistry` command."""
+    if not is_text(command.to, PLACE_LENGTH_MAX):
+        refusal = Refusal(Code.INVALID, "the migration destination is not valid")
+        return registry, Reply(Outcome.REFUSED, registry.revision, refusal)
+    if command.to == registry.moved:
+        return registry, Reply(Outcome.UNCHANGED, registry.revision)
+    after = replace(registry, revision=registry.revision + 1, moved=command.to)
+    return after, Reply(Outcome.CHANGED, after.revision)
+
+
+def refuse_moved(registry: Registry) -> Reply:
+    """Build the reply that refuses a write to a registry that has moved."""
+    refusal = Refusal(
+        Code.MOVED,
+        f"the cluster state has moved to {registry.moved}",
+        "set cluster.store to the new location on each instance and run `lb reload`, or cancel the "
+        "migration with `lb store migrate --undo`",
+    )
+    return Reply(Outcome.REFUSED, registry.revision, refusal)

@@ -1,0 +1,73 @@
+"""
+Bumps the revision after a rollback to an older state, so that revisions are never reused.
+
+ETags and fencing tokens are revisions. A cluster that resumes from a backup, a disk image or a
+single survivor cannot know which revisions were issued since, so it skips far ahead. The distance
+depends on the time, so two recoveries from the same state issue different revisions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import ClassVar
+
+from lb.registry.commands import Command, Outcome, Reply
+from lb.registry.state import Registry
+from lb.registry.values import UpstreamEntry
+from lb.support.fast_dataclass import dataclass, replace
+
+LEAP = 1_000_000
+PER_SECOND = 1_000  # Assumed upper bound on a cluster's sustained rate of revisions.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Renumber(Command):
+    """Bump the revision well past `told`, the highest one known. This invalidates all ETags."""
+
+    kind: ClassVar[str] = "renumber"
+    about_upstream: ClassVar[bool] = False
+
+    upstream: str = ""
+    told: int = 0
+
+
+def beyond(registry: Registry, at: float, told: int = 0) -> int:
+    """Return a revision above any issued between this state and wall-clock time `at`."""
+    since = max(0.0, at - max(_times(registry), default=at))
+    return max(registry.revision, told) + LEAP + int(since * PER_SECOND)
+
+
+def _times(registry: Registry) -> Iterator[float]:
+    """Yield the modification times in the state, which is at least as recent as the latest."""
+    for upstream in registry.upstreams.values():
+        yield from (entry.changed.at for entry in upstream.backends.values())
+        if upstream.view is not None:
+            yield upstream.view.changed.at
+    yield from (lock.at for lock in registry.locks.values())
+    yield from (purge.at for purge in registry.purges)
+    for each in (registry.members, registry.splits, registry.blocks):
+        yield from (value.changed.at for value in each.values())
+
+
+def renumber(registry: Registry, command: Renumber) -> tuple[Registry, Reply]:
+    """Apply a `Renumber` command."""
+    revision = beyond(registry, command.at, command.told)
+    return stamped_anew(registry, revision), Reply(Outcome.CHANGED, revision)
+
+
+def stamped_anew(registry: Registry, revision: int) -> Registry:
+    """Set `revision` on the registry and everything with an ETag, invalidating older ETags."""
+
+    def restamp(upstream: UpstreamEntry) -> UpstreamEntry:
+        backends = {
+            key: replace(entry, changed=replace(entry.changed, revision=revision))
+            for key, entry in upstream.backends.items()
+        }
+        return replace(upstream, revision=revision, backends=backends)
+
+    upstreams = {name: restamp(upstream) for name, upstream in registry.upstreams.items()}
+    splits = {
+        route: replace(split, changed=replace(split.changed, revision=revision))
+        for route, split in registry.splits.items()
+    }
+    return replace(registry, revision=revision, upstreams=upstreams, splits=splits)

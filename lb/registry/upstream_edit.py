@@ -1,0 +1,214 @@
+"""
+Staged changes to one upstream, which are validated as a whole before they take effect.
+
+A draft stores only the modified backends on top of the original. A large upstream is therefore
+copied once if something changed, and not at all otherwise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from lb.registry.commands import BackendChange, Code, Refusal
+from lb.registry.file_merge import Judgement, entry_after
+from lb.registry.state import Registry
+from lb.registry.timed_changes import LASTING_FIELDS, settle
+from lb.registry.values import (
+    BACKENDS_MAX,
+    UPSTREAMS_MAX,
+    BackendEntry,
+    Changed,
+    Expired,
+    UpstreamEntry,
+    View,
+)
+from lb.support.fast_dataclass import replace
+
+SHARE_UNITS = 10_000  # Compare fractions as integers, so that 20% of 5 is exactly 1.
+
+WRITTEN_FIELDS = (
+    "address", "weight", "state", "backup", "source", "labels", "ttl", "suspect", "until",
+    "networks",
+)  # fmt: skip
+
+
+class JudgedError(Exception):
+    """Aborts a command with a refusal. It never propagates out of this package."""
+
+    def __init__(self, code: Code, detail: str, hint: str = "") -> None:
+        super().__init__(detail)
+        self.refusal = Refusal(code, detail, hint)
+
+
+class Draft:
+    """
+    The pending changes to one upstream, whose original state is `before`.
+
+    `granted` is the lease generation counter, carried across all drafts of one command. `about` is
+    the key of the backend to include in the reply.
+    """
+
+    __slots__ = (
+        "_touched",
+        "about",
+        "before",
+        "differs",
+        "expired",
+        "granted",
+        "name",
+        "new",
+        "stale",
+        "view",
+    )
+
+    def __init__(self, name: str, upstream: UpstreamEntry | None, granted: int) -> None:
+        self.name = name
+        self.new = upstream is None
+        self.before = upstream or UpstreamEntry(0)
+        self.view: View | None = self.before.view
+        self.expired: tuple[Expired, ...] = self.before.expired
+        self.granted = granted
+        self.about: str | None = None
+        self.stale: tuple[str, ...] = ()
+        self.differs: tuple[str, ...] = ()
+        self._touched: dict[str, BackendEntry | None] = {}
+
+    def get(self, key: str) -> BackendEntry | None:
+        return self._touched[key] if key in self._touched else self.before.backends.get(key)
+
+    def put(self, key: str, entry: BackendEntry | None) -> None:
+        """Set a backend, or remove it if `entry` is None."""
+        if self.get(key) is not entry:
+            self._touched[key] = entry
+
+    def take(self, judgement: Judgement, stamp: Changed) -> None:
+        """Apply the accepted changes of a config file."""
+        for change in judgement.apply:
+            key = change[0]
+            before, after = self.get(key), entry_after(self.get(key), change, stamp)
+            if before is not None and after is not None:
+                names = (f for f in LASTING_FIELDS if getattr(before, f) != getattr(after, f))
+                after = settle(after, tuple(names))
+            self.put(key, after)
+        self.view = judgement.view
+        self.stale = judgement.stale
+        self.differs = judgement.differs
+
+    def grant(self) -> int:
+        """Allocate a new lease generation."""
+        self.granted += 1
+        return self.granted
+
+    @property
+    def size(self) -> int:
+        """The number of backends after the changes."""
+        before = self.before.backends
+        grown = sum((entry is not None) - (key in before) for key, entry in self._touched.items())
+        return len(before) + grown
+
+    def loses_any(self) -> bool:
+        """Whether fewer backends would receive traffic than before."""
+        change = 0
+        for key, entry in self._touched.items():
+            old = self.before.backends.get(key)
+            change += entry is not None and entry.takes_traffic
+            change -= old is not None and old.takes_traffic
+        return change < 0
+
+    def active(self) -> Iterator[BackendEntry]:
+        """Lazily yield the backends that would receive traffic after the changes."""
+        for key, entry in self.before.backends.items():
+            if key not in self._touched and entry.takes_traffic:
+                yield entry
+        for touched in self._touched.values():
+            if touched is not None and touched.takes_traffic:
+                yield touched
+
+    def changes(self) -> tuple[BackendChange, ...]:
+        """Return the visible changes, removals first. A lease renewal is not a visible change."""
+        seen = [self._change(key, entry) for key, entry in self._touched.items()]
+        removed = [change for change in seen if change and change.what == "removed"]
+        return (*removed, *(change for change in seen if change and change.what != "removed"))
+
+    def _change(self, key: str, entry: BackendEntry | None) -> BackendChange | None:
+        old = self.before.backends.get(key)
+        if entry is None:
+            return None if old is None else BackendChange(key, "removed")
+        if old is None:
+            return BackendChange(key, "added")
+        of = tuple(name for name in WRITTEN_FIELDS if getattr(old, name) != getattr(entry, name))
+        return BackendChange(key, "changed", of) if of else None
+
+    def finish(self, changes: tuple[BackendChange, ...], stamp: Changed) -> UpstreamEntry:
+        """Build the new upstream with `stamp` on its changes. Return `before` if there are none."""
+        before, view = self.before, self.view
+        touched = {
+            key: entry for key, entry in self._touched.items() if entry != before.backends.get(key)
+        }
+        for change in changes:
+            entry = touched[change.key]
+            if entry is not None:
+                touched[change.key] = replace(entry, changed=stamp)
+        if view is not None and view.changed.revision > stamp.revision:
+            # Nothing that affects routing has changed, so the next revision is not consumed.
+            view = replace(view, changed=stamp)
+        if not (self.new or touched or view != before.view):
+            return before
+        revision = stamp.revision if self.new or changes else before.revision
+        return UpstreamEntry(revision, self._merge(touched), view, self.expired)
+
+    def _merge(self, touched: dict[str, BackendEntry | None]) -> dict[str, BackendEntry]:
+        merged = dict(self.before.backends)
+        for key, entry in touched.items():
+            if entry is None:
+                del merged[key]
+            else:
+                merged[key] = entry
+        return merged
+
+
+def require_room(registry: Registry, drafts: Collection[Draft], gone: Collection[str] = ()) -> None:
+    """Raise `JudgedError` if a size limit would be exceeded. `gone` lists removed upstreams."""
+    for draft in drafts:
+        if draft.size > BACKENDS_MAX:
+            raise JudgedError(
+                Code.TOO_MANY,
+                f"upstream {draft.name} would exceed the limit of {BACKENDS_MAX} backends",
+            )
+    new = sum(draft.new for draft in drafts)
+    if new and len(registry.upstreams) + new - len(gone) > UPSTREAMS_MAX:
+        raise JudgedError(
+            Code.TOO_MANY,
+            f"the cluster state would exceed the limit of {UPSTREAMS_MAX} upstreams",
+            "use `lb upstream remove` to remove upstreams that are no longer in any config file",
+        )
+
+
+def require_enough(draft: Draft, active_min: float) -> None:
+    """
+    Raise `JudgedError` if the draft reduces the active backends to none or below `active_min`.
+
+    The fraction is relative to the larger of the old and new backend counts. Otherwise a list cut
+    down to one backend would count as 100% active. A draft that does not reduce the number of
+    active backends always passes, because it makes nothing worse.
+    """
+    if not draft.loses_any():
+        return
+    hint = (
+        "add or enable other backends first, or retry with --force (?force=true in the admin API)"
+    )
+    if not any(draft.active()):
+        raise JudgedError(
+            Code.WOULD_EMPTY, f"{draft.name} would be left without an active backend", hint
+        )
+    units = round(active_min * SHARE_UNITS)
+    if not units:
+        return  # No minimum is set, so skip counting.
+    left, of = len(list(draft.active())), max(len(draft.before.backends), draft.size)
+    if left * SHARE_UNITS < units * of:
+        raise JudgedError(
+            Code.WOULD_EMPTY,
+            f"{draft.name} would be left with {left} of {of} backends active, "
+            f"which is below active_min = {active_min:.4g}",
+            hint,
+        )

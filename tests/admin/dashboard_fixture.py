@@ -1,0 +1,421 @@
+"""Fixed sample responses of the admin API, for reproducible dashboard screenshots."""
+
+from __future__ import annotations
+
+import math
+import time
+from datetime import UTC, datetime
+from typing import Any
+
+from lb.admin.traffic import COLUMNS, POINT_SECONDS, POINTS_MAX
+
+Plain = dict[str, Any]
+
+NOW = time.time()
+
+
+def rates(total: float, share_of_errors: float = 0.002) -> Plain:
+    """Split a request rate across status classes."""
+    return {
+        "2xx": round(total * (0.93 - share_of_errors), 1),
+        "3xx": round(total * 0.04, 1),
+        "4xx": round(total * 0.03, 1),
+        "5xx": round(total * share_of_errors, 1),
+    }
+
+
+TRAFFIC: Plain = {  # The traffic of the responding instance.
+    **rates(1062.9),
+    "p50_ms": 6.2,
+    "p99_ms": 52.0,
+    "http2": 870.2,
+    "connections": 2214,
+    "bytes_in": 640_000,
+    "bytes_out": 22_300_000,
+    "queue": 0,
+}
+
+
+def history() -> Plain:
+    """An hour with a traffic peak, and a failure in its last third."""
+    points = []
+    for i in range(POINTS_MAX):
+        swell = (
+            890 + 190 * math.sin((i - 270) / 57) + 30 * math.sin(i / 9.3) + 14 * math.sin(i * 2.1)
+        )
+        failing = 0.09 * math.exp(-(((i - 265) / 9) ** 2))
+        slow = 1 + 14 * failing + 0.12 * math.sin(i / 7)
+        point = {
+            "at": NOW - (POINTS_MAX - i) * POINT_SECONDS,
+            **rates(swell, 0.002 + failing),
+            "p50_ms": 6.1 * slow,
+            "p99_ms": 48 * slow * slow,
+            "connections": 1900 + swell / 3,
+            "bytes_in": swell * 600,
+            "bytes_out": swell * 21_000,
+            "queue": 0,
+        }
+        points.append([point[column] for column in COLUMNS])
+    return {"interval_s": POINT_SECONDS, "columns": COLUMNS, "points": points}
+
+
+def backend(key: str, address: str, requests_per_s: float, **more: Any) -> Plain:
+    """One backend, healthy unless `more` overrides that."""
+    return {
+        "key": key,
+        "address": address,
+        "weight": 1,
+        "state": "active",
+        "until": None,
+        "backup": False,
+        "source": "file",
+        "ttl": None,
+        "suspect": False,
+        "revision": 31,
+        "forced": None,
+        "usable": True,
+        "reason": "",
+        "health": "healthy",
+        "ejected": False,
+        "check": {"ok": True, "reason": "status 200"},
+        "since": NOW - 86_000,
+        "down_s": 0.0,
+        "unlike": {},
+        "requests_per_s": requests_per_s,
+        "failures_per_s": 0.0,
+        "requests": round(requests_per_s * 86_000),
+        "errors": 3,
+        "retries": 2,
+        "ejections": 0,
+        "in_flight": round(requests_per_s / 40),
+        "p50_ms": 5.8,
+        "p99_ms": 41.0,
+        **more,
+    }
+
+
+def upstream(name: str, backends: list[Plain], **more: Any) -> Plain:
+    """One upstream, with the totals of its backends."""
+    return {
+        "name": name,
+        "revision": 31,
+        "configured": True,
+        "balance": "least_requests",
+        "protocol": "http/1.1",
+        "panic": False,
+        "usable": sum(each["usable"] for each in backends),
+        "all": len(backends),
+        "found": len(backends),
+        **rates(sum(each["requests_per_s"] for each in backends)),
+        "queue": 0,
+        "active": sum(each["in_flight"] for each in backends),
+        "errors": sum(each["errors"] for each in backends),
+        "retries": sum(each["retries"] for each in backends),
+        "ejections": sum(each["ejections"] for each in backends),
+        "leaving": [],
+        "backends": backends,
+        **more,
+    }
+
+
+def upstreams() -> list[Plain]:
+    """Three upstreams. Two have an unusable backend, for different reasons."""
+    leaving = {"state": "draining", "until": NOW + 1500, "usable": False}
+    leaving |= {"reason": "draining: new kernel", "in_flight": 3}
+    refused = {
+        "usable": False,
+        "reason": "connection refused",
+        "health": "unhealthy",
+        "ejected": True,
+        "check": {"ok": False, "reason": "connection refused"},
+        "since": NOW - 190,
+        "down_s": 41.0,
+        "errors": 812,
+        "failures_per_s": 0.4,
+        "ejections": 2,
+    }
+    slower = {"source": "api", "unlike": {"p50_ms": "responds in 46 ms (upstream median: 11 ms)"}}
+    shop = [
+        backend("shop-1", "10.0.0.11:8080", 212.4),
+        backend("shop-2", "10.0.0.12:8080", 208.9),
+        backend("shop-3", "10.0.0.13:8080", 415.2, weight=2),
+        backend("shop-4", "10.0.0.14:8080", 0.0, **leaving),
+    ]
+    api = [
+        backend("10.0.1.21:9000", "10.0.1.21:9000", 96.1, p50_ms=11.2, p99_ms=88.0),
+        backend("10.0.1.22:9000", "10.0.1.22:9000", 0.0, **refused),
+        backend("10.0.1.23:9000", "10.0.1.23:9000", 97.7, p50_ms=46.0, p99_ms=191.0, **slower),
+    ]
+    search = [
+        backend("search-a", "10.0.2.31:7700", 31.0, weight=95),
+        backend("search-b", "10.0.2.32:7700", 1.6, weight=5, source="api", ttl=15.0),
+    ]
+    return [
+        upstream("shop", shop),
+        upstream("api", api, balance="peak_ewma", protocol="h2", retries=318, ejections=2),
+        upstream("search", search, balance="round_robin"),
+    ]
+
+
+def listener(name: str, address: str, connections: int, total: float) -> Plain:
+    """One listener."""
+    return {
+        "name": name,
+        "addresses": [address],
+        "tls": name == "secure",
+        "connections": connections,
+        "connections_max": 10_000,
+        "refused": 0,
+        "limited": 17 if name == "secure" else 0,
+        **rates(total),
+        "http2": round(total * 0.8, 2) if name == "secure" else 0.0,
+        "bytes_in": round(total * 600),
+        "bytes_out": round(total * 21_000),
+    }
+
+
+def certificate(days: int, *names: str) -> Plain:
+    """One certificate that expires in the given number of days."""
+    return {
+        "used_by": ["listener.secure"],
+        "cert": f"/etc/lb/{names[0]}.pem",
+        "names": names,
+        "expires": NOW + days * 86_400,
+        "error": None,
+    }
+
+
+def standing() -> Plain:
+    """The fields that /v1/status also returns."""
+    return {
+        "name": "lb-1",
+        "version": "1.0.0",
+        "pid": 812,
+        "uptime_s": 1_086_000,
+        "ready": True,
+        "not_ready_reason": None,
+        "stopping": False,
+        "build": "0",
+        "upgrade": None,
+        "config": {
+            "generation": 14,
+            "error": None,
+            "on_disk": "same",
+            "source": "/etc/lb/lb.toml",
+            "files": ["/etc/lb/lb.toml"],
+            "reloaded": NOW - 7200,
+        },
+        "workers": [
+            {"slot": slot, "pid": 820 + slot, "up": True, "edition": 207, "restarts": 0}
+            for slot in range(4)
+        ],
+        "forced": [],
+        "certificates": [
+            certificate(71, "shop.example", "www.shop.example"),
+            certificate(12, "api.shop.example"),
+        ],
+    }
+
+
+def overview() -> Plain:
+    """The overview of a sample shop."""
+    return {
+        **standing(),
+        "cluster": group(),
+        "revision": 31,
+        "traffic": TRAFFIC,
+        "alarms": [],
+        "listeners": [
+            listener("web", "0.0.0.0:80", 31, 12.1),
+            listener("secure", "0.0.0.0:443", 2183, 1050.8),
+        ],
+        "routes": [
+            {"name": name, "to": to, **rates(total), "kept": kept, "p50_ms": p50, "p99_ms": p99}
+            for name, to, total, kept, p50, p99 in (
+                ("shop", ["shop"], 836.5, 212.6, 5.9, 44.0),
+                ("api", ["api"], 193.8, 0.0, 11.1, 92.0),
+                ("search", ["search"], 32.6, 0.0, 8.4, 61.0),
+                ("to-https", [], 12.1, 0.0, 0.1, 0.2),
+            )
+        ],
+        "upstreams": upstreams(),
+    }
+
+
+def member(name: str, **more: Any) -> Plain:
+    """One cluster member."""
+    return {
+        "name": name,
+        "address": f"10.0.9.{name[-1]}:9901",
+        "role": "voter",
+        "id": int(name[-1]),
+        "match": 4410,
+        "lag": 0,
+        "last_contact_ms": 48,
+        "version": "1.0.0",
+        "config_hash": "4f1c0a9be271",
+        "live": True,
+        **more,
+    }
+
+
+def group() -> Plain:
+    """A healthy cluster of three members."""
+    return {
+        "id": "7f00aa11",
+        "role": "follower",
+        "leader": "lb-2",
+        "term": 3,
+        "revision": 31,
+        "commit": 4410,
+        "applied": 4410,
+        "quorum": True,
+        "failure_tolerance": 1,
+        "state": "ok",
+        "detail": "",
+        "age_s": 0.0,
+        "waiting_for": [],
+        "members": [member("lb-1"), member("lb-2"), member("lb-3", last_contact_ms=51)],
+    }
+
+
+def instances() -> Plain:
+    """Each instance's own status."""
+    said = {
+        "ready": True,
+        "not_ready_reason": None,
+        "started": NOW - 1_086_000,
+        "generation": 14,
+        "workers": 4,
+        "usable": 7,
+        "backends": 9,
+        "troubled": {"shop/shop-4": "draining", "api/10.0.1.22:9000": "unhealthy"},
+        **TRAFFIC,
+    }
+    other = {"troubled": {"shop/shop-4": "draining"}, "usable": 8}
+    return {
+        "members": {
+            "lb-1": said,
+            "lb-2": {**said, **rates(1041.2), "connections": 2101, "p99_ms": 50.0},
+            "lb-3": {**said, **rates(987.5), **other, "connections": 2008, "p99_ms": 55.0},
+        }
+    }
+
+
+def exchange(seconds_ago: float, path: str, status: int, end: str, **more: Any) -> Plain:
+    """One request, as recorded in the access log."""
+    at = datetime.fromtimestamp(NOW - seconds_ago, UTC)
+    return {
+        "ts": at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        "id": f"9f3c21aa5d0e7b81c400{int(seconds_ago * 7919):012x}",
+        "node": "lb-1",
+        "worker": 2,
+        "listener": "secure",
+        "client": "203.0.113.9",
+        "method": "GET",
+        "scheme": "https",
+        "host": "api.shop.example",
+        "path": path,
+        "query": "",
+        "proto": "HTTP/1.1",
+        "status": status,
+        "duration_ms": 31.4,
+        "connect_ms": None,
+        "first_byte_ms": None,
+        "bytes_in": 0,
+        "bytes_out": 214,
+        "route": "api",
+        "upstream": "api",
+        "backend": "10.0.1.22:9000",
+        "tries": [{"backend": "10.0.1.22:9000", "duration_ms": 30.2, "outcome": end}],
+        "reused": False,
+        "outcome": end,
+        **more,
+    }
+
+
+def exchanges() -> Plain:
+    """Some failed requests."""
+    slow = {
+        "tries": [
+            {"backend": "10.0.1.23:9000", "duration_ms": 30_001.0, "outcome": "backend_timeout"}
+        ]
+    }
+    return {
+        "requests": [
+            exchange(4, "/v1/carts/8812", 502, "backend_reset", method="POST", proto="HTTP/2"),
+            exchange(71, "/v1/report", 504, "backend_timeout", ms=30_001.2, **slow),
+            exchange(190, "/v1/carts/77", 502, "backend_refused"),
+        ]
+    }
+
+
+def changes() -> list[Plain]:
+    """A reload, after a backend was drained."""
+    by = {"token": "ops", "member": "lb-1", "source": "api", "note": "new kernel"}
+    path = "/v1/upstreams/shop/backends/shop-4"
+    drained = {
+        "at": NOW - 900,
+        "kind": "patch-backend",
+        "text": "shop: shop-4 now has state draining",
+        "by": by,
+        "revision": 31,
+        "undo": ["PATCH", path, {"state": "active"}],
+    }
+    reload = {"kind": "reload", "text": "reloaded: route.api removed", "revision": None}
+    undo = ["POST", "/v1/config/reload?undo=true", None]
+    return [drained, drained | reload | {"at": NOW - 300, "undo": undo}]
+
+
+ANSWERS: dict[str, Any] = {
+    "/v1/requests": exchanges(),
+    "/v1/session": {"name": "ops", "role": "admin", "ttl": None},
+    "/v1/overview": overview(),
+    "/v1/traffic": history(),
+    "/v1/changes": {"changes": changes()},
+    "/v1/clients": {
+        "clients": [
+            {
+                "client": name,
+                "requests_per_s": 40.0,
+                "failures_per_s": 0.2,
+                "connections": held,
+                "blocked": None,
+            }
+            for name, held in (("203.0.113.7", 9_800), ("2001:db8:7::/64", 3))
+        ],
+        "unreachable": [],
+    },
+    "/v1/locks": {
+        "revision": 31,
+        "locks": [
+            {
+                "name": "backup",
+                "owner": "backup on db1",
+                "ttl": 30.0,
+                "by": {"token": "cron"},
+                "token": 29,
+                "since": NOW - 340,
+                "waiting": [],
+            }
+        ],
+    },
+    "/v1/rollouts": {
+        "active": None,
+        "voting": None,
+        "members": {},
+        "rollouts": [],
+    },
+}
+
+DETAILS: Plain = {  # Used for every backend.
+    "address": "10.0.0.13:8080",
+    "source": "file",
+    "labels": {"rack": "7"},
+    "changed": {"by": {"token": "ops", "note": "twice the cores"}, "at": NOW - 90_000},
+    "last_check": {"reason": "status 200", "ms": 1.2, "at": NOW - 2},
+    "members": {
+        "lb-1": {"health": "healthy", "usable": True, "in_flight": 3},
+        "lb-2": {"health": "healthy", "usable": True, "in_flight": 4},
+    },
+}

@@ -1,0 +1,127 @@
+"""Drives the dashboard in a real browser, against a real or scripted admin API."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+from collections.abc import Iterator
+from typing import Any
+
+from fake_admin import Asked, FakeAdmin, Page, fake_admin
+from playwright.sync_api import Browser, ConsoleMessage, Locator, Request, expect, sync_playwright
+from playwright.sync_api import Page as Tab
+
+from admin import dashboard_fixture as scene
+from lb.admin.dashboard import load_pages
+from lb.admin.middleware import HEADERS
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+PATIENCE_MS = 60_000.0  # Generous, because the machine may be busy.
+ALONE = (  # Disable the browser's background traffic: there may be no internet access.
+    *("--no-sandbox", "--disable-gpu", "--disable-background-networking"),
+    *("--disable-component-update", "--disable-sync"),
+)
+
+
+class View:
+    """A browser page and the errors recorded on it."""
+
+    def __init__(self, tab: Tab, home: str) -> None:
+        self.tab = tab
+        self.home = home
+        self.errors: list[str] = []
+        self.abroad: list[str] = []
+        tab.on("console", self._said)
+        tab.on("pageerror", lambda error: self.errors.append(str(error)))
+        tab.on("request", self._asked)
+
+    def _said(self, message: ConsoleMessage) -> None:
+        if message.type in ("error", "warning"):
+            self.errors.append(message.text)
+
+    def _asked(self, request: Request) -> None:
+        if not request.url.startswith(self.home):
+            self.abroad.append(request.url)
+
+    def open(self, view: str = "overview") -> None:
+        """Navigate to a view."""
+        self.tab.goto(f"{self.home}#{view}")
+
+    def row(self, text: str) -> Locator:
+        """Return the table row that contains a text."""
+        return self.tab.locator("tbody tr:visible", has_text=text)
+
+    def press(self, name: str, within: Locator | None = None) -> None:
+        """Click a button."""
+        (within or self.tab).get_by_role("button", name=name, exact=True).click(timeout=PATIENCE_MS)
+
+    def shows(self, where: str | Locator, text: str | re.Pattern[str]) -> None:
+        """Wait until the element shows the text."""
+        place = self.tab.locator(where) if isinstance(where, str) else where
+        expect(place).to_contain_text(text, timeout=PATIENCE_MS)
+
+    def is_wider_than_the_screen(self) -> bool:
+        """Whether the page needs horizontal scrolling."""
+        root = "document.documentElement"
+        return bool(self.tab.evaluate(f"{root}.scrollWidth > {root}.clientWidth"))
+
+
+@contextlib.contextmanager
+def chromium() -> Iterator[Browser]:
+    """Run one browser."""
+    with sync_playwright() as playwright:
+        launched = playwright.chromium.launch(executable_path=CHROMIUM, args=list(ALONE))
+        yield launched
+        launched.close()
+
+
+@contextlib.contextmanager
+def view_of(
+    browser: Browser, home: str, width: int = 1280, scheme: str = "light", zone: str = "UTC"
+) -> Iterator[View]:
+    """Open a new tab."""
+    assert scheme in ("light", "dark")
+    context = browser.new_context(
+        viewport={"width": width, "height": 900},
+        timezone_id=zone,
+        color_scheme="dark" if scheme == "dark" else "light",
+    )
+    try:
+        yield View(context.new_page(), home)
+    finally:
+        context.close()
+
+
+class Stage(FakeAdmin):
+    """A fake admin API that serves the sample data unless a test overrides it."""
+
+    def answer(self, asked: Asked) -> tuple[int, Any]:
+        """Respond to a request. The per-instance view has a separate path in tests only."""
+        if asked.query.get("view") == "cluster" and asked.path == "/v1/overview":
+            return super().answer(Asked(asked.method, "/members", {}, asked.headers, None))
+        if asked.method == "GET" and "/backends/" in asked.path:
+            self.asked.append(asked)
+            return 200, scene.DETAILS
+        return super().answer(asked)
+
+
+@contextlib.contextmanager
+def stage() -> Iterator[Stage]:
+    """Serve the dashboard with a scripted admin API."""
+    with fake_admin(kind=Stage) as fake:
+        assert isinstance(fake, Stage)
+        fake.headers = {"Content-Security-Policy": HEADERS["Content-Security-Policy"]}
+        for name, page in load_pages().items():
+            path = "/" if name == "index.html" else f"/{name}"
+            fake.says(f"GET {path}", Page(page.content_type, page.plain))
+        for path, plain in scene.ANSWERS.items():
+            fake.says(f"GET {path}", plain)
+        fake.says("GET /members", scene.instances())
+        fake.says("GET /v1/events", created(32))
+        yield fake
+
+
+def created(first: int) -> str:
+    """Return the first frame of an event stream."""
+    return f'retry: 100\nevent: created\ndata: {{"revision": 31, "from": {first}}}\n\n'

@@ -1,0 +1,95 @@
+"""
+Generates the documentation's role permission tables from the authorization code.
+
+`make docs` runs this module, and a test fails if a table is out of date.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+from lb.admin import server
+from lb.admin.operations import COVERS, Need
+from lb.config.admin import ROLES
+from lb.ipc.endpoints import BackendRow, dialled
+
+ROOT: Final = Path(__file__).parents[2]
+PAGES: Final = ("docs/how-to/admin-api-security.md", "SECURITY.md")
+TABLE: Final = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
+
+ADMIN: Final = "127.0.0.1:9900"
+PLACES: Final = {
+    "Another machine": "10.0.0.5:80",
+    "Loopback": "127.0.0.1:80",
+    "Unix socket": "unix:/run/app.sock",
+    "Cloud metadata service": "169.254.169.254:80",
+    "A member's admin API": ADMIN,
+}
+MARKS: Final = {True: "yes", False: "-"}
+
+
+def table(head: list[str], rows: list[list[str]]) -> str:
+    lines = [head, ["---"] * len(head), *rows]
+    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
+
+
+def operations() -> str:
+    """Return each operation with the roles that may use it."""
+    rows = [
+        [
+            f"`{row.method} {row.path}`",
+            *(MARKS[row.need in COVERS[role]] for role in ROLES),
+            row.summary,
+        ]
+        for row in server.operations()
+        if row.need is not Need.NOTHING
+    ]
+    return table(["Operation", *(f"`{role}`" for role in ROLES), "Description"], rows)
+
+
+def dials(role: str, endpoint: str) -> bool:
+    """Whether an instance connects to a backend that this role added."""
+    if Need.REGISTER not in COVERS[role]:
+        return False
+    networks = () if role == "register" else None
+    row = BackendRow("a", endpoint, 1, "active", False, by_file=False, networks=networks)
+    return bool(dialled(row, {}, {ADMIN}))
+
+
+def reach() -> str:
+    """Return the destinations that each role can make an instance connect to."""
+    rows = [
+        [f"`{role}`", *(MARKS[dials(role, endpoint)] for endpoint in PLACES.values())]
+        for role in ROLES
+    ]
+    return table(["Role", *PLACES], rows)
+
+
+def roles() -> str:
+    """Return a summary of each role's permissions."""
+    needs = {
+        "Read status, traffic, events and config": Need.READ,
+        "Register backends with a TTL": Need.REGISTER,
+        "Change backends and splits, use locks, block clients, purge the cache": Need.WRITE,
+        "Reload, stop, roll out configs, manage the cluster": Need.ADMIN,
+    }
+    rows = [
+        [f"`{role}`", *(MARKS[need in COVERS[role]] for need in needs.values())] for role in ROLES
+    ]
+    return table(["Role", *needs], rows)
+
+
+TABLES: Final = {"operations": operations, "reach": reach, "roles": roles}
+
+
+def written_anew(text: str) -> str:
+    """Return a page with its tables regenerated."""
+    return TABLE.sub(lambda found: found[1] + TABLES[found[2]]() + found[3], text)
+
+
+if __name__ == "__main__":
+    for page in PAGES:
+        path = ROOT / page
+        path.write_text(written_anew(path.read_text()))

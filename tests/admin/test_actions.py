@@ -1,0 +1,250 @@
+"""Admin API actions (reload, stop, upgrade) and routing explanations."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from typing import Any
+
+import pytest
+from admin_harness import FIRST, PATIENCE, Answer, Office
+
+from lb.admin import actions
+from lb.admin.explain import Question, explain, serving_of
+from lb.admin.problems import ApiProblem
+from lb.config.schema import Config
+from lb.ipc.config_snapshot import Composer, Sources
+from lb.model import Health
+from lb.registry import Registry
+
+# --- Actions ----------------------------------------------------------------------------------
+
+
+def test_successful_reload_reports_what_changed(office: Office) -> None:
+    path = office.instance.path
+    path.write_text(path.read_text().replace("weight = 3", "weight = 4"))
+
+    dry = office.ask("POST", "/v1/config/reload?dry_run=1", {})
+    wet = office.ask("POST", "/v1/config/reload")
+
+    assert dry.plain["changed"] == wet.plain["changed"] != []
+    assert office.ask("POST", "/v1/config/reload").plain["changed"] == []
+
+
+def test_invalid_config_returns_the_errors_of_lb_check(office: Office) -> None:
+    office.instance.path.write_text(office.instance.path.read_text().replace("weight", "wieght"))
+
+    answer = office.ask("POST", "/v1/config/reload", {})
+
+    assert (answer.status, answer.code) == (422, "config-invalid")
+    error = answer.plain["errors"][0]
+    assert error["file"].endswith("lb.toml")
+    assert error["line"] > 0
+    assert 'did you mean "weight"?' in answer.plain["text"]
+
+
+@pytest.mark.parametrize(("body", "drain"), [({}, None), ({"drain": "20s"}, 20.0)])
+def test_stop_request_is_forwarded(
+    office: Office, body: dict[str, str], drain: float | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level(logging.INFO, logger="lb.audit"):
+        answer = office.ask("POST", "/v1/stop", body)
+
+    said = "audit: shutdown of a requested by a local user"
+    assert said in caplog.messages
+
+    assert answer.status == 202
+    assert answer.plain["drain_s"] == (30.0 if drain is None else drain)
+    assert office.instance.stopped_with == [drain]
+
+
+@pytest.mark.parametrize("body", [{"drain": 20}, {"drain": "soon"}, {"drian": "2s"}])
+def test_malformed_stop_request_stops_nothing(office: Office, body: dict[str, Any]) -> None:
+    assert office.ask("POST", "/v1/stop", body).code == "bad-request"
+    assert office.instance.stopped_with == []
+
+
+def test_upgrade_returns_the_new_process_or_the_failure_reason(office: Office) -> None:
+    answer = office.ask("POST", "/v1/upgrade", {})
+    assert (answer.status, answer.plain) == (202, {"upgrading": True, "pid": 4711})
+
+    assert office.ask("POST", "/v1/upgrade", {"now": True}).code == "bad-request"
+
+    office.instance.upgrade_fails = "cannot start the installed version: ImportError: no"
+    answer = office.ask("POST", "/v1/upgrade", {})
+    assert (answer.status, answer.code) == (503, "not-applied")
+    assert answer.plain["detail"] == office.instance.upgrade_fails
+
+
+# --- Routing explanations ---------------------------------------------------------------------
+
+
+def explained(office: Office, **question: Any) -> dict[str, Any]:
+    body = {"method": "GET", "url": "http://x.example/", **question}
+    answer = office.ask("POST", "/v1/explain", body)
+    assert answer.status == 200, answer.body
+    return dict(answer.plain)
+
+
+def test_explain_reports_the_route_and_candidate_backends(office: Office) -> None:
+    office.ask("PATCH", FIRST, {"state": "draining"})
+    office.judge("app", "127.0.0.1:9002", Health.HEALTHY)
+
+    plain = explained(office, url="http://x.example/a/../b")
+
+    assert (plain["answer"], plain["upstream"], plain["route"]) == ("forward", "app", None)
+    assert plain["path"] == "/b"
+    assert plain["listener"] == "web"
+    assert [route["matches"] for route in plain["routes"]] == [False, False, False]
+    assert [(each["backend"], each["eligible"]) for each in plain["candidates"]] == [
+        ("127.0.0.1:9001", False),
+        ("127.0.0.1:9002", True),
+    ]
+    assert plain["candidates"][0]["reason"] == "no: draining"
+    assert explained(office, url="http://x.example/ö")["path"] == "/%C3%B6"
+
+
+def test_explain_allows_for_backends_awaiting_their_first_check(office: Office) -> None:
+    """After a reload adds a health check, workers keep using such a backend."""
+    office.judge("app", "127.0.0.1:9001", Health.CHECKING)
+    office.judge("app", "127.0.0.1:9002", Health.HEALTHY)
+
+    first, second = explained(office)["candidates"]
+
+    assert first["reason"] == "only if it was already receiving traffic: checking"
+    assert second["reason"] == "yes"
+
+
+@pytest.mark.parametrize(
+    ("question", "answer", "status", "route"),
+    [
+        ({"url": "/images/a.png"}, "forward", None, "images"),
+        ({"url": "http://old.example:8080/"}, "respond", 308, "old"),
+        ({"url": "/", "headers": [["Host", "old.example"]]}, "respond", 308, "old"),
+        ({"url": "/posts"}, "refuse", 405, None),
+        ({"url": "/posts", "method": "POST"}, "forward", None, "posts"),
+        ({"url": "/../x"}, "refuse", 400, None),
+        ({"url": "/images%2Fa.png"}, "refuse", 400, None),
+    ],
+)
+def test_explain_reports_each_possible_outcome(
+    office: Office, question: dict[str, Any], answer: str, status: int | None, route: str | None
+) -> None:
+    plain = explained(office, **question)
+
+    assert (plain["answer"], plain.get("status"), plain["route"]) == (answer, status, route)
+    assert plain["reason"]
+
+
+@pytest.mark.parametrize(
+    ("url", "how", "status"),
+    [
+        ("/-/ready", "", 200),
+        ("/-/ready", "stopping", 503),
+        ("/-/ready", "isolated", 503),
+        ("/-/ready?x=1", "stopping", None),  # Workers forward this one to a backend.
+    ],
+)
+def test_explain_reports_the_response_of_the_ready_path(
+    url: str, how: str, status: int | None
+) -> None:
+    listener = {"address": ":80", "ready_path": "/-/ready", "upstream": "app"}
+    upstream = {"backends": ["127.0.0.1:9001"]}
+    config = Config.model_validate({"listener": {"web": listener}, "upstream": {"app": upstream}})
+    sources = Sources(config, Registry("id"), isolated=how == "isolated")
+    serving = serving_of(Composer("a", "lb-0").compose(sources, 1))
+
+    plain = explain(Question("GET", url), serving, stopping=how == "stopping")
+    assert plain.get("status") == status
+
+
+def test_explain_picks_the_listener_that_matches_the_url_scheme() -> None:
+    plain = {"address": ":8080", "upstream": "app"}
+    secure = {"address": ":8443", "upstream": "app", "tls": {"acme": ["x.org"]}}
+    config = Config.model_validate(
+        {"listener": {"plain": plain, "secure": secure}, "upstream": {"app": {}}}
+    )
+    serving = serving_of(Composer("a", "lb-0").compose(Sources(config, Registry("id")), 1))
+
+    assert explain(Question("GET", "https://x.org/"), serving)["listener"] == "secure"
+    assert explain(Question("GET", "http://x.org/"), serving)["listener"] == "plain"
+    with pytest.raises(ApiProblem, match="cannot determine the listener"):
+        explain(Question("GET", "https://x.org:9443/"), serving)
+
+
+def test_explain_reports_a_removed_upgrade_header(office: Office) -> None:
+    def because(upgrade: str) -> str:
+        return str(explained(office, headers=[["Upgrade", upgrade]])["reason"])
+
+    assert "Upgrade: tcp is removed" in because("tcp")
+    assert "Upgrade" not in because("WebSocket")
+
+
+def test_explain_reports_when_health_is_ignored(office: Office) -> None:
+    office.judge("app", "127.0.0.1:9001", Health.UNHEALTHY)
+    office.judge("app", "127.0.0.1:9002", Health.UNHEALTHY)
+
+    plain = explained(office)
+
+    assert plain["panic"] is True
+    assert all("health is ignored" in each["reason"] for each in plain["candidates"])
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {},
+        {"method": "GET"},
+        {"method": "GET", "url": 3},
+        {"method": "GET", "url": "http://[::1"},
+        {"method": "GET", "url": "/", "headers": [["x"]]},
+        {"method": "GET", "url": "/", "haeders": []},
+    ],
+)
+def test_invalid_explain_request_is_rejected(office: Office, body: dict[str, Any]) -> None:
+    assert office.ask("POST", "/v1/explain", body).code == "bad-request"
+
+
+def test_requests_waiting_for_a_plugin_trial_are_limited(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    go_on = threading.Event()
+
+    async def try_plugins(*_: object) -> list[dict[str, Any]]:
+        await asyncio.to_thread(go_on.wait, PATIENCE)
+        return []
+
+    monkeypatch.setattr(actions, "try_plugins", try_plugins)
+    path = office.instance.path
+    path.write_text('[plugins]\nuse = "request_id"\n' + path.read_text())
+    assert office.ask("POST", "/v1/config/reload").status == 200
+
+    def ask(_: int) -> Answer:
+        return office.ask("POST", "/v1/explain", {"method": "GET", "url": "http://x.example/"})
+
+    with ThreadPoolExecutor(actions.WAITING_MAX + 1) as callers:
+        asked = [callers.submit(ask, number) for number in range(actions.WAITING_MAX + 1)]
+        refused = next(as_completed(asked)).result()
+        go_on.set()
+        statuses = sorted(each.result().status for each in asked)
+
+    assert refused.code == "busy"
+    assert statuses == [200] * actions.WAITING_MAX + [503]
+    assert ask(0).status == 200
+
+
+def test_explain_finds_the_listener_by_port(office: Office) -> None:
+    path = office.instance.path
+    path.write_text(
+        path.read_text()
+        + '\n[listener.b]\naddress = ["[::1]:8081", "unix:/x"]\nupstream = "images"\n'
+    )
+    office.ask("POST", "/v1/config/reload")
+
+    assert explained(office, url="http://x:8081/")["listener"] == "b"
+    assert explained(office, url="/", listener="b")["upstream"] == "images"
+    assert office.ask("POST", "/v1/explain", {"method": "GET", "url": "/"}).status == 400
+    missing = {"method": "GET", "url": "/", "listener": "c"}
+    assert office.ask("POST", "/v1/explain", missing).code == "not-found"

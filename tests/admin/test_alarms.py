@@ -1,0 +1,143 @@
+"""Alarms about things other than backends agree in status, dashboard and metrics."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from admin_harness import Office
+
+from cli.harness import run
+from lb.admin.alarms import ALARMS
+
+
+def clients_wait(office: Office) -> None:
+    meters = office.instance.meters
+    meters.view[meters.gauge("lb_worker_accept_paused", worker="0")] = 1
+
+
+def clients_are_turned_away(office: Office) -> None:
+    meters = office.instance.meters
+    meters.view[
+        meters.counter("lb_limit_rejections_total", listener="web", limit="connections")
+    ] += 12
+
+
+def the_disk_is_slow(office: Office) -> None:
+    office.instance.group.more = {"sync_times": (0.9, 2.1, 1.2)}
+
+
+def a_plugin_is_off(office: Office) -> None:
+    meters = office.instance.meters
+    meters.view[meters.gauge("lb_plugin_off", plugin="tea")] = 2
+
+
+def lines_are_lost(office: Office) -> None:
+    meters = office.instance.meters
+    meters.view[meters.counter("lb_access_log_dropped_total", worker="0")] = 7
+
+
+def a_log_was_rotated_badly(office: Office) -> None:
+    meters = office.instance.meters
+    meters.view[meters.gauge("lb_access_log_stale", worker="0")] = 1
+
+
+def a_proxy_is_unknown(office: Office) -> None:
+    meters = office.instance.meters
+    meters.view[meters.counter("lb_untrusted_forwarded_total", listener="web", proto="https")] += 9
+    meters.view[
+        meters.counter("lb_untrusted_forwarded_total", listener="web", proto="nothing")
+    ] += 1
+
+
+def requests(office: Office, **codes: int) -> None:
+    meters, labels = office.instance.meters, {"listener": "web", "route": "", "upstream": "app"}
+    for code, count in codes.items():
+        slot = meters.counter("lb_requests_total", **labels, method="GET", code=code[1:])
+        meters.view[slot] += count
+
+
+def a_route_is_gone(office: Office) -> None:
+    history = office.admin.alarms._history
+    for _ in range(5):
+        history.turn(office.instance.reading())
+        requests(office, _200=99, _404=1)
+    requests(office, _404=50)
+
+
+@pytest.mark.parametrize(
+    ("name", "happens", "words"),
+    [
+        ("accept-paused", clients_wait, "NEW CONNECTIONS ARE WAITING"),
+        ("accept-paused", clients_are_turned_away, "WAITING (12 recently rejected)"),
+        ("disk-slow", the_disk_is_slow, "takes over 0.9 s on this instance"),
+        ("plugin-off", a_plugin_is_off, "plugin tea is disabled"),
+        ("log-lost", lines_are_lost, "7 access log lines were recently dropped"),
+        ("log-stale", a_log_was_rotated_badly, "can be opened again"),
+        ("unknown-proxy", a_proxy_is_unknown, "add the proxy to listener.web.trusted_proxies"),
+        ("client-errors", a_route_is_gone, "mostly 404 (normally 1%)"),
+    ],
+)
+def test_every_view_reports_the_alarm(
+    office: Office, name: str, happens: Callable[[Office], None], words: str
+) -> None:
+    assert office.get("/v1/status").plain["alarms"] == []
+
+    happens(office)
+
+    [alarm] = office.get("/v1/status").plain["alarms"]
+    assert alarm["alarm"] == name
+    assert words in alarm["text"]
+    assert office.get("/v1/overview").plain["alarms"] == [alarm]
+    assert alarm["text"] in run("status", office=office).stdout
+    metrics = office.get("/metrics").body.decode()
+    assert [each for each in ALARMS if f'lb_alarm{{alarm="{each}"}} 1.0' in metrics] == [name]
+
+
+@pytest.mark.parametrize(
+    ("make", "words"),
+    [
+        (
+            lambda folder: None,
+            "the directory {folder} does not exist; create it, then send SIGUSR1",
+        ),
+        (lambda folder: folder.write_text(""), "Not a directory; fix this error"),
+        (
+            lambda folder: (folder / "access.log").mkdir(parents=True),
+            "Is a directory; fix this error",
+        ),
+    ],
+)
+def test_unopenable_log_alarm_includes_the_reason(
+    office: Office, tmp_path: Path, make: Callable[[Path], object], words: str
+) -> None:
+    folder = tmp_path / "log"
+    make(folder)
+    path = folder / "access.log"
+    log = office.instance.config.access_log.model_copy(update={"output": str(path)})
+    office.instance.config = office.instance.config.model_copy(update={"access_log": log})
+    said = f"{path} cannot be opened: {words.format(folder=folder)}"
+    for happens in (a_log_was_rotated_badly, lines_are_lost):
+        happens(office)
+
+    assert run("status", office=office).stdout.count(said) == 2, "what is lost, and the old file"
+
+
+def test_full_disk_is_reported(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    full = SimpleNamespace(f_bavail=3, f_frsize=4096, f_files=9, f_favail=9)
+    monkeypatch.setattr(os, "statvfs", lambda path: full)
+
+    assert "the disk that holds node.data_dir is full" in run("status", office=office).stdout
+
+
+def test_usual_error_rate_raises_no_alarm(office: Office) -> None:
+    """A site that always returns many 404s, for example to scanners, must not page anyone."""
+    history = office.admin.alarms._history
+    for _ in range(5):
+        history.turn(office.instance.reading())
+        requests(office, _200=50, _404=50)
+
+    assert office.get("/v1/status").plain["alarms"] == []

@@ -1,0 +1,132 @@
+"""A TCP caller without a token obtains no file, key or environment variable."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from admin_harness import Office
+from click.testing import CliRunner
+
+from admin.conftest import bearer, guarded
+from lb.cli.root import lb
+from lb.config.anonymous import privileged_settings
+from lb.config.plugin_settings import section_for
+from lb.config.plugins import catalogue
+from lb.plugin.loader import class_of
+
+MARKER = "marker-0123456789"
+WITH_SECRET = f'plugins.use = {{ use = "sticky", secret = "{MARKER}" }}'
+PRIVILEGED = [
+    'route.a.files = "/srv"',
+    'route.a.files = "."',
+    'listener.a.error_pages.503 = "a.html"',
+    'listener.a.tls = { cert = "a.pem", key = "a.key" }',
+    'listener.a.tls = [{ acme = "a.example" }, { cert = "a.pem", key = "a.key" }]',
+    'listener.a.client_ca = "a.pem"',
+    'listener.a.address = [":80", "unix:/run/a.sock"]',
+    'upstream.a.tls.key = "a.key"',
+    'upstream_defaults.tls.ca = "a.pem"',
+    'upstream.a.backends = [{ address = "unix:/run/a.sock" }]',
+    'acme.secret_file = "a"',
+    'acme.eab_key_file = "a"',
+    'acme.directory = "https://a.example/"',
+    'include = "a.toml"',
+    'plugins.dirs = ["a"]',
+    'plugins.enable = "a"',
+    'plugins."*code".a.source = "a"',
+    'plugins.use = { use = "basic_auth", file = "/a" }',
+    'route.a.plugins = [{ use = "jwt", key_file = "/a" }]',
+    'listener.a.plugins = { use = "jwt", jwks_file = "/a" }',
+    'plugins.use = ["request_id", { use = "maintenance", page = "/a" }]',
+    'route.plugins.plugins = { use = "maintenance", flag_file = "/a" }',
+    'listener.a.address = "${WHERE}:80"',
+    'upstream.a.keepalive.idle = "${IDLE}"',
+    'version = "${PIN:-1}"',
+    'upstream.a.backends = ["${KEY}:80"]',
+    'route.a.path = "/\\u0024{KEY}"',
+    'route.a.path = """/$\\\n  {KEY}"""',
+    'plugins.use = { use = "headers", request.set.A = "${KEY}" }',
+]
+
+
+def test_privileged_rollouts_need_a_token(office: Office) -> None:
+    for text in PRIVILEGED:
+        answer = office.ask("POST", "/v1/rollouts", {"config": text})
+        assert answer.status == 403, text
+        assert "tokens = " in answer.plain["hint"]
+    assert office.instance.store.registry.rollouts == ()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        WITH_SECRET,
+        'upstream.a.balance = "$${A}"',
+        'route.files = { path = "/etc/file", header.file = "a", respond.status = 404 }',
+        'plugins.use = { use = "headers", response.set.file = "/a" }',
+        'upstream.a.tls = { verify = false, ca = "" }',
+        'listener.a.trusted_proxies = "unix"',
+    ],
+)
+def test_self_contained_rollouts_need_no_token(office: Office, text: str) -> None:
+    assert office.ask("POST", "/v1/rollouts", {"config": text}).status == 201
+
+
+def test_the_unix_socket_and_a_token_are_trusted(trusted: Office, tmp_path: Path) -> None:
+    body = {"config": 'route.a.files = "${SITE}"'}
+    with guarded(tmp_path) as office:
+        for each, headers in ((trusted, {}), (office, bearer("admin"))):
+            assert each.ask("POST", "/v1/rollouts", body, **headers).status == 201
+            assert b"${SITE}" in each.get("/v1/cluster/backup", **headers).body
+
+
+def test_every_file_setting_of_a_bundled_plugin_is_recognised() -> None:
+    """Plugins declare file names as plain strings, so this test uses their descriptions."""
+    known, checked = catalogue([], []), []
+    for name in known.names("plugin"):
+        section = section_for(class_of(known.code("plugin", name) or {}, name))
+        for key, field in section.model_fields.items():
+            if re.search(r"^(Absolute path|Path) of\b", field.description or ""):
+                checked.append(key)
+                assert any(privileged_settings({"plugins": {"use": {key: "/a"}}})), (name, key)
+    assert "jwks_file" in checked
+
+
+def test_registry_backup_is_denied(office: Office) -> None:
+    office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
+    refused = office.get("/v1/cluster/backup", Authorization="Bearer made-up")
+    assert refused.status == 403
+    assert "tokens = " in refused.plain["hint"]
+    assert office.ask("POST", "/v1/store/migrate", {"to": "redis://127.0.0.1:9"}).status == 403
+    assert not office.instance.group.called
+
+
+@pytest.mark.parametrize("text", [PRIVILEGED[0], 'kubernetes.server = "http://127.0.0.1:9"'])
+def test_restore_cannot_inject_a_rollout(office: Office, trusted: Office, text: str) -> None:
+    trusted.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
+    backup = trusted.get("/v1/cluster/backup").plain
+    backup["rollouts"][0]["config"] = text
+    assert office.ask("POST", "/v1/cluster/restore", backup).status == 403
+    assert office.instance.store.registry.rollouts == ()
+    backup["rollouts"][0]["config"] = WITH_SECRET
+    assert office.ask("POST", "/v1/cluster/restore", backup).status == 200
+
+
+def test_a_halted_member_is_backed_up_without_secrets(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    office.ask("POST", "/v1/rollouts", {"config": WITH_SECRET})
+    standing = office.instance.group.standing
+    monkeypatch.setattr(
+        office.instance.group, "standing", lambda: replace(standing(), state="stopped-apply")
+    )
+    result = CliRunner().invoke(lb, ["cluster", "backup", "-"], env={"LB_ADMIN": office.address})
+    assert "rollouts were left out" in result.stderr
+    assert MARKER not in result.stdout
+    backup = json.loads(result.stdout)
+    assert backup["upstreams"]["app"]["backends"]
+    assert office.ask("POST", "/v1/cluster/restore", backup).status == 200

@@ -1,0 +1,91 @@
+"""Every view agrees on whether a backend is usable, and why not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from admin_harness import Office
+
+from cli.harness import run
+from lb.balance.outlier import Ejection
+from lb.cli.top_view import Screen
+from lb.model import Health
+
+KEY = "127.0.0.1:9002"
+PATH = f"/v1/upstreams/app/backends/{KEY}"
+
+
+def fails_its_checks(office: Office) -> None:
+    office.judge("app", KEY, Health.UNHEALTHY, "status 503")
+
+
+def is_ejected(office: Office) -> None:
+    office.instance.ejections = {"app": {KEY: Ejection(0.0, 1e12, 1, "timeout", 0)}}
+
+
+def is_forced_down(office: Office) -> None:
+    office.ask("POST", f"{PATH}/force", {"to": "down"})
+
+
+def is_drained(office: Office) -> None:
+    office.ask("PATCH", f"{PATH}?note=new+kernel", {"state": "draining"})
+
+
+def has_no_weight(office: Office) -> None:
+    office.ask("PATCH", PATH, {"weight": 0})
+
+
+def fails_requests(office: Office) -> None:
+    meters, labels = office.instance.meters, {"upstream": "app", "backend": KEY, "code": "5xx"}
+    meters.view[meters.counter("lb_backend_requests_total", **labels)] += 7
+
+
+def is_forced_up(office: Office) -> None:
+    fails_its_checks(office)
+    office.ask("POST", f"{PATH}/force", {"to": "up"})
+
+
+@pytest.mark.parametrize(
+    ("happens", "usable", "why"),
+    [
+        (fails_its_checks, False, "status 503"),
+        (is_ejected, False, "ejected: its responses time out"),
+        (is_forced_down, False, "forced down on this instance only"),
+        (is_drained, False, "new kernel"),
+        (has_no_weight, False, "its weight is 0"),
+        (fails_requests, True, "7 of its last 7 requests failed"),
+        (is_forced_up, True, "forced up on this instance only"),
+    ],
+)
+def test_every_view_reports_the_same_state_and_reason(
+    office: Office, happens: Callable[[Office], None], usable: bool, why: str
+) -> None:
+    happens(office)
+
+    overview = office.get("/v1/overview").plain
+    [row] = [each for each in overview["upstreams"][0]["backends"] if each["key"] == KEY]
+    [line] = [each for each in Screen(overview).lines(200) if each.row == ("app", KEY)]
+    shown = office.get(PATH).plain
+    metrics = office.get("/metrics").body.decode()
+    texts = [
+        run(*words, office=office).stdout for words in (["status"], ["upstream", "show", "app"])
+    ]
+
+    assert (row["usable"], shown["usable"]) == (usable, usable)
+    assert f'lb_backend_up{{backend="{KEY}",upstream="app"}} {float(usable)}' in metrics
+    assert f"app: {1 + usable} of 2 backends usable" in texts[0]
+    for text in (row["reason"], shown["reason"], line.text, *texts):
+        assert why in text
+
+
+def test_unhealthy_backend_also_shows_its_lookup_failure(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If lookups fail, the refused connection may be due to an outdated address."""
+    monkeypatch.setattr(office.instance, "name_trouble", lambda _: "10.0.0.2 does not answer")
+    office.judge("app", KEY, Health.UNHEALTHY, "connection refused")
+
+    text = run("status", office=office).stdout
+
+    assert "connection refused; 10.0.0.2 does not answer" in text

@@ -1,0 +1,116 @@
+"""Cache purging through the admin API and the CLI."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+from admin_harness import Office
+from click.testing import CliRunner, Result
+
+from lb.cli.root import lb
+from lb.ipc.config_snapshot import PURGES
+
+
+def purge(office: Office, *words: str) -> Result:
+    return CliRunner().invoke(
+        lb, ["cache", "purge", *words], env={"LB_ADMIN": office.address}, prog_name="lb"
+    )
+
+
+def told(office: Office) -> list[list[str]]:
+    """Return the purges that workers receive."""
+    parts = office.instance.edition.parts
+    return [row[2:] for row in json.loads(parts.get(PURGES, b"[]"))]
+
+
+@pytest.mark.parametrize(
+    ("words", "rows"),
+    [
+        (["--tag", "a"], [["a", "", "", ""]]),
+        (["--tag", "a", "--tag", "b"], [["a", "", "", ""], ["b", "", "", ""]]),
+        (["--tag", "a, b"], [["a", "", "", ""], ["b", "", "", ""]]),
+        (["--host", "Shop.Example."], [["", "shop.example", "", ""]]),
+        (["--path", "/a//b/"], [["", "", "/a/b", ""]]),
+        (["--path", "=/"], [["", "", "=/", ""]]),
+        (["--path", "/%61", "--tag", "x"], [["x", "", "/a", ""]]),
+    ],
+)
+def test_workers_receive_the_purge(office: Office, words: list[str], rows: list[list[str]]) -> None:
+    result = purge(office, *words, "--wait", "all")
+
+    assert result.exit_code == 0, result.stderr
+    assert told(office) == rows
+
+
+@pytest.mark.parametrize(
+    ("words", "says"),
+    [
+        ([], "no purge filter was given"),
+        (["--route", "nowhere"], "the config has no route nowhere"),
+        (["--path", "shop"], 'write "/shop"'),
+        (["--path", "/shop?page=1"], "must not have a query"),
+        (["--path", "~^/shop"], "must not be a regular expression"),
+        (["--host", "https://shop.example/"], "shop.example"),
+        (["--tag", "é"], "ASCII characters"),
+    ],
+)
+def test_purge_that_cannot_match_is_rejected(office: Office, words: list[str], says: str) -> None:
+    result = purge(office, *words)
+
+    assert result.exit_code != 0
+    assert says in result.stderr
+    assert told(office) == []
+
+
+@pytest.mark.parametrize(
+    ("host", "target", "row"),
+    [
+        ("Shop.example:8080", "/a/?page=2&wait=x", ["", "shop.example", "=/a/", ""]),
+        ("shop.example", "/v1/status", ["", "shop.example", "=/v1/status", ""]),
+        ("shop.example", "/.*", ["", "shop.example", "/", ""]),
+        ("127.0.0.1", "/a/.*", ["", "", "/a", ""]),
+        # Absolute form, as sent to a proxy.
+        ("shop.example", "http://shop.example/a", ["", "shop.example", "=/a", ""]),
+    ],
+)
+def test_purge_method_on_a_page_url_is_supported(
+    office: Office, host: str, target: str, row: list[str]
+) -> None:
+    """WordPress, MediaWiki, Wagtail, Plone and others purge this way, as with Varnish."""
+    assert ask(office, host, target) == 200
+    assert told(office) == [row]
+
+
+def test_purge_from_a_browser_is_rejected(office: Office) -> None:
+    assert ask(office, "shop.example", "/", Origin="http://shop.example") == 403
+    assert told(office) == []
+
+
+def ask(office: Office, host: str, target: str, **fields: str) -> int:
+    connection = HTTPConnection(office.address.removeprefix("http://"), timeout=20)
+    with closing(connection):
+        connection.request("PURGE", target, headers={"Host": host, **fields})
+        return connection.getresponse().status
+
+
+def test_unconfirmed_purges_are_reported_to_scripts(office: Office) -> None:
+    office.instance.group.joined("b")
+
+    result = purge(office, "--tag", "a", "--wait", "all")
+
+    assert result.exit_code == 1
+    assert "are unreachable: b" in result.stderr
+
+
+def test_local_purge_needs_no_registry_write(office: Office) -> None:
+    revision = office.instance.store.registry.revision
+
+    result = purge(office, "--tag", "a", "--path", "/x", "--local")
+
+    assert result.exit_code == 0, result.stderr
+    assert office.instance.purged_here == [("a", "", "/x", "")]
+    assert office.instance.store.registry.revision == revision
+    assert purge(office, "--tag", "\n", "--local").exit_code != 0

@@ -1,0 +1,134 @@
+"""Top clients and client blocking, through the admin API and the CLI."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+from admin_harness import Office
+from click.testing import CliRunner, Result
+
+from lb.admin.middleware import wall_time
+from lb.cli.root import lb
+from lb.ipc.config_snapshot import BLOCKS
+
+HOUR = 3600
+
+
+def run(office: Office, *words: str) -> Result:
+    return CliRunner().invoke(
+        lb, ["client", *words], env={"LB_ADMIN": office.address}, prog_name="lb"
+    )
+
+
+def blocked(office: Office) -> dict[str, Any]:
+    """Return the blocked clients and durations that workers receive."""
+    parts = office.instance.edition.parts
+    return {
+        client: pytest.approx(until - wall_time(), abs=60)
+        for client, until in json.loads(parts.get(BLOCKS, b"{}")).items()
+    }
+
+
+def test_client_is_blocked_and_unblocked(office: Office) -> None:
+    assert run(office, "block", "203.0.113.7", "--for", "30m", "--note", "scraper").exit_code == 0
+    assert blocked(office) == {"203.0.113.7": 1800}
+    [line] = [each for each in run(office, "list").stdout.splitlines() if "203.0.113.7" in each]
+    assert "until " in line
+    assert "scraper" in line
+    status = CliRunner().invoke(lb, ["status"], env={"LB_ADMIN": office.address})
+    assert "blocked clients: 1; see `lb client list`" in status.stdout
+
+    assert run(office, "unblock", "203.0.113.7").exit_code == 0
+    assert blocked(office) == {}
+    result = run(office, "unblock", "203.0.113.7")
+    assert result.exit_code == 1
+    assert "no block exists for exactly 203.0.113.7" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("said", "meant"),
+    [
+        ("203.0.113.7", "203.0.113.7"),
+        ("203.0.113.7/32", "203.0.113.7"),
+        ("203.0.113.7/24", "203.0.113.0/24"),
+        ("::ffff:203.0.113.7", "203.0.113.7"),
+        ("2001:DB8::5", "2001:db8::/64"),
+        ("2001:db8::5/128", "2001:db8::5/128"),
+        ("2001:db8::/32", "2001:db8::/32"),
+    ],
+)
+def test_blocked_address_is_normalized(office: Office, said: str, meant: str) -> None:
+    assert run(office, "block", said).exit_code == 0
+    assert blocked(office) == {meant: HOUR}
+
+
+@pytest.mark.parametrize(
+    ("words", "says"),
+    [
+        (["block", "nobody"], "is not a valid IP address or network"),
+        (["block", "0.0.0.0/0"], "would block every client"),
+        (["block", "203.0.113.7", "--for", "31d"], "not last longer than 30 days"),
+        (["block", "203.0.113.7", "--for", "0s"], "must be greater than zero"),
+    ],
+)
+def test_invalid_block_is_rejected(office: Office, words: list[str], says: str) -> None:
+    result = run(office, *words)
+
+    assert result.exit_code != 0
+    assert says in result.stderr
+    assert blocked(office) == {}
+
+
+def test_busiest_clients_across_instances_come_first(office: Office) -> None:
+    def asks(client: str, often: float, errors: float = 0.0) -> dict[str, object]:
+        return {
+            "client": client,
+            "requests_per_s": often,
+            "failures_per_s": errors,
+            "connections": 0,
+        }
+
+    own = asks("192.0.2.1", 5.0), asks("192.0.2.2", 4.0, 4.0), asks("198.51.100.9", 1.0)
+    office.instance.clients = [*own, asks("unix:", 0.5)]
+    group = office.instance.group
+    group.joined("b")
+    group.joined("c")
+    group.said["clients"] = {"b": {"clients": [asks("192.0.2.2", 3.0)]}}
+    run(office, "block", "192.0.2.1")
+    run(office, "block", "198.51.100.0/24")
+
+    result = run(office, "list")
+    rows = [[*line.split()[:3], line.split()[4]] for line in result.stdout.splitlines()[1:]]
+    assert rows == [
+        ["192.0.2.2", "7.0", "4.0", "-"],
+        ["192.0.2.1", "5.0", "0.0", "until"],
+        ["198.51.100.9", "1.0", "0.0", "until"],  # Blocked through its network.
+        ["unix:", "0.5", "0.0", "-"],
+        ["198.51.100.0/24", "0.0", "0.0", "until"],
+    ]
+    assert "not upgraded yet: c" in result.stderr
+
+
+def test_a_client_of_a_blocked_network_shows_as_blocked(office: Office) -> None:
+    """An IPv6 /32 network must not be confused with a single IPv4 address."""
+    clients = {"2001:db8:7::/64": True, "2001:dead:7::/64": False, "192.0.2.9": True}
+    office.instance.clients = [
+        {"client": each, "requests_per_s": 1.0, "failures_per_s": 0.0, "connections": 1}
+        for each in clients
+    ]
+    for network in ("2001:db8::/32", "192.0.2.0/24"):
+        run(office, "block", network)
+
+    rows = {each["client"]: each for each in office.get("/v1/clients").plain["clients"]}
+    assert {client: bool(rows[client]["blocked"]) for client in clients} == clients
+
+
+def test_explain_reports_a_blocked_client(office: Office) -> None:
+    run(office, "block", "198.51.100.0/24")
+    question = {"method": "GET", "url": "/", "client": "198.51.100.9"}
+
+    told = office.ask("POST", "/v1/explain", question).plain
+    assert (told["answer"], told["status"]) == ("refuse", 403)
+    assert "lb client list" in told["reason"]

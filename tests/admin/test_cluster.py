@@ -1,0 +1,404 @@
+"""Cluster operations of the admin API: status, membership and disaster recovery."""
+
+from __future__ import annotations
+
+import json
+import socket
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from admin_harness import APP, FIRST, Office, office_in
+from prometheus_client.parser import text_string_to_metric_families
+
+from cli.harness import run
+from lb.admin import cluster as admin_group
+from lb.admin.middleware import BODY_BYTES_MAX
+from lb.cluster.operations import _lost_voters
+from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome
+from lb.cluster.status import GroupStanding, MemberStanding
+from lb.registry import Restore
+
+# --- Status -----------------------------------------------------------------------------------
+
+
+def test_cluster_status_has_the_expected_fields(office: Office) -> None:
+    office.instance.group.joined("b")
+
+    plain = office.get("/v1/cluster").plain
+
+    assert {"id", "role", "leader", "term", "revision", "commit", "applied"} <= set(plain)
+    assert (plain["name"], plain["role"], plain["leader"]) == ("a", "leader", "a")
+    assert (plain["term"], plain["revision"], plain["quorum"]) == (3, 2, True)
+    member = plain["members"][1]
+    assert member == {
+        "name": "b",
+        "address": "127.0.0.1:9902",
+        "role": "voter",
+        "id": 2,
+        "match": 5,
+        "lag": 2,
+        "last_contact_ms": 40,
+        "version": "",
+        "uptime_s": None,
+        "config_hash": "",
+        "live": True,
+        "alarms": {},
+    }
+
+
+def test_one_member_reports_the_problems_of_the_others(office: Office) -> None:
+    group = office.instance.group
+    for name, alarms in (("b", {"disk-full": "no room on its disk"}), ("c", {})):
+        group.joined(name)
+        group.members[-1] = replace(group.members[-1], alarms=alarms)
+    group.members[0] = replace(group.members[0], alarms={"log-lost": "its own"})
+    group.more = {"outsiders": {"d": "it was removed"}}
+
+    shown = run("status", office=office).stdout
+    of_group = run("cluster", "status", office=office).stdout
+
+    assert "  b: no room on its disk\n  d: it was removed\n" in shown
+    assert "its own" not in shown, "it stands among the alarms of this instance"
+    assert "can tolerate 1 failure, but the disk is full on b\n" in of_group
+    for line in ("a: its own", "b: no room on its disk", "d: it was removed"):
+        assert f"  {line}\n" in of_group
+
+
+def test_forming_cluster_lists_the_members_it_waits_for(office: Office) -> None:
+    group = office.instance.group
+    group.members.clear()
+    group.more = {"waiting_for": ("b", "c"), "detail": "b and c have not answered", "age_s": 4.5}
+
+    plain = office.get("/v1/cluster").plain
+    status = office.get("/v1/status").plain["cluster"]
+
+    assert (plain["members"], plain["waiting_for"]) == ([], ["b", "c"])
+    for shown in (plain, status):
+        assert (shown["age_s"], shown["detail"]) == (4.5, "b and c have not answered")
+    assert status["waiting_for"] == ["b", "c"]
+
+
+def test_status_reports_the_cluster_and_the_config_source(office: Office) -> None:
+    office.instance.group.leader, office.instance.group.quorum = "", False
+
+    plain = office.get("/v1/status").plain
+
+    assert plain["config"]["source"] == str(office.instance.path)
+    group = plain["cluster"]
+    assert (group["role"], group["leader"], group["quorum"]) == ("follower", "", False)
+    assert (group["state"], group["term"], group["revision"]) == ("no-quorum", 3, 2)
+
+
+@pytest.mark.parametrize("path", ["/v1/status", "/v1/cluster", APP, "/v1/upstreams/nope"])
+def test_every_response_has_revision_and_term(office: Office, path: str) -> None:
+    answer = office.get(path)
+
+    assert (answer.headers["X-Revision"], answer.headers["X-Raft-Term"]) == ("2", "3")
+
+
+def test_metrics_cover_the_cluster(office: Office) -> None:
+    office.instance.group.joined("b")
+    office.instance.group.more = {
+        "leader_changes": 4,
+        "sync_times": (0.0, 0.0, 0.002),
+        "age_s": 1.5,
+    }
+
+    text = office.get("/metrics").body.decode()
+
+    samples = {
+        (sample.name, *sample.labels.values()): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+    assert samples["lb_cluster_role", "leader"] == 1
+    assert samples["lb_cluster_role", "follower"] == 0
+    assert samples["lb_cluster_term",] == 3
+    assert samples["lb_cluster_commit_index",] == 9
+    assert samples["lb_cluster_applied_index",] == 8
+    assert samples["lb_cluster_leader_changes_total",] == 4
+    assert samples["lb_cluster_append_seconds",] == 0.002
+    assert samples["lb_cluster_member_lag_entries", "b"] == 2
+    assert samples["lb_cluster_quorum",] == 1
+    assert samples["lb_registry_age_seconds",] == 1.5
+
+
+@pytest.mark.parametrize(
+    ("live", "dead", "quorum", "ok"),
+    [
+        (["b", "c"], [], True, True),
+        (["b"], ["c"], True, False),
+        ([], [], True, False),
+        (["b", "c"], [], False, False),
+        (["b", "c", "d"], ["e"], True, True),
+    ],
+)
+def test_member_reports_whether_it_is_safe_to_stop(
+    office: Office, live: list[str], dead: list[str], quorum: bool, ok: bool
+) -> None:
+    group = office.instance.group
+    for name in live + dead:
+        group.joined(name, live=name in live)
+    group.joined("watcher", voter=False)
+    group.quorum = quorum
+
+    plain = office.get("/v1/cluster/ok-to-stop").plain
+
+    assert plain["ok"] is ok
+    assert plain["reason"]
+    assert plain["voters"] == 1 + len(live) + len(dead)
+
+
+@pytest.mark.parametrize(
+    ("contacts", "spare"),
+    [([0], 0), ([0, 9], 0), ([0, 9, 9], 1), ([0, 9, 9_000], 0), ([0, 9, 9, 9, 9_000], 1)],
+)
+def test_unresponsive_voter_counts_as_lost(contacts: list[int], spare: int) -> None:
+    members = tuple(
+        MemberStanding(f"m{id_}", "", "voter", id_, last_contact_ms=contact)
+        for id_, contact in enumerate(contacts)
+    )
+    standing = GroupStanding("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
+
+    assert standing.spare == spare
+    assert bool(_lost_voters(standing, {})) == (max(contacts) == 9_000)
+
+
+def test_reachable_but_stuck_voter_counts_as_lost() -> None:
+    members = tuple(MemberStanding(f"m{n}", "", "voter", n, last_contact_ms=1) for n in range(3))
+    standing = GroupStanding("g", "leader", "m0", 1, 1, 1, 1, True, "ok", members=members)
+    assert standing.spare == 1
+    stuck = replace(standing, stuck={"m1": "takes no part"})
+    assert stuck.spare == 0
+    assert _lost_voters(stuck, {}) == "m1 takes no part"
+
+
+def test_learner_is_safe_to_stop_if_there_is_a_quorum(office: Office) -> None:
+    group = office.instance.group
+    group.members.clear()
+    group.joined("b")
+    group.joined("a", voter=False)
+
+    assert office.get("/v1/cluster/ok-to-stop").plain["ok"] is True
+
+
+# --- Operations -------------------------------------------------------------------------------
+
+
+def test_members_are_added_and_removed(office: Office) -> None:
+    member = "/v1/cluster/members/d"
+
+    added = office.ask("PUT", member, {"address": "10.0.0.4:9901"})
+    removed = office.ask("DELETE", f"{member}?force=true")
+
+    assert (added.status, removed.status) == (200, 200)
+    assert office.instance.group.called == [
+        ("add", "d", "10.0.0.4:9901", "a"),
+        ("remove", "d", True),
+    ]
+
+
+def test_leadership_is_transferred(office: Office) -> None:
+    assert office.ask("POST", "/v1/cluster/transfer-leader", {"to": "c"}).plain == {"leader": "c"}
+    assert office.ask("POST", "/v1/cluster/transfer-leader").plain == {"leader": "b"}
+    assert office.instance.group.called == [("transfer", "c"), ("transfer", None)]
+
+
+def test_bootstrap_and_recovery_are_forwarded(office: Office) -> None:
+    assert office.ask("POST", "/v1/cluster/bootstrap", {}).status == 200
+    assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b", "c"]}).status == 200
+    assert office.instance.group.called == [("found",), ("recover", ("b", "c"))]
+
+
+def test_recovery_without_lost_members_is_rejected(office: Office) -> None:
+    """Regression: each call created a new cluster and left the old log behind."""
+    assert office.ask("POST", "/v1/cluster/recover", {"lost": []}).code == "bad-request"
+    assert office.instance.group.called == []
+
+
+def test_recovery_is_allowed_over_the_unix_socket(tmp_path: Path) -> None:
+    with office_in(tmp_path, unix=True) as office:
+        assert office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]}).status == 200
+
+
+def test_recovery_is_allowed_only_from_the_local_machine(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admin_group, "is_local", lambda _: False)
+
+    answer = office.ask("POST", "/v1/cluster/recover", {"lost": ["b"]})
+
+    assert (answer.status, answer.code) == (403, "forbidden")
+    assert office.instance.group.called == []
+
+
+@pytest.mark.parametrize(
+    ("remote", "local"),
+    [("127.0.0.1", True), ("::1", True), ("127.9.9.9", True), ("10.0.0.1", False), ("", False)],
+)
+def test_local_callers_are_recognized(remote: str, local: bool) -> None:
+    class Request:
+        transport = None
+
+        def __init__(self) -> None:
+            self.remote = remote
+
+    assert admin_group.is_local(Request()) is local  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "says"),
+    [
+        ("PUT", "/v1/cluster/members/d", {}, "address"),
+        ("PUT", "/v1/cluster/members/d", {"address": 9901}, "address"),
+        ("PUT", "/v1/cluster/members/d", {"address": "10.0.0.4"}, "no port"),
+        ("PUT", "/v1/cluster/members/d", {"address": "unix:/x"}, "address"),
+        ("PUT", "/v1/cluster/members/d", {"address": "10.0.0.4:1", "x": 1}, "x"),
+        ("PUT", "/v1/cluster/members/d%20e", {"address": "10.0.0.4:1"}, "not a valid member name"),
+        (
+            "PUT",
+            f"/v1/cluster/members/{'d' * 64}",
+            {"address": "10.0.0.4:1"},
+            "not a valid member name",
+        ),
+        ("DELETE", "/v1/cluster/members/d?force=maybe", None, "force"),
+        ("POST", "/v1/cluster/transfer-leader", {"to": 3}, "member"),
+        ("POST", "/v1/cluster/transfer-leader", {"too": "b"}, "too"),
+        ("POST", "/v1/cluster/bootstrap", {"now": True}, "now"),
+        ("POST", "/v1/cluster/recover", {}, "lost"),
+        ("POST", "/v1/cluster/recover", {"lost": "b,c"}, "lost"),
+        ("POST", "/v1/cluster/recover", {"lost": [1]}, "not a valid member name"),
+        ("POST", "/v1/cluster/recover", {"lost": ["b"] * 17}, "lost"),
+        ("POST", "/v1/cluster/restore", {}, "backup"),
+        ("POST", "/v1/cluster/restore", {"id": 1, "revision": 1, "upstreams": []}, "backup"),
+        ("POST", f"{FIRST}/renew", {"ttl": "9s"}, "ttl"),
+    ],
+)
+def test_invalid_request_is_not_forwarded(
+    office: Office, method: str, path: str, body: object, says: str
+) -> None:
+    answer = office.ask(method, path, body)
+
+    assert (answer.status, answer.code) == (400, "bad-request")
+    assert says in answer.plain["detail"]
+    assert office.instance.group.called == []
+    assert office.instance.store.registry.revision == 2
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "code"),
+    [
+        (RefusedError("not-found", "no member d"), 404, "not-found"),
+        (RefusedError("conflict", "the only voter"), 409, "conflict"),
+        (RefusedError("name-taken", "heard 1 s ago"), 409, "name-taken"),
+        (NoQuorum("nobody leads"), 503, "no-quorum"),
+        (UnknownOutcome("sent"), 504, "unknown-outcome"),
+    ],
+)
+def test_cluster_rejection_keeps_its_error_code(
+    office: Office, error: RefusedError, status: int, code: str
+) -> None:
+    office.instance.group.error = error
+
+    for method, path in (
+        ("DELETE", "/v1/cluster/members/d"),
+        ("POST", "/v1/cluster/transfer-leader"),
+    ):
+        answer = office.ask(method, path)
+
+        assert (answer.status, answer.code) == (status, code)
+        assert answer.headers.get("Retry-After") == ("1" if status == 503 else None)
+
+
+def test_unresponsive_cluster_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_group, "ACT_SECONDS_MAX", 0.05)
+    office.instance.group.hangs = True
+
+    assert office.ask("POST", "/v1/cluster/transfer-leader").code == "unknown-outcome"
+
+
+# --- Backup and restore -----------------------------------------------------------------------
+
+
+def test_backup_is_restored_in_one_revision(trusted: Office) -> None:
+    kept = trusted.get("/v1/cluster/backup")
+    assert 'filename="registry-2.json"' in kept.headers["Content-Disposition"]
+    trusted.ask("PATCH", FIRST, {"weight": 7})
+    trusted.ask("PUT", f"{APP}/backends/127.0.0.1:9009")
+
+    answer = trusted.ask("POST", "/v1/cluster/restore?note=oops", kept.plain)
+
+    assert answer.status == 200
+    assert answer.plain["revision"] > 1_000_000
+    shown = trusted.get(APP).plain["backends"]
+    assert [(each["address"], each["weight"]) for each in shown] == [
+        ("127.0.0.1:9001", 1),
+        ("127.0.0.1:9002", 1),
+    ]
+    proposed = trusted.instance.memory_store.proposed[-1]
+    assert isinstance(proposed, Restore)
+    assert proposed.by.note == "oops"
+
+
+def test_a_backup_may_be_larger_than_other_bodies(
+    trusted: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept = trusted.get("/v1/cluster/backup").body
+    padded = kept[:-1] + b" " * BODY_BYTES_MAX + b"}"
+    typed: dict[str, Any] = {"Content_Type": "application/json"}
+
+    assert trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed).status == 200
+    assert (
+        trusted.ask("POST", "/v1/cluster/transfer-leader", data=padded, **typed).code == "too-large"
+    )
+    monkeypatch.setattr(admin_group, "RESTORE_BYTES_MAX", len(kept))
+    answer = trusted.ask("POST", "/v1/cluster/restore", data=padded, **typed)
+    assert (answer.status, answer.code) == (413, "too-large")
+
+
+@pytest.mark.parametrize("data", [b"not json", b"[1]", b"[" * 100_000, b'{"id":'])
+def test_a_restore_that_is_not_json_changes_nothing(office: Office, data: bytes) -> None:
+    typed: dict[str, Any] = {"Content_Type": "application/json"}
+
+    assert office.ask("POST", "/v1/cluster/restore", data=data, **typed).code == "bad-request"
+    assert office.instance.memory_store.proposed[-1].kind == "apply-file"
+
+
+# --- Bad input --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("path", "data", "status", "code"),
+    [
+        (FIRST, b"{not json", 400, "bad-request"),
+        (FIRST, b"{}" + b" " * BODY_BYTES_MAX, 413, "too-large"),
+        (FIRST, b'{"weight": -1}', 400, "invalid"),
+        ("/v1/upstreams/nope/backends/127.0.0.1:1", b"{}", 404, "not-found"),
+        (f"{APP}/backends/nowhere:at:all", b"{}", 400, "bad-request"),
+        (f"{APP}/backends/10.0.0.1", b"{}", 400, "invalid"),
+    ],
+)
+def test_bad_input_changes_nothing(
+    office: Office, path: str, data: bytes, status: int, code: str
+) -> None:
+    answer = office.ask("PUT", path, data=data, Content_Type="application/json")
+
+    assert (answer.status, answer.code) == (status, code)
+    assert office.instance.store.registry.revision == 2
+
+
+def test_a_body_that_never_ends_is_cut_off(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_group, "RESTORE_BODY_SECONDS_MAX", 0.05)
+    head = (
+        b"POST /v1/cluster/restore HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n"
+        b"Content-Type: application/json\r\n\r\n{"
+    )
+
+    with socket.create_connection(("127.0.0.1", office.port), timeout=10) as client:
+        client.sendall(head)
+        answer = client.recv(65536)
+
+    assert answer.startswith(b"HTTP/1.1 408")
+    assert json.loads(answer.partition(b"\r\n\r\n")[2])["code"] == "request-timeout"

@@ -1,0 +1,82 @@
+"""The admin listener during shutdown and at its connection limit."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from admin_harness import PATIENCE
+from aiohttp import web
+
+from admin.conftest import TOKENS, guarded
+from lb.admin import connections
+from lb.admin.connections import AdminListener
+
+
+@pytest.mark.parametrize("turns", range(6))
+async def test_connection_during_shutdown_is_served_or_closed(
+    turns: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Right after an upgrade, clients poll for the new process."""
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        return web.Response(text="ok")
+
+    caplog.set_level(logging.INFO)
+    loop = asyncio.get_running_loop()
+    server = web.Server(cast("Any", handle))
+    door = AdminListener(server)
+    listening = socket.create_server(("127.0.0.1", 0))
+    await door.open(listening)
+    with socket.create_connection(listening.getsockname()) as client:
+        client.setblocking(False)
+        client.send(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        door._accept()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        door.close()
+        server.pre_shutdown()
+        await server.shutdown(1.0)
+        try:
+            answer = await asyncio.wait_for(loop.sock_recv(client, 1000), 30)
+        except ConnectionResetError:
+            answer = b""
+    assert not answer or answer.startswith(b"HTTP/1.1 200 ")
+    assert not caplog.records
+
+
+def test_idle_connections_are_evicted_and_authenticated_ones_stay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "CONNECTIONS_MAX", 8)
+    with contextlib.ExitStack() as stack:
+        office = stack.enter_context(guarded(tmp_path))
+
+        def dial(source: str) -> socket.socket:
+            place = "127.0.0.1", office.port
+            return stack.enter_context(socket.create_connection(place, PATIENCE, (source, 0)))
+
+        def ask(client: socket.socket) -> bytes:
+            token = TOKENS["read"].encode()
+            client.sendall(
+                b"GET /livez HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %b\r\n\r\n"
+                % token
+            )
+            return client.recv(12)
+
+        agent = dial("127.0.0.1")
+        assert ask(agent) == b"HTTP/1.1 200"
+        flood = [dial(f"127.0.{number % 3 + 1}.9") for number in range(30)]
+        assert flood[0].recv(1) == b""
+        newcomer = dial("127.0.0.2")
+        assert ask(newcomer) == b"HTTP/1.1 200"
+        agent.setblocking(True)
+        agent.settimeout(PATIENCE)
+        rest = agent.recv(65536)
+        assert b"\r\n\r\n" in rest
+        assert ask(agent) == b"HTTP/1.1 200"

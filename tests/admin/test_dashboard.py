@@ -1,0 +1,158 @@
+"""The dashboard in a real browser against a real instance."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from admin.dashboard_harness import CHROMIUM, PATIENCE_MS, View, chromium, view_of
+from e2e.conftest import config_of
+from e2e.harness import Backend, Daemon
+
+HEALTH = 'health = { path = "/healthz", interval = "100ms", timeout = "1s", rise = 1, fall = 1 }'
+
+pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here")
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with chromium() as launched:
+        yield launched
+
+
+@pytest.fixture(scope="module")
+def backends() -> Iterator[list[Backend]]:
+    with contextlib.ExitStack() as stack:
+        made = [Backend(name) for name in "abc"]
+        for each in made:
+            stack.callback(each.close)
+        yield made
+
+
+@pytest.fixture(scope="module")
+def daemon(tmp_path_factory: pytest.TempPathFactory, backends: list[Backend]) -> Iterator[Daemon]:
+    made = Daemon(tmp_path_factory.mktemp("one"), config_of(backends[:2], HEALTH))
+    try:
+        yield made.start()
+    finally:
+        made.end()
+
+
+@pytest.fixture
+def view(browser: Browser, daemon: Daemon) -> Iterator[View]:
+    with view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/") as opened:
+        yield opened
+        assert opened.errors == []
+        assert opened.abroad == []
+
+
+def test_dashboard_shows_live_changes(view: View, daemon: Daemon, backends: list[Backend]) -> None:
+    second = backends[1]
+    view.open()
+    view.shows("#tiles", "2 of 2")
+    view.shows("#state", "ready")
+
+    second.healthy = False
+    view.shows("#tiles", "1 of 2")
+    view.tab.get_by_role("link", name="Upstreams").click()
+    view.shows(view.row(second.address), "unhealthy")
+    view.shows(view.row(second.address), "status 503")
+    second.healthy = True
+    view.shows(".badge", "2 of 2 usable")
+    for _ in range(8):
+        assert daemon.ask().status == 200
+    for backend in backends[:2]:
+        requests = view.row(backend.address).locator("[data-title=Requests]")
+        expect(requests).not_to_have_text("0", timeout=PATIENCE_MS)
+    good = daemon.config
+    daemon.write("nonsense")
+    daemon.admin("/v1/config/reload", "POST")
+    daemon.write(good)
+    view.tab.get_by_role("link", name="Instance").click()
+    view.shows("#config-error", "lb.toml:")
+    daemon.admin("/v1/config/reload", "POST")
+    expect(view.tab.locator("#config-error")).to_be_hidden(timeout=PATIENCE_MS)
+
+
+def test_backends_can_be_changed_from_their_rows(view: View, backends: list[Backend]) -> None:
+    first, second, third = (backend.address for backend in backends)
+    view.open("upstreams/app")
+
+    view.press(f"Drain {second}")
+    view.shows(view.row(second), "draining")
+    view.shows("#notes", f"{second} is draining")
+    view.press("Undo")
+    view.shows(view.row(second), "active")
+
+    view.press(f"Edit {first}")
+    view.tab.get_by_label("Weight").fill("7")
+    view.tab.get_by_role("dialog").get_by_label("Duration").select_option("30m")
+    view.tab.get_by_label("Note").fill("it is new")
+    view.press("Save")
+    expect(view.row(first).locator("[data-title=Weight]")).to_have_text("7", timeout=PATIENCE_MS)
+    view.shows(view.row(first), "until ")
+    view.press(f"Edit {first}")
+    view.shows("dialog", "it is new")
+    view.press("Cancel")
+
+    view.press("Add backend")
+    view.tab.get_by_label("Address").fill(third)
+    view.press("Add")
+    view.shows(view.row(third), "active")
+    view.press(f"Edit {third}")
+    view.press("Remove this backend")
+    remove = view.tab.get_by_role("button", name="Remove", exact=True)
+    expect(remove).to_be_disabled()
+    view.tab.get_by_label(f"Type {third} to confirm").fill(third)
+    remove.click()
+    expect(view.row(third)).to_have_count(0, timeout=PATIENCE_MS)
+
+
+def test_rejected_action_is_shown_and_can_be_forced(
+    browser: Browser, daemon: Daemon, backends: list[Backend]
+) -> None:
+    first, second = (backend.address for backend in backends[:2])
+    with view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/", 390, "dark") as view:
+        view.open("upstreams")
+        view.press(f"Drain {second}")
+        view.shows(view.row(second), "draining")
+        view.press(f"Drain {first}")
+        view.shows("#notes", "App would be left without an active backend")
+        view.shows(view.row(first), "active")
+        assert not view.is_wider_than_the_screen()
+
+        view.press(f"Edit {first}")
+        view.tab.get_by_label("State").select_option("disabled")
+        view.press("Save")
+        view.shows("dialog .trouble", "would be left without an active backend")
+        view.press("Apply anyway")
+        view.shows(view.row(first), "disabled")
+        for address in (first, second):
+            view.press(f"Enable {address}")
+            view.shows(view.row(address), "active")
+
+        assert all("409" in error for error in view.errors)
+
+
+def test_dashboard_reports_an_unreachable_instance(
+    browser: Browser, tmp_path: Path, backends: list[Backend]
+) -> None:
+    daemon = Daemon(tmp_path, config_of(backends[:1]), workers=1)
+    try:
+        daemon.start()
+        with view_of(browser, f"http://127.0.0.1:{daemon.admin_port}/") as view:
+            view.open()
+            view.shows("#state", "ready")
+            assert view.tab.locator("#trouble").is_hidden()
+
+            daemon.end()
+
+            view.shows("#trouble", "is not responding")
+            view.shows("#state", "not responding")
+            assert view.abroad == []
+    finally:
+        daemon.end()

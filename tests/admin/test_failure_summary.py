@@ -1,0 +1,97 @@
+"""How `lb status` reports failed requests and the backends responsible."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import pytest
+from admin_harness import Office
+
+from cli.harness import run
+from lb.admin.failure_summary import LABELS, in_words
+from lb.admin.recent_stats import Recent
+
+TIMEOUT = "GET", "504", "backend_timeout"
+TRIES = {("shop", "a"): 40, ("shop", "b"): 38, ("blog", "c"): 9}
+
+
+@pytest.mark.parametrize(
+    ("failures", "words"),
+    [
+        ({}, ""),
+        (
+            {("shop", "a", *TIMEOUT): 3},
+            "3 of 116 recent requests failed: 3 backend_timeout, all at a (3 of its 40)",
+        ),
+        (
+            {("shop", "a", *TIMEOUT): 3, ("shop", "a", "GET", "500", "ok"): 1},
+            "4 of 116 recent requests failed: 3 backend_timeout, 1 returned 500,"
+            " all at a (4 of its 40)",
+        ),
+        (
+            {("shop", "a", *TIMEOUT): 2, ("shop", "b", *TIMEOUT): 1, ("blog", "c", *TIMEOUT): 1},
+            "4 of 116 recent requests failed: 4 backend_timeout"
+            " at shop/a (2 of its 40) and shop/b (1 of its 38) and blog/c (1 of its 9)",
+        ),
+        (
+            {("shop", "", "GET", "503", "no_backend"): 7},
+            "7 of 116 recent requests failed: 7 no_backend at upstream shop",
+        ),
+        (
+            {("", "", "GET", "503", "resource_limited"): 1},
+            "1 of 116 recent requests failed: 1 resource_limited",
+        ),
+        (
+            {("shop", "a", "POST", "502", "backend_stale"): 2},
+            "2 of 116 recent requests failed: 2 backend_stale, all at a (2 of its 40);"
+            " a closed an idle keep-alive connection instead of responding (2 POST):"
+            " see keepalive.idle_max",
+        ),
+    ],
+)
+def test_failures_are_reported_with_their_location(
+    failures: Mapping[tuple[str, ...], float], words: str
+) -> None:
+    assert in_words(failures, 116, TRIES) == words
+
+
+def test_every_view_reports_the_same_failures(office: Office) -> None:
+    meters = office.instance.meters
+    for _ in range(2):
+        asked = meters.counter(
+            "lb_requests_total", listener="web", route="r", upstream="u", method="GET", code="504"
+        )
+        meters.view[asked] += 1
+        labels = dict(zip(LABELS, ("u", "b", *TIMEOUT), strict=True))
+        meters.view[meters.counter("lb_failures_total", **labels)] += 1
+
+    told = office.get("/v1/status").plain["traffic"]["failures"]
+
+    assert told == "2 of 2 recent requests failed: 2 backend_timeout, all at b (2 of its 2)"
+    assert office.get("/v1/overview").plain["traffic"]["failures"] == told
+    assert told in run("status", office=office).stdout
+
+
+@pytest.mark.parametrize(
+    ("ends", "named"),
+    [
+        ({"a": (37, 3), "b": (76, 0)}, ["a"]),
+        ({"a": (38, 2), "b": (76, 0)}, []),
+        ({"a": (97, 3), "b": (97, 3)}, []),  # No single backend stands out.
+        ({"a": (37, 3)}, []),  # There is no other backend to compare with.
+        ({"a": (37, 3), "b": (2, 0)}, []),
+        ({"a": (9997, 3), "b": (9999, 0)}, []),  # Too few failures to be significant.
+    ],
+)
+def test_backend_with_all_timeouts_is_reported_from_three_on(
+    office: Office, ends: Mapping[str, tuple[int, int]], named: list[str]
+) -> None:
+    meters, recent = office.instance.meters, Recent(office.instance)
+    for backend, (well, late) in ends.items():
+        place = {"upstream": "elsewhere", "backend": backend}
+        meters.view[meters.counter("lb_backend_requests_total", **place, code="2xx")] += well
+        meters.view[meters.counter("lb_backend_errors_total", **place, kind="timeout")] += late
+
+    found = recent.troubles(office.instance.reading())["backends_in_trouble"]
+
+    assert [each["backend"] for each in found] == named

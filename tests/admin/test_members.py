@@ -1,0 +1,353 @@
+"""Cluster-wide admin operations: consistent reads, writes that wait for members, and leases."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from admin_harness import APP, FIRST, Office
+
+from lb import __version__
+from lb.admin import member_views as other_members
+from lb.admin import reads
+from lb.admin.member_views import MemberApi, config_hash
+from lb.admin.problems import ApiProblem
+from lb.cluster.proposals import NoQuorum, RefusedError, UnknownOutcome
+from lb.config.load import load
+from lb.model import Health
+from lb.registry import Command, Registry, RemoveUpstream, Reply
+from lb.telemetry.metrics import Reading
+
+
+class FailingStore:
+    """A cluster that cannot commit, or does not know whether it did."""
+
+    def __init__(self, registry: Registry, error: Exception) -> None:
+        self.registry = registry
+        self.error = error
+
+    async def propose(self, command: Command) -> Reply:
+        raise self.error
+
+    def subscribe(self, on_change: object) -> None:
+        """Ignore the subscription."""
+
+
+# --- Consistent and cluster-wide reads --------------------------------------------------------
+
+
+@pytest.mark.parametrize("path", ["/v1/upstreams", APP, FIRST])
+def test_a_consistent_read_is_confirmed_first(office: Office, path: str) -> None:
+    assert office.get(path).status == 200
+    assert office.instance.group.called == []
+
+    assert office.get(f"{path}?consistent=true").status == 200
+    assert office.instance.group.called == [("confirm",)]
+
+    office.instance.group.error = NoQuorum("nobody leads")
+    answer = office.get(f"{path}?consistent=true")
+    assert (answer.status, answer.code) == (503, "no-quorum")
+    assert answer.headers["Retry-After"] == "1"
+    assert office.get(path).status == 200, "what is known is shown without a quorum"
+
+
+def test_consistent_read_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reads, "CONFIRM_SECONDS_MAX", 0.05)
+    office.instance.group.hangs = True
+
+    assert office.get(f"{APP}?consistent=true").code == "no-quorum"
+
+
+def seen(health: str, in_flight: int = 0) -> dict[str, Any]:
+    return {"health": health, "usable": True, "reason": "", "in_flight": in_flight}
+
+
+def test_cluster_view_shows_each_member(office: Office) -> None:
+    group = office.instance.group
+    for name in ("b", "c", "d"):
+        group.joined(name, live=name != "d")
+    said = {"revision": 1, "backends": {"127.0.0.1:9001": seen("unhealthy", 3)}}
+    group.said["view"] = {"b": said, "c": {"error": "it is slow"}}
+    office.judge("app", "127.0.0.1:9001", Health.HEALTHY)
+
+    members = office.get(f"{APP}?view=cluster").plain["members"]
+
+    assert group.called == [("view", {"upstream": "app"})]
+    assert members["a"] == {
+        "revision": 2,
+        "backends": {"127.0.0.1:9001": seen("healthy"), "127.0.0.1:9002": seen("checking")},
+    }
+    assert members["b"] == said
+    assert members["c"] == {"error": "it is slow"}
+    assert "error" in members["d"], "a member that nobody reached is named too"
+
+
+def test_cluster_view_covers_one_backend_or_all_upstreams(office: Office) -> None:
+    group = office.instance.group
+    group.joined("b")
+    one = {"127.0.0.1:9001": seen("unhealthy", 3)}
+    group.said["view"] = {"b": {"revision": 1, "backends": one}}
+
+    assert office.get(f"{FIRST}?view=cluster").plain["members"] == {
+        "a": {"revision": 2, **seen("checking")},
+        "b": {"revision": 1, **seen("unhealthy", 3)},
+    }
+    second = office.get(f"{APP}/backends/127.0.0.1:9002?view=cluster").plain["members"]
+    assert second["b"] == {"revision": 1, "health": None, "in_flight": 0}
+
+    group.said["view"] = {"b": {"revision": 1, "upstreams": {"app": one}}}
+    app, images = office.get("/v1/upstreams?view=cluster").plain["upstreams"]
+    assert app["members"]["b"] == {"revision": 1, "backends": one}
+    assert images["members"]["b"] == {"revision": 1, "backends": {}}
+    assert images["members"]["a"]["backends"] == {"one": seen("unchecked")}
+
+
+def test_unknown_view_is_rejected(office: Office) -> None:
+    assert office.get(f"{APP}?view=all").code == "bad-request"
+
+
+# --- Calls between members --------------------------------------------------------------------
+
+
+def test_member_reports_its_view_of_the_backends(office: Office) -> None:
+    views = MemberApi(office.instance)
+    labels = {"upstream": "app", "backend": "127.0.0.1:9001"}
+    meters = office.instance.meters
+    meters.view[meters.gauge("lb_backend_requests_in_flight", **labels)] = 4
+
+    shown = office.run(views.view(None, {"upstream": "app"}))
+    everything = office.run(views.view(None, {"upstream": ""}))
+
+    assert shown["revision"] == 2
+    assert shown["backends"]["127.0.0.1:9001"] == seen("checking", 4)
+    assert everything["upstreams"]["app"] == shown["backends"]
+    assert office.run(views.view(None, {"upstream": "nope"})) == {"revision": 2, "backends": {}}
+    assert Reading([office.instance.memory]).total("lb_backend_requests_in_flight", **labels) == 4
+
+
+def test_member_reports_whether_its_workers_applied_a_revision(office: Office) -> None:
+    views = MemberApi(office.instance)
+
+    assert office.run(views.routed(None, {"revision": 2, "seconds": 1})) == {"routed": True}
+    assert office.run(views.routed(None, {"revision": 3, "seconds": 0.5})) == {"routed": False}
+
+
+@pytest.mark.parametrize("params", [{}, {"revision": "2", "seconds": 1}, {"upstream": 3}])
+def test_invalid_call_from_a_member_gets_an_error(office: Office, params: dict[str, Any]) -> None:
+    views = MemberApi(office.instance)
+
+    with pytest.raises(ApiProblem):
+        office.run(views.routed(None, params))
+    with pytest.raises(ApiProblem):
+        office.run(views.view(None, params))
+
+
+def test_member_reports_what_it_runs(office: Office) -> None:
+    views = MemberApi(office.instance)
+
+    shown = office.run(views.standing(None, {}))
+
+    assert shown["version"] == __version__
+    assert shown["uptime_s"] >= 0
+    assert shown["upstreams"] == ["app", "images"]
+    assert shown["config_hash"] == config_hash(office.instance.config)
+    assert {"routed", "view", "standing"} <= set(views.methods())
+
+
+def test_config_hash_ignores_per_instance_settings(office: Office) -> None:
+    def named(text: str) -> str:
+        office.instance.path.write_text(text)
+        return config_hash(load(str(office.instance.path), {}).config)
+
+    text = office.instance.path.read_text()
+
+    own = text.replace('name = "a"', 'name = "b"\ndata_dir = "elsewhere"')
+    own = own.replace("127.0.0.1:8080", "127.0.0.2:8080")
+    assert named(text) == named(own + '\n[log]\nlevel = "debug"\n')
+    assert named(text) != named(text.replace("9001", "9101"))
+
+
+def test_config_hash_ignores_the_directory(tmp_path: Path) -> None:
+    def named(folder: str, plugins: str = "plugins") -> str:
+        path = tmp_path / folder / "lb.toml"
+        (tmp_path / folder / plugins).mkdir(parents=True, exist_ok=True)
+        path.write_text(
+            f'[plugins]\ndirs = ["{plugins}"]\n'
+            '[listener.web]\naddress = "127.0.0.1:1"\nupstream = "a"\n[upstream.a]\nbackends = []\n'
+        )
+        return config_hash(load(str(path), {}).config, str(path.parent))
+
+    assert named("a") == named("b")
+    assert named("a") != named("a", "others")
+
+
+# --- Writes -----------------------------------------------------------------------------------
+
+
+def test_write_that_waits_for_all_lists_lagging_members(office: Office) -> None:
+    group = office.instance.group
+    for name in ("b", "c", "d", "e"):
+        group.joined(name)
+    group.said["routed"] = {
+        "b": {"routed": True},
+        "c": {"routed": False},
+        "d": {"error": "it is slow"},
+    }
+
+    plain = office.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2}).plain
+
+    [(method, params)] = group.called
+    assert (method, params["revision"]) == ("routed", 3)
+    assert params["seconds"] <= other_members.WAIT_ALL_SECONDS_MAX
+    assert (plain["behind"], plain["unreachable"]) == (["c"], ["d", "e"])
+    office.instance.routes_by_newest = False
+    assert office.ask("DELETE", f"{FIRST}?wait=all").plain["behind"] == ["a", "c"]
+
+
+def test_write_without_a_wait_queries_no_member(office: Office) -> None:
+    plain = office.ask("PATCH", FIRST, {"weight": 2}).plain
+
+    assert "behind" not in plain
+    assert office.instance.group.called == []
+
+
+def test_every_write_has_an_idempotency_key(office: Office) -> None:
+    office.ask("PATCH", FIRST, {"weight": 2})
+    office.ask("PATCH", FIRST, {"weight": 3})
+    office.ask("PATCH", FIRST, {"weight": 4}, Idempotency_Key="mine")
+
+    one, two, mine = (each.idempotency_key for each in office.instance.memory_store.proposed[-3:])
+
+    assert one
+    assert two
+    assert one != two
+    assert mine == "mine"
+
+
+@pytest.mark.parametrize("own", [None, "mine"])
+def test_unknown_outcome_returns_the_key_for_a_retry(office: Office, own: str | None) -> None:
+    error = UnknownOutcome("it was sent, and no answer came")
+    office.instance.store = FailingStore(office.instance.store.registry, error)
+    headers: dict[str, Any] = {} if own is None else {"Idempotency_Key": own}
+
+    answer = office.ask("PATCH", FIRST, {"weight": 2}, **headers)
+
+    assert (answer.status, answer.code) == (504, "unknown-outcome")
+    key = answer.plain["idempotency_key"]
+    assert key == own if own else len(key) >= 16
+
+
+def test_missing_quorum_is_reported(office: Office) -> None:
+    office.instance.store = FailingStore(office.instance.store.registry, NoQuorum("nobody leads"))
+
+    answer = office.ask("DELETE", FIRST)
+
+    assert (answer.status, answer.code) == (503, "no-quorum")
+    assert answer.headers["Retry-After"] == "1"
+
+
+# --- Leases -----------------------------------------------------------------------------------
+
+
+def test_a_backend_may_be_leased(office: Office) -> None:
+    leased = f"{APP}/backends/127.0.0.1:9009"
+
+    answer = office.ask("PUT", leased, {"ttl": "15s"})
+
+    assert (answer.status, answer.plain["backend"]["ttl"]) == (201, 15.0)
+    assert answer.plain["backend"]["suspect"] is False
+    assert office.ask("PATCH", leased, {"ttl": "1m"}).plain["backend"]["ttl"] == 60.0
+    assert office.backend("127.0.0.1:9001")["ttl"] is None
+
+
+def test_repeated_registration_keeps_operator_changes(office: Office) -> None:
+    """Regression: `lb backend set --weight 0` lasted only until the container re-registered."""
+    leased = f"{APP}/backends/127.0.0.1:9009"
+    office.ask("PUT", leased, {"ttl": "15s", "labels": {"rack": "7"}})
+    office.ask("PATCH", leased, {"weight": 0})
+
+    again = office.ask("PUT", leased, {"ttl": "15s"})
+
+    told = again.plain["backend"]
+    assert (again.status, told["weight"], told["labels"]) == (200, 0, {"rack": "7"})
+    assert office.ask("PUT", leased, {"ttl": "15s", "weight": 3}).plain["backend"]["labels"] == {}
+    office.ask("DELETE", leased)
+    assert office.ask("PUT", leased, {"ttl": "15s"}).status == 201
+
+
+def test_a_lease_is_renewed_without_a_revision(office: Office) -> None:
+    office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"ttl": "15s"})
+
+    answer = office.ask("POST", f"{APP}/backends/127.0.0.1:9009/renew")
+
+    assert answer.plain == {"ttl": 15.0, "suspect": False, "expires": answer.plain["expires"]}
+    assert office.instance.group.called == [("renew", "app", "127.0.0.1:9009")]
+    assert office.instance.store.registry.revision == 3
+
+
+def test_expired_lease_must_be_registered_again(office: Office) -> None:
+    office.instance.group.error = RefusedError(
+        "not-found", "it has ended", "register the backend again"
+    )
+
+    answer = office.ask("POST", f"{FIRST}/renew", {})
+
+    assert (answer.status, answer.code) == (404, "not-found")
+    assert answer.plain["hint"] == "register the backend again"
+    assert office.ask("POST", "/v1/upstreams/nope/backends/x/renew").status == 404
+    assert office.ask("POST", FIRST).status in (404, 405)
+
+
+# --- Upstreams that a config may still use ----------------------------------------------------
+
+
+def drop_images(office: Office) -> None:
+    """Remove the upstream `images` from this instance's config."""
+    text = office.instance.path.read_text()
+    before, _, _ = text.partition("[upstream.images]")
+    office.instance.path.write_text(before.replace('upstream = "images"', 'upstream = "app"'))
+    office.ask("POST", "/v1/config/reload", {})
+
+
+def test_upstream_in_the_config_of_another_member_is_kept(office: Office) -> None:
+    drop_images(office)
+    office.instance.group.joined("b")
+    office.instance.group.said["standing"] = {"b": {"upstreams": ["images"]}}
+
+    for query in ("", "?force=true"):
+        answer = office.ask("DELETE", f"/v1/upstreams/images{query}")
+
+        assert (answer.status, answer.code) == (409, "upstream-in-use")
+        assert "b" in answer.plain["detail"]
+
+
+def test_unreachable_member_may_still_use_the_upstream(office: Office) -> None:
+    drop_images(office)
+    for name in ("b", "c", "d"):
+        office.instance.group.joined(name)
+    office.instance.group.said["standing"] = {"b": {"upstreams": ["app"]}, "c": {"error": "slow"}}
+
+    refused = office.ask("DELETE", "/v1/upstreams/images")
+    named = office.instance.memory_store.proposed[-1]
+    forced = office.ask("DELETE", "/v1/upstreams/images?force=true")
+
+    assert refused.code == "upstream-in-use"
+    assert isinstance(named, RemoveUpstream)
+    assert [each.split()[0] for each in named.named_by] == ["c", "d"]
+    assert forced.status == 200
+    assert office.get("/v1/upstreams/images").status == 404
+
+
+def test_removal_can_be_retried_by_key_whichever_members_respond(office: Office) -> None:
+    drop_images(office)
+    office.instance.group.joined("b")
+    office.instance.group.said["standing"] = {"b": {"upstreams": []}}
+    path = "/v1/upstreams/images"
+
+    first = office.ask("DELETE", path, Idempotency_Key="one")
+    office.instance.group.said.clear()
+    again = office.ask("DELETE", path, Idempotency_Key="one")
+
+    assert (first.status, again.status) == (200, 200)
+    assert first.plain["revision"] == again.plain["revision"]

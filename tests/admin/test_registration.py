@@ -1,0 +1,87 @@
+"""What a token with the register role may write and read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from admin_harness import Office
+
+from admin.conftest import bearer, guarded, with_admin
+
+BACKEND = "/v1/upstreams/app/backends/10.0.0.9:80"
+MINE = bearer("register")
+
+
+@pytest.fixture
+def office(tmp_path: Path) -> Iterator[Office]:
+    with guarded(tmp_path) as office:
+        yield office
+
+
+@pytest.mark.parametrize(
+    "ttl", ["0s", "0ms", "0m", "0h", "0.0s", "00s", "0", 0, 0.0, -0.0, None, False, "", []]
+)
+def test_zero_ttl_is_rejected_in_every_spelling(office: Office, ttl: object) -> None:
+    before = office.instance.store.registry
+
+    answer = office.ask("PUT", BACKEND, {"ttl": ttl}, **MINE)
+
+    assert answer.status in (400, 403)
+    assert office.instance.store.registry is before
+
+
+def test_weight_is_limited(office: Office) -> None:
+    config = office.instance.config
+    tokens = [each.model_copy(update={"weight_max": 5}) for each in config.admin.tokens]
+    office.instance.config = with_admin(config, tokens=tokens)
+
+    refused = office.ask("PUT", BACKEND, {"ttl": "15s", "weight": 6}, **MINE)
+    taken = office.ask("PUT", BACKEND, {"ttl": "15s", "weight": 5}, **MINE)
+    by_others = office.ask("PUT", BACKEND, {"ttl": "15s", "weight": 6}, **bearer("write"))
+
+    assert (refused.status, taken.status, by_others.status) == (403, 201, 200)
+    assert "at most 5" in refused.plain["detail"]
+
+
+def test_address_rejection_does_not_reveal_what_a_name_resolves_to(
+    office: Office,
+) -> None:
+    near = office.ask("PUT", "/v1/upstreams/app/backends/127.0.0.1:80", {"ttl": "15s"}, **MINE)
+    named = office.ask("PUT", "/v1/upstreams/app/backends/localhost:80", {"ttl": "15s"}, **MINE)
+
+    assert (near.status, near.plain["routed"]) == (201, False)
+    assert "outside" in near.plain["backend"]["reason"]
+    assert (named.plain["routed"], named.plain["backend"]["reason"]) == (True, None)
+
+
+def test_response_has_only_the_submitted_fields_and_the_expiry(office: Office) -> None:
+    said: dict[str, Any] = {"ttl": "15s", "weight": 2, "labels": {"rack": "7"}}
+
+    put = office.ask("PUT", BACKEND, said, **MINE).plain
+    renewed = office.ask("POST", f"{BACKEND}/renew", **MINE).plain
+
+    backend = put.pop("backend")
+    assert backend.pop("expires") <= renewed.pop("expires")
+    assert put.keys() == {"revision", "routed"}
+    assert backend == {
+        "address": "10.0.0.9:80",
+        "name": None,
+        "weight": 2,
+        "backup": False,
+        "labels": {"rack": "7"},
+        "ttl": 15.0,
+        "reason": None,
+    }
+    assert renewed.keys() <= {"ttl", "suspect"}
+
+
+def test_token_can_remove_its_backend_even_if_it_is_the_last(office: Office) -> None:
+    others = dict.fromkeys(office.instance.store.registry.upstreams["app"].backends)
+    office.ask("PUT", BACKEND, {"ttl": "15s"}, **MINE)
+    office.ask("PATCH", "/v1/upstreams/app", {"backends": others}, **bearer("write"))
+
+    assert office.ask("DELETE", BACKEND, **MINE).status == 200
+    assert not office.instance.store.registry.upstreams["app"].backends

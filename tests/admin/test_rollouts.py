@@ -1,0 +1,137 @@
+"""Config rollouts through the admin API and the CLI."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from admin_harness import Answer, Office
+from click.testing import CliRunner, Result
+
+from lb.cli.root import lb
+
+CONFIG = 'serial = 2\n[admin]\naddress = "unix:/x"\n[listener.web]\naddress = ":8080"\n'
+
+
+def offer(office: Office, config: object = CONFIG, **more: Any) -> Answer:
+    return office.ask("POST", "/v1/rollouts", {"config": config, "name": "new.toml", **more})
+
+
+def test_config_is_rolled_out_shown_and_rolled_back(office: Office) -> None:
+    answer = offer(office, confirm_within="5m")
+    assert answer.status == 201
+    rollout = answer.plain
+    assert (rollout["state"], rollout["left_out"]) == ("unconfirmed", ["admin"])
+    assert rollout["votes"] == {"a": {"vote": "yes"}, "b": {"vote": "yes"}}
+    assert rollout["confirm_by"] == 1.0 + 300
+    path = f"/v1/rollouts/{rollout['id']}"
+    assert office.ask("GET", path).plain["members"]["b"] == {
+        "rollout": rollout["id"],
+        "problem": "",
+    }
+    assert office.ask("POST", f"{path}/detach").code == "rollout-finished"
+    assert office.ask("POST", f"{path}/confirm").plain["state"] == "active"
+    assert office.ask("POST", f"{path}/rollback").plain["state"] == "reverted"
+    shown = office.ask("GET", "/v1/rollouts").plain
+    assert (shown["active"], shown["rollouts"][0]["reason"]) == (None, "rolled back by an operator")
+
+
+def test_per_instance_settings_are_not_rolled_out(office: Office) -> None:
+    offer(office)
+    text = office.instance.store.registry.rollouts[0].config
+    assert text == 'serial = 2\n\n\n[listener.web]\naddress = ":8080"\n'
+
+
+def test_one_veto_rejects_the_rollout_with_a_reason(office: Office) -> None:
+    office.instance.rollouts.no = "new.toml:4:8: web.pem: no such file"
+    answer = offer(office)
+    assert answer.code == "rollout-aborted"
+    assert answer.plain["detail"].startswith("nothing was changed: b: new.toml:4:8: web.pem")
+    assert answer.plain["rollout"]["votes"]["b"]["vote"] == "no"
+
+
+def test_concurrent_rollout_is_rejected(office: Office) -> None:
+    first = offer(office, confirm_within="5m").plain
+    answer = offer(office)
+    assert answer.code == "rollout-in-progress"
+    assert f"rollout {first['id']} (new.toml, by a)" in answer.plain["detail"]
+
+
+@pytest.mark.parametrize(
+    ("body", "code"),
+    [
+        ({}, "bad-request"),
+        ({"config": 3}, "bad-request"),
+        ({"config": " "}, "bad-request"),
+        ({"config": CONFIG, "name": 3}, "bad-request"),
+        ({"config": CONFIG, "confirm_within": 5}, "bad-request"),
+        ({"config": CONFIG, "confirm_within": "100d"}, "invalid"),
+        ({"config": CONFIG, "x": 5}, "bad-request"),
+        ({"config": "x = "}, "config-invalid"),
+        ({"config": "x" * (5 << 20)}, "too-large"),
+        ({"config": "[" * 100_000}, "config-invalid"),
+    ],
+    ids=lambda value: str(value)[:40],
+)
+def test_invalid_rollout_request_is_rejected(
+    office: Office, body: dict[str, Any], code: str
+) -> None:
+    assert office.ask("POST", "/v1/rollouts", body).code == code
+    assert office.instance.store.registry.rollouts == ()
+
+
+@pytest.mark.parametrize("id_", ["3", "x", "0", "-1"])
+def test_unknown_rollout_is_not_found(office: Office, id_: str) -> None:
+    assert office.ask("GET", f"/v1/rollouts/{id_}").code == "not-found"
+
+
+# CLI commands
+
+
+def run(office: Office, *words: str) -> Result:
+    return CliRunner().invoke(lb, ["rollout", *words], env={"LB_ADMIN": office.address})
+
+
+def test_rollout_commands_work(office: Office, tmp_path: Path) -> None:
+    file = tmp_path / "new.toml"
+    file.write_text(CONFIG)
+    applied = run(office, "apply", "--confirm-within", "5m", str(file))
+    assert applied.exit_code == 0, applied.stderr
+    assert "[admin] was not rolled out" in applied.stderr
+    assert "unless you run `lb rollout confirm`" in applied.stderr
+    assert run(office, "apply", str(file)).exit_code == 5
+    shown = run(office, "status")
+    assert shown.exit_code == 0
+    assert "unconfirmed  new.toml, a" in shown.stdout
+    assert run(office, "confirm").exit_code == 0
+    assert run(office, "detach").exit_code == 0
+    assert run(office, "rollback").exit_code == 1
+    assert "detached" in run(office, "history").stdout
+    [plain] = json.loads(run(office, "history", "-o", "json").stdout)
+    assert plain["state"] == "detached"
+
+
+def test_documented_commands_work_as_described(office: Office, tmp_path: Path) -> None:
+    """They run in the documented order. `reload` is tested elsewhere."""
+    (tmp_path / "new.toml").write_text(CONFIG)
+    page = (Path(__file__).parents[2] / "docs/how-to/config-rollouts.md").read_text()
+    lines = re.findall(r"^lb rollout ([^#\n]*)", page, re.MULTILINE)
+    ends = []
+    for words in (line.replace("new.toml", f"{tmp_path}/new.toml").split() for line in lines):
+        if words[0] == "detach":  # By then another config has been rolled out.
+            run(office, "apply", f"{tmp_path}/new.toml")
+        ends.append((words[0], run(office, *words).exit_code))
+    names = ("apply", "status", "confirm", "rollback", "history", "detach")
+    assert ends == [(name, 0) for name in names]
+
+
+def test_apply_prints_the_member_that_vetoed(office: Office, tmp_path: Path) -> None:
+    (tmp_path / "new.toml").write_text(CONFIG)
+    office.instance.rollouts.no = "no such file"
+    result = run(office, "apply", str(tmp_path / "new.toml"))
+    assert result.exit_code == 5
+    assert "  a: yes\n  b: no, no such file\n" in result.stderr
+    assert run(office, "apply", str(tmp_path / "gone.toml")).exit_code == 1

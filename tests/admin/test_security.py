@@ -1,0 +1,482 @@
+"""Admin API authentication, authorization and handling of hostile input."""
+
+from __future__ import annotations
+
+import socket
+import string
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from admin_harness import APP, FIRST, PATIENCE, Answer, Office
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from admin import role_tables
+from admin.conftest import (
+    TOKENS,
+    ask_head,
+    bearer,
+    by_of,
+    guarded,
+    read_all,
+    tokens,
+    with_admin,
+)
+from lb.admin import connections
+from lb.admin import middleware as requests
+from lb.admin.operations import COVERS, FILES, OPERATIONS, Need, need_of
+from lb.admin.server import AdminServer, operations
+from lb.admin.tokens import (
+    Caller,
+    find_token,
+)
+from lb.config.admin import ROLES, Token
+from lb.registry import By, Fields, PutBackend
+
+LEASED = f"{APP}/backends/127.0.0.1:9100"
+DENIED = {"unauthorized", "insufficient-role"}
+
+# Allowed roles: r = read, g = register, w = write, a = admin, - = any token, * = anyone.
+MAY = {
+    "GET /": "*",
+    "POST /v1/session": "*",
+    "GET /v1/session": "-",
+    "DELETE /v1/session": "-",
+    "GET /livez": "-",
+    "GET /readyz": "-",
+    "GET /openapi.json": "-",
+    "GET /metrics": "rwa",
+    "GET /v1/status": "rwa",
+    "GET /v1/overview": "rwa",
+    "GET /v1/traffic": "rwa",
+    "GET /v1/changes": "rwa",
+    "GET /v1/upstreams": "rwa",
+    "GET /v1/upstreams/{upstream}": "rwa",
+    "PATCH /v1/upstreams/{upstream}": "wa",
+    "DELETE /v1/upstreams/{upstream}": "a",
+    "GET /v1/upstreams/{upstream}/backends/{backend}": "rwa",
+    "PUT /v1/upstreams/{upstream}/backends/{backend}": "gwa",
+    "PATCH /v1/upstreams/{upstream}/backends/{backend}": "wa",
+    "DELETE /v1/upstreams/{upstream}/backends/{backend}": "gwa",
+    "POST /v1/upstreams/{upstream}/backends/{backend}/renew": "gwa",
+    "POST /v1/upstreams/{upstream}/backends/{backend}/force": "wa",
+    "GET /v1/events": "rwa",
+    "GET /v1/cluster": "rwa",
+    "GET /v1/cluster/ok-to-stop": "rwa",
+    "PUT /v1/cluster/members/{name}": "a",
+    "DELETE /v1/cluster/members/{name}": "a",
+    "POST /v1/cluster/transfer-leader": "a",
+    "POST /v1/cluster/bootstrap": "a",
+    "POST /v1/cluster/recover": "a",
+    "POST /v1/store/migrate": "a",
+    "GET /v1/cluster/backup": "a",
+    "POST /v1/cluster/restore": "a",
+    "POST /v1/cluster/bump-revision": "a",
+    "GET /v1/locks": "rwa",
+    "GET /v1/locks/{name}": "rwa",
+    "PUT /v1/locks/{name}": "wa",
+    "DELETE /v1/locks/{name}": "wa",
+    "POST /v1/locks/{name}/break": "a",
+    "GET /v1/splits": "rwa",
+    "PUT /v1/splits/{name}": "wa",
+    "DELETE /v1/splits/{name}": "wa",
+    "GET /v1/clients": "rwa",
+    "PUT /v1/clients/{client}/block": "wa",
+    "DELETE /v1/clients/{client}/block": "wa",
+    "POST /v1/cache/purges": "wa",
+    "PURGE /{page}": "wa",
+    "GET /v1/rollouts": "rwa",
+    "POST /v1/rollouts": "a",
+    "GET /v1/rollouts/{id}": "rwa",
+    "POST /v1/rollouts/{id}/confirm": "a",
+    "POST /v1/rollouts/{id}/rollback": "a",
+    "POST /v1/rollouts/{id}/detach": "a",
+    "GET /v1/config": "rwa",
+    "POST /v1/config/reload": "a",
+    "POST /v1/config/sync": "a",
+    "POST /v1/explain": "rwa",
+    "GET /v1/requests": "rwa",
+    "GET /v1/requests/{id}": "rwa",
+    "GET /v1/plugins": "rwa",
+    "POST /v1/stop": "a",
+    "POST /v1/upgrade": "a",
+}
+LETTERS = {"read": "r", "register": "g", "write": "w", "admin": "a"}
+ASKED = [(row.method, row.path) for row in operations() if row.path != FILES]
+
+
+def may(role: str, operation: str) -> bool:
+    letters = MAY[operation]
+    return letters in ("*", "-") or LETTERS[role] in letters
+
+
+@pytest.fixture
+def office(tmp_path: Path) -> Iterator[Office]:
+    with guarded(tmp_path) as opened:
+        yield opened
+
+
+@pytest.fixture
+def open_office(tmp_path: Path) -> Iterator[Office]:
+    with Office(tmp_path) as opened:
+        yield opened
+
+
+def lease(office: Office, key: str = "127.0.0.1:9100") -> None:
+    office.propose(PutBackend(upstream="app", by=By(), at=1.0, key=key, fields=Fields(ttl=15.0)))
+
+
+# --- Roles ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("page", role_tables.PAGES)
+def test_documented_role_tables_are_up_to_date(page: str) -> None:
+    text = (role_tables.ROOT / page).read_text()
+
+    assert len(role_tables.TABLE.findall(text)) >= 2
+    assert role_tables.written_anew(text) == text, "`make docs` writes it"
+
+
+def test_every_operation_is_in_the_permission_table() -> None:
+    """A new operation fails here until its permissions are confirmed in the table."""
+    assert {f"{method} {path}" for method, path in ASKED} == MAY.keys()
+
+
+def test_server_routes_exactly_the_declared_operations(office: Office) -> None:
+    server = AdminServer(office.instance)
+    served = {
+        (route.method, resource.canonical)
+        for resource in server._app.router.resources()
+        for route in resource
+        if route.method != "HEAD"
+    }
+
+    assert served == OPERATIONS.keys()
+
+
+@pytest.mark.parametrize(("method", "path"), ASKED)
+def test_role_permissions_match_the_table(method: str, path: str) -> None:
+    need = OPERATIONS[method, path].need
+
+    for role in ROLES:
+        assert (need in COVERS[role]) is may(role, f"{method} {path}")
+
+
+def test_undeclared_handler_requires_the_admin_role() -> None:
+    assert need_of(concrete) is Need.ADMIN
+    assert COVERS["admin"] == frozenset(Need)
+
+
+def concrete(path: str) -> str:
+    names = {"upstream": "app", "backend": "127.0.0.1:9100", "name": "x", "id": "1"}
+    for name, text in names.items():
+        path = path.replace(f"{{{name}}}", text)
+    return path
+
+
+@pytest.mark.parametrize(("method", "path"), ASKED)
+def test_server_enforces_the_permission_table(office: Office, method: str, path: str) -> None:
+    lease(office)
+    config = office.instance.config
+    body = {"ttl": "15s"} if method == "PUT" else {} if method in ("POST", "PATCH") else None
+    allowed = {}
+    for role in ROLES:
+        office.instance.config = config  # An earlier reload may have applied another config.
+        status, code = ask_head(office, method, concrete(path), body, bearer(role))
+        if path.endswith("/session"):
+            code = ""  # A session request is authenticated by the token in its body.
+        allowed[role] = status < 400 or code not in DENIED
+    office.instance.config = config
+    status, _ = ask_head(office, method, concrete(path), body, {})
+
+    assert allowed == {role: may(role, f"{method} {path}") for role in ROLES}
+    assert (status == 401) is (MAY[f"{method} {path}"] != "*" or path == "/v1/session")
+
+
+# --- Authentication ---------------------------------------------------------------------------
+
+
+def test_missing_token_is_401_with_a_hint(office: Office) -> None:
+    answer = office.get("/v1/status")
+
+    assert (answer.status, answer.code) == (401, "unauthorized")
+    assert answer.headers["WWW-Authenticate"].startswith("Bearer")
+    assert "LB_TOKEN" in answer.plain["hint"]
+
+
+@pytest.mark.parametrize(
+    "header",
+    ["", "Bearer", "Bearer ", "Basic YTpi", "Bearer x", f"Bearer {TOKENS['admin']}x", "Bearer é"],
+)
+def test_a_wrong_token_is_401(office: Office, header: str) -> None:
+    answer = office.get("/v1/status", Authorization=header)
+
+    assert (answer.status, answer.code) == (401, "unauthorized")
+    assert TOKENS["admin"] not in answer.body.decode()
+
+
+def test_unauthenticated_callers_cannot_tell_what_exists(office: Office) -> None:
+    assert office.get("/v1/nothing").status == 401
+    assert office.ask("POST", "/v1/status", {}).status == 401
+    assert office.get("/v1/nothing", **bearer("read")).status == 404
+    assert office.ask("POST", "/v1/status", {}, **bearer("read")).status == 405
+
+
+def test_dashboard_assets_need_no_token(office: Office) -> None:
+    assert office.get("/").status == 200
+    assert office.get("/app.js").status == 200
+    assert office.get("/no-such-file").status == 404
+
+
+def test_operation_outside_the_role_is_403(office: Office) -> None:
+    answer = office.ask("PATCH", FIRST, {"weight": 2}, **bearer("read"))
+
+    assert (answer.status, answer.code) == (403, "insufficient-role")
+    assert "read" in answer.plain["detail"]
+    assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
+
+
+def test_without_tokens_local_callers_have_full_access(open_office: Office) -> None:
+    assert open_office.ask("PATCH", FIRST, {"weight": 2}).status == 200
+    assert open_office.get("/v1/status", Authorization="Bearer whatever").status == 200
+
+
+def test_pending_address_change_does_not_open_the_old_listener(open_office: Office) -> None:
+    """The new config has a loopback address and no tokens, but the old address is still bound."""
+    open_office.instance.config = with_admin(open_office.instance.config, address="0.0.0.0:9900")
+
+    assert open_office.get("/v1/status").status == 401
+
+
+def test_unix_socket_has_full_access_and_is_named_by_its_token(tmp_path: Path) -> None:
+    with Office(tmp_path, unix=True) as office:
+        office.instance.config = with_admin(office.instance.config, tokens=tokens())
+
+        assert office.ask("PATCH", FIRST, {"weight": 2}).status == 200
+        assert by_of(office)["token"] == ""
+        assert office.ask("PATCH", FIRST, {"weight": 3}, **bearer("read")).status == 200
+        assert by_of(office)["token"] == "read"
+        stale = office.ask("PATCH", FIRST, {"weight": 4}, Authorization="Bearer old")
+        assert stale.status == 200
+
+
+def test_token_name_is_recorded_in_the_change(office: Office) -> None:
+    office.ask("PATCH", f"{FIRST}?note=why", {"weight": 2}, **bearer("write"))
+
+    assert by_of(office) == {"token": "write", "member": "a", "source": "api", "note": "why"}
+
+
+def test_new_tokens_apply_from_the_next_request(office: Office) -> None:
+    office.instance.config = with_admin(
+        office.instance.config, tokens=[Token(name="new", token="another-token", role="read")]
+    )
+
+    assert office.get("/v1/status", **bearer("admin")).status == 401
+    assert office.get("/v1/status", Authorization="Bearer another-token").status == 200
+
+
+def test_probe_address_needs_no_token_and_exposes_little(office: Office) -> None:
+    assert office.ask("GET", "/livez", port=office.probe_port).status == 200
+    assert office.ask("GET", "/metrics", port=office.probe_port).status == 200
+    assert office.ask("GET", "/v1/status", port=office.probe_port).status == 404
+
+
+def test_token_is_stored_only_as_a_digest() -> None:
+    token = Token(name="x", token="very-secret-indeed", role="admin")
+
+    assert token.token.startswith("sha256:")
+    assert "very-secret-indeed" not in repr(token)
+    assert "sha256:" not in repr(token)
+    assert find_token([token], "very-secret-indeed") is token
+    assert find_token([token], token.token) is None
+    assert find_token([token], "x" * 10_000_000) is None
+
+
+# --- Register tokens --------------------------------------------------------------------------
+
+
+def test_register_token_is_limited_to_leases_in_its_upstreams(office: Office) -> None:
+    mine = bearer("register")
+
+    created = office.ask("PUT", LEASED, {"ttl": "15s"}, **mine)
+    again = office.ask("PUT", LEASED, {"ttl": "15s", "weight": 2}, **mine)
+    renewed = office.ask("POST", f"{LEASED}/renew", **mine)
+    removed = office.ask("DELETE", LEASED, **mine)
+
+    assert [each.status for each in (created, again, renewed, removed)] == [201, 200, 200, 200]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "words"),
+    [
+        ("PUT", LEASED, {"weight": 2}, "must set a ttl"),
+        ("PUT", LEASED, None, "must set a ttl"),
+        ("PUT", FIRST, {"ttl": "15s"}, "no lease"),
+        ("DELETE", FIRST, None, "no lease"),
+        ("POST", f"{FIRST}/renew", None, "no lease"),
+        ("DELETE", f"{LEASED}?force=true", None, "force"),
+        ("PUT", "/v1/upstreams/images/backends/127.0.0.1:9100", {"ttl": "15s"}, "images"),
+        ("PUT", "/v1/upstreams/none/backends/127.0.0.1:9100", {"ttl": "15s"}, "none"),
+        ("PATCH", LEASED, {"weight": 2}, "role register"),
+        ("GET", LEASED, None, "role register"),
+    ],
+)
+def test_register_token_is_denied_other_operations(
+    office: Office, method: str, path: str, body: object, words: str
+) -> None:
+    lease(office)
+    before = office.instance.store.registry
+
+    answer = office.ask(method, path, body, **bearer("register"))
+
+    assert (answer.status, answer.code) == (403, "insufficient-role")
+    assert words in answer.plain["detail"]
+    assert office.instance.store.registry is before
+
+
+def test_another_spelling_of_an_address_is_the_same_backend(office: Office) -> None:
+    for spelling in ("127.0.0.1:09001", "127.0.0.1%3A9001"):
+        path = f"{APP}/backends/{spelling}"
+        answer = office.ask("PUT", path, {"ttl": "15s"}, **bearer("register"))
+        assert answer.status in (400, 403)
+    assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].ttl is None
+
+
+# --- Hostile input ----------------------------------------------------------------------------
+
+hostile = settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
+WRITES = [(method, path) for method, path in ASKED if method != "GET"]
+printable = st.text(string.printable.replace("\r", "").replace("\n", ""), max_size=40)
+plain = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | printable,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(printable, inner, max_size=3),
+    max_leaves=8,
+)
+FIELDS = ["address", "weight", "state", "ttl", "labels", "backup", "name", "backends", "method"]
+
+
+def sound(answer: Answer) -> bool:
+    """Whether a response is a success or a well-formed problem that is not an internal error."""
+    if answer.status < 400:
+        return True
+    return answer.status != 500 and bool(answer.code)
+
+
+@hostile
+@given(
+    operation=st.sampled_from(WRITES),
+    body=plain | st.dictionaries(st.sampled_from(FIELDS), plain, max_size=4),
+)
+def test_any_json_gets_a_valid_response(
+    office: Office, operation: tuple[str, str], body: object
+) -> None:
+    method, path = operation
+    assert sound(office.ask(method, concrete(path), body, **bearer("admin")))
+
+
+@hostile
+@given(operation=st.sampled_from(WRITES), data=st.binary(min_size=1, max_size=200))
+def test_any_bytes_get_a_valid_response(
+    office: Office, operation: tuple[str, str], data: bytes
+) -> None:
+    method, path = operation
+    answer = office.ask(
+        method, concrete(path), data=data, Content_Type="application/json", **bearer("admin")
+    )
+    assert sound(answer)
+
+
+@hostile
+@given(segment=st.text(min_size=1, max_size=60), query=printable)
+def test_any_path_gets_a_valid_response(office: Office, segment: str, query: str) -> None:
+    quoted = "".join(f"%{octet:02X}" for octet in segment.encode("utf-8", "surrogatepass"))
+    query = "".join(f"%{octet:02X}" for octet in query.encode())
+    for method in ("GET", "PUT", "DELETE"):
+        path = f"{APP}/backends/{quoted}?note={query}"
+        assert sound(office.ask(method, path, **bearer("admin")))
+
+
+@hostile
+@given(header=st.binary(max_size=60))
+def test_any_authorization_is_401_or_400(office: Office, header: bytes) -> None:
+    clean = header.translate(None, b"\r\n\0")
+    with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
+        sock.sendall(
+            b"GET /v1/status HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n"
+            b"Authorization: Bearer " + clean + b"\r\n\r\n"
+        )
+        status = int(read_all(sock).split(b" ", 2)[1])
+    assert status in (400, 401, 429)
+
+
+def test_a_body_that_is_too_large_is_413(office: Office) -> None:
+    answer = office.ask(
+        "PUT",
+        LEASED,
+        data=b" " * (requests.BODY_BYTES_MAX + 1),
+        Content_Type="application/json",
+        **bearer("register"),
+    )
+
+    assert (answer.status, answer.code) == (413, "too-large")
+
+
+def test_a_body_that_is_too_slow_is_408(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "BODY_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(connections, "LINGER_SECONDS_MAX", 0.0)
+    head = (
+        f"PUT {LEASED} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+        f"Content-Length: 100\r\nAuthorization: Bearer {TOKENS['register']}\r\n\r\n{{"
+    )
+    with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
+        sock.sendall(head.encode())
+        assert sock.recv(65536).startswith(b"HTTP/1.1 408 ")
+        read_all(sock)
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "code"),
+    [
+        ({"Content_Type": "text/plain"}, 415, "not-json"),
+        ({"Content_Type": "multipart/form-data"}, 415, "not-json"),
+        ({"Host": "evil.example"}, 403, "host-not-allowed"),
+        ({"Host": "127.0.0.1.evil.example"}, 403, "host-not-allowed"),
+        ({"Origin": "http://evil.example"}, 403, "origin-not-allowed"),
+        ({"Origin": "null"}, 403, "origin-not-allowed"),
+    ],
+)
+def test_forged_browser_requests_are_rejected(
+    office: Office, headers: dict[str, Any], status: int, code: str
+) -> None:
+    """This holds even with a valid token, because a page may have obtained a session."""
+    named = {"Content_Type": "application/json", **headers, **bearer("admin")}
+
+    answer = office.ask("PATCH", FIRST, data=b'{"weight": 9}', **named)
+
+    assert (answer.status, answer.code) == (status, code)
+    assert office.instance.store.registry.upstreams["app"].backends["127.0.0.1:9001"].weight == 1
+
+
+def test_unauthenticated_body_is_not_read(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    """401 is sent first, so that a caller without a token cannot exhaust memory."""
+    monkeypatch.setattr(connections, "LINGER_SECONDS_MAX", 0.0)
+    head = (
+        f"PUT {LEASED} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
+        "Content-Length: 1000000\r\n\r\n"
+    )
+    with socket.create_connection(("127.0.0.1", office.port), PATIENCE) as sock:
+        sock.sendall(head.encode())
+        assert sock.recv(65536).startswith(b"HTTP/1.1 401 ")
+        read_all(sock)
+
+
+# --- Caller identity --------------------------------------------------------------------------
+
+
+def test_caller_is_identified() -> None:
+    assert Caller("admin").who == ""
+    assert Caller("admin", "ops").who == "ops"
+    assert Caller("admin", "", "CN=alice").who == "CN=alice"
+    assert Caller("admin", "ops", "CN=alice").who == "ops (CN=alice)"

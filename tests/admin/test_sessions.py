@@ -1,0 +1,311 @@
+"""Throttling of token guessing, and dashboard session cookies."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import logging
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from admin_harness import FIRST, PATIENCE, Answer, Office
+
+from admin.conftest import (
+    TOKENS,
+    Clock,
+    ask_head,
+    bearer,
+    by_of,
+    guarded,
+    tokens,
+    with_admin,
+)
+from lb.admin.events import LOOK_SECONDS
+from lb.admin.sessions import (
+    COOKIE,
+    KEY,
+    KEY_IN_QUERY,
+    SESSION_SECONDS,
+    SESSIONS_OF_ONE_MAX,
+    Sessions,
+)
+from lb.admin.tokens import (
+    ADDRESSES_MAX,
+    TOLD_SECONDS,
+    WRONG_SECONDS,
+    WRONG_TOKENS_MAX,
+    WrongTokens,
+)
+from lb.config.admin import Token
+
+
+@pytest.fixture
+def office(tmp_path: Path) -> Iterator[Office]:
+    with guarded(tmp_path) as opened:
+        yield opened
+
+
+# --- Token guessing ---------------------------------------------------------------------------
+
+
+def test_caller_with_many_wrong_tokens_is_locked_out(office: Office) -> None:
+    for guess in range(WRONG_TOKENS_MAX):
+        assert office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status == 401
+
+    refused = office.get("/v1/status", **bearer("admin"))
+
+    assert (refused.status, refused.code) == (429, "too-many-attempts")
+    assert refused.headers["Retry-After"] == "60"
+    assert office.ask("POST", "/v1/session", {"token": TOKENS["admin"]}).status == 429
+
+
+def test_recently_authenticated_caller_is_exempt_from_the_lockout(office: Office) -> None:
+    assert office.get("/v1/status", **bearer("read")).status == 200
+    said = [
+        office.get("/v1/status", Authorization=f"Bearer guess-{guess}").status
+        for guess in range(WRONG_TOKENS_MAX + 1)
+    ]
+
+    assert said[-1] == 429
+    assert office.get("/v1/status", **bearer("read")).status == 200
+    assert office.get("/v1/status", **bearer("write")).status == 429, "nobody knows it from here"
+    path = "/v1/upstreams/app/backends/192.0.2.1:80"
+    assert office.ask("PUT", path, {"ttl": "15s"}, **bearer("register")).status != 429
+
+
+def test_one_outdated_token_causes_no_lockout(office: Office) -> None:
+    for _ in range(WRONG_TOKENS_MAX * 2):
+        assert office.get("/v1/status", Authorization="Bearer out-of-date").status == 401
+
+    assert office.get("/v1/status", **bearer("admin")).status == 200
+
+
+def test_failed_attempts_expire() -> None:
+    clock = Clock()
+    wrong = WrongTokens(clock)
+    for guess in range(WRONG_TOKENS_MAX + 5):
+        wrong.add("10.0.0.1", f"{guess}")
+
+    assert 0 < wrong.too_many("10.0.0.1") <= WRONG_SECONDS
+    assert wrong.too_many("10.0.0.2") == 0
+    clock.now += WRONG_SECONDS
+    assert wrong.too_many("10.0.0.1") == 0
+    wrong.add("10.0.0.1", "x")
+    assert wrong.too_many("10.0.0.1") == 0
+
+
+def test_a_whole_ipv6_network_is_one_caller() -> None:
+    wrong = WrongTokens(Clock())
+    for guess in range(WRONG_TOKENS_MAX):
+        wrong.add(f"2001:db8::{guess:x}", f"{guess}")
+
+    assert wrong.too_many("2001:db8::ffff") > 0
+    assert wrong.too_many("2001:db8:0:1::1") == 0
+    assert wrong.too_many("fe80::1%eth0") == 0
+    assert wrong.too_many("") == 0
+
+
+def test_number_of_tracked_addresses_is_limited() -> None:
+    wrong = WrongTokens(Clock())
+    for each in range(ADDRESSES_MAX + 10):
+        wrong.add(f"10.0.{each // 256}.{each % 256}", "x")
+
+    assert len(wrong._by_address) == ADDRESSES_MAX
+
+
+def test_failed_attempts_are_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+    clock = Clock()
+    wrong = WrongTokens(clock)
+    with caplog.at_level(logging.WARNING, logger="lb.admin"):
+        for guess in range(50):
+            wrong.add("10.0.0.1", f"secret-{guess}")
+        clock.now += TOLD_SECONDS
+        wrong.add("10.0.0.2", "secret")
+
+    assert len(caplog.messages) == 2
+    assert "50 invalid tokens" in caplog.messages[1]
+    assert "10.0.0.2" in caplog.messages[1]
+    assert "secret" not in caplog.text
+
+
+# --- Sessions ---------------------------------------------------------------------------------
+
+
+def cookie_of(answer: Answer) -> str:
+    found = str(answer.headers["Set-Cookie"]).partition(";")[0]
+    assert found.startswith(f"{COOKIE}_")
+    return found
+
+
+def sign_in(office: Office, role: str) -> dict[str, Any]:
+    """Return the headers that the dashboard sends after signing in."""
+    answer = office.ask("POST", "/v1/session", {"token": TOKENS[role]})
+    return {"Cookie": cookie_of(answer), KEY: answer.plain["key"]}
+
+
+def test_browser_exchanges_its_token_for_a_cookie(office: Office) -> None:
+    answer = office.ask("POST", "/v1/session", {"token": TOKENS["write"]})
+    session = {"Cookie": cookie_of(answer), KEY: answer.plain["key"]}
+    attributes = {each.strip() for each in answer.headers["Set-Cookie"].split(";")[1:]}
+
+    who = {"name": "write", "role": "write", "ttl": int(SESSION_SECONDS)}
+    assert answer.plain == {**who, "key": session[KEY]}
+    assert {"HttpOnly", "SameSite=Strict", "Path=/"} <= attributes
+    assert "Secure" not in attributes  # This listener has no TLS.
+    assert TOKENS["write"] not in str(answer.headers)
+    assert office.get("/v1/status", **session).status == 200
+    assert office.ask("PATCH", FIRST, {"weight": 2}, **session).status == 200
+    assert by_of(office)["token"] == "write"
+    assert office.ask("POST", "/v1/stop", {}, **session).status == 403
+
+
+def test_instances_on_one_host_have_a_cookie_each(office: Office) -> None:
+    """Cookies ignore the port, so signing in to one instance used to sign out of the others."""
+    token, session = {"token": TOKENS["write"]}, sign_in(office, "write")
+    other = cookie_of(office.ask("POST", "/v1/session", token, Host="127.0.0.1:1"))
+    odd = office.ask("POST", "/v1/session", token, Host="[::1]:a b").headers["Set-Cookie"]
+
+    assert other.startswith(f"{COOKIE}_1=")
+    assert odd.startswith(f"{COOKIE}=")
+    both = session | {"Cookie": f"{session['Cookie']}; {other}"}
+    assert office.get("/v1/status", **both).status == 200
+
+
+def test_sign_in_body_size_is_limited(office: Office) -> None:
+    large = office.ask("POST", "/v1/session", {"token": "x" * 16_384})
+
+    assert (large.status, large.code) == (413, "too-large")
+
+
+def test_a_session_ends_when_it_is_closed(office: Office) -> None:
+    session = sign_in(office, "read")
+
+    closed = office.ask("DELETE", "/v1/session", **session)
+
+    assert closed.status == 200
+    assert "Max-Age=0" in closed.headers["Set-Cookie"]
+    gone = office.get("/v1/status", **session)
+    assert (gone.status, gone.plain["detail"]) == (401, "the session has expired")
+
+
+@pytest.mark.parametrize("key", ["", "0" * 64, "\xff", "another session's"])
+def test_cookie_alone_grants_no_access(office: Office, key: str) -> None:
+    """Browsers send it to all ports of the host, so proxied sites receive it too."""
+    another, session = sign_in(office, "admin"), sign_in(office, "admin")
+    stolen = {"Cookie": session["Cookie"], KEY: another[KEY] if " " in key else key}
+
+    for method, path in (("GET", "/v1/status"), ("GET", "/v1/events"), ("PATCH", FIRST)):
+        body = {"weight": 2} if method == "PATCH" else None
+        assert ask_head(office, method, path, body, stolen)[0] == 401
+    # It only reveals its owner.
+    assert office.get("/v1/session", **stolen).plain["role"] == "admin"
+    assert office.get("/v1/status", **session).status == 200
+
+
+def test_session_has_the_rights_of_its_token(office: Office) -> None:
+    session = sign_in(office, "admin")
+    kept = [each for each in tokens() if each.name != "admin"]
+    changed = Token(name="admin", token="a-new-one", role="admin")
+
+    office.instance.config = with_admin(office.instance.config, tokens=kept)
+    assert office.get("/v1/status", **session).status == 401
+    office.instance.config = with_admin(office.instance.config, tokens=[*kept, changed])
+    assert office.get("/v1/status", **session).status == 401
+
+
+def test_cross_site_page_cannot_use_the_cookie(office: Office) -> None:
+    session = sign_in(office, "admin")
+
+    answer = office.ask("DELETE", FIRST, **session, Origin="http://127.0.0.1:1")
+
+    assert (answer.status, answer.code) == (403, "origin-not-allowed")
+
+
+@pytest.mark.parametrize("body", [{}, {"token": ""}, {"token": 7}, {"token": "wrong"}])
+def test_no_session_without_a_token(office: Office, body: object) -> None:
+    answer = office.ask("POST", "/v1/session", body)
+
+    assert (answer.status, answer.code) == (401, "unauthorized")
+    assert "Set-Cookie" not in answer.headers
+
+
+def test_no_cookie_is_set_if_no_token_is_required(tmp_path: Path) -> None:
+    with Office(tmp_path) as open_office:
+        answer = open_office.ask("POST", "/v1/session", {})
+
+    assert answer.plain == {"name": "", "role": "admin", "ttl": None}
+    assert "Set-Cookie" not in answer.headers
+
+
+def test_sessions_are_limited_and_expire() -> None:
+    clock = Clock()
+    sessions = Sessions(clock)
+    one, other = tokens()[0], tokens()[3]
+    first = sessions.open(other)
+    values = [sessions.open(one) for _ in range(SESSIONS_OF_ONE_MAX + 5)]
+
+    assert len(sessions) == SESSIONS_OF_ONE_MAX + 1
+    assert sessions.token_of(values[-1], [one, other]) is one
+    assert sessions.token_of(values[0], [one, other]) is None
+    assert sessions.token_of(first, [one, other]) is other
+    assert len(set(values)) == len(values)
+    clock.now += SESSION_SECONDS
+    assert sessions.token_of(first, [one, other]) is None
+    sessions.open(one)
+    assert len(sessions) == 1
+
+
+def test_event_stream_accepts_a_key_in_the_query(office: Office) -> None:
+    """EventSource cannot send headers."""
+    session = sign_in(office, "read")
+    headers = {"Cookie": session["Cookie"]}
+
+    path = f"/v1/events?{KEY_IN_QUERY}={session[KEY]}"
+    status, code = ask_head(office, "GET", path, None, headers)
+
+    assert (status, code) == (200, "")
+
+
+@pytest.mark.parametrize("by", ["token", "cookie", "closed session", "lesser role"])
+def test_event_stream_ends_when_its_token_is_revoked(office: Office, by: str) -> None:
+    headers: dict[str, Any] = bearer("read")
+    if by in ("cookie", "closed session"):
+        headers = sign_in(office, "read")
+    connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+    with contextlib.closing(connection):
+        connection.request("GET", "/v1/events", headers=headers)
+        with contextlib.closing(connection.getresponse()) as response:
+            assert response.status == 200
+            if by == "closed session":
+                office.ask("DELETE", "/v1/session", **headers)
+            else:
+                left = [each for each in tokens() if each.name != "read"]
+                if by == "lesser role":
+                    register = Token(
+                        name="read", token=TOKENS["read"], role="register", upstreams=["app"]
+                    )
+                    left.append(register)
+                office.instance.config = with_admin(office.instance.config, tokens=left)
+            rest = response.read().decode()
+
+    assert rest.rstrip().splitlines()[-3] == "event: closed"
+    assert '"reason":"unauthorized"' in rest
+
+
+def test_event_stream_survives_changes_to_other_tokens(office: Office) -> None:
+    connection = http.client.HTTPConnection("127.0.0.1", office.port, timeout=PATIENCE)
+    with contextlib.closing(connection):
+        connection.request("GET", "/v1/events", headers=bearer("read"))
+        with contextlib.closing(connection.getresponse()) as response:
+            left = [each for each in tokens() if each.name in ("read", "write")]
+            office.instance.config = with_admin(office.instance.config, tokens=left)
+            began = time.monotonic()
+            weight = 1
+            while time.monotonic() < began + 2 * LOOK_SECONDS:
+                weight += 1
+                office.ask("PATCH", FIRST, {"weight": weight}, **bearer("write"))
+                while not response.readline().startswith(b"data: "):
+                    pass

@@ -1,0 +1,99 @@
+"""Live traffic splits through the admin API and the CLI."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from admin_harness import Office, office_in
+from click.testing import CliRunner, Result
+
+from lb.cli.root import lb
+from lb.ipc.config_snapshot import CONFIG, decode_config
+from lb.registry import By, PutBackend
+
+
+@pytest.fixture
+def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
+    monkeypatch.chdir(tmp_path)
+    with office_in(tmp_path) as office:
+        yield office
+
+
+def run(office: Office, *words: str) -> Result:
+    env = {"LB_ADMIN": office.address}
+    return CliRunner().invoke(lb, ["split", *words], env=env, prog_name="lb")
+
+
+def routed(office: Office, name: str = "images") -> tuple[Any, Any]:
+    """Return the split that workers receive for a route."""
+    plans = decode_config(office.instance.edition.parts[CONFIG])
+    [route] = [each for each in plans.routes if each.name == name]
+    return route.upstream, route.split
+
+
+def test_a_split_is_set_live_and_reset(office: Office) -> None:
+    assert routed(office) == ("images", ())
+
+    # The configured upstream comes first, so that its clients stay on it.
+    assert run(office, "set", "images", "app=1%", "images=99%").exit_code == 0
+    assert routed(office) == (None, (("images", 0.99), ("app", 0.01)))
+    assert "images=99% app=1%" in run(office, "list").stdout
+
+    assert run(office, "reset", "images").exit_code == 0
+    assert routed(office) == ("images", ())
+
+
+def test_instance_that_lacks_an_upstream_uses_its_config_file(office: Office) -> None:
+    run(office, "set", "images", "app=50%", "images=50%")
+    config = office.instance.config
+    upstreams = {"images": config.upstream["images"]}
+    office.instance.config = config.model_copy(update={"upstream": upstreams})
+
+    assert routed(office) == ("images", ())
+
+
+def test_split_of_a_removed_route_is_listed_and_can_be_deleted(office: Office) -> None:
+    run(office, "set", "images", "app=50%", "images=50%")
+    config = office.instance.config
+    routes = {name: each for name, each in config.route.items() if name != "images"}
+    office.instance.config = config.model_copy(update={"route": routes})
+
+    assert "images=50% app=50%" in run(office, "list").stdout
+    assert run(office, "reset", "images").exit_code == 0
+    assert office.instance.store.registry.splits == {}
+
+
+def test_split_update_is_conditional_on_the_version_read(office: Office) -> None:
+    path, body = "/v1/splits/images", {"shares": {"app": "100%"}}
+    assert office.ask("PUT", path, body, If_Match="*").code == "precondition-failed"
+    etag = office.ask("PUT", path, body).headers["ETag"]
+    office.propose(PutBackend(upstream="app", key="127.0.0.1:1", by=By(), at=1.0))
+    assert office.ask("PUT", path, body).headers["ETag"] == etag, "nothing has changed"
+
+    other = {"shares": {"images": "100%"}}
+    assert office.ask("PUT", path, other, If_Match='"1"').code == "precondition-failed"
+    assert office.ask("PUT", path, other, If_Match=etag).status == 200
+    assert office.ask("DELETE", path, If_Match=etag).code == "precondition-failed"
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "says"),
+    [
+        (["set", "images", "app=50%", "images=49%"], 2, "the percentages add up to 99%"),
+        (["set", "images", "app=100"], 2, "is not a percentage"),
+        (["set", "images", "app"], 2, "is not a valid share"),
+        (["set", "images", "nowhere=100%"], 2, "there is no upstream nowhere"),
+        (["set", "old", "app=100%"], 2, "does not forward to an upstream"),
+        (["set", "nowhere", "app=100%"], 1, "no route nowhere"),
+    ],
+)
+def test_invalid_split_is_rejected(
+    office: Office, words: list[str], status: int, says: str
+) -> None:
+    result = run(office, *words)
+
+    assert (result.exit_code, says in result.stderr) == (status, True), result.stderr
+    assert office.instance.store.registry.splits == {}

@@ -1,0 +1,354 @@
+"""Admin API writes: their effects, preconditions and errors."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from admin_harness import APP, FIRST, SECOND, Office
+
+from lb.admin import writes
+from lb.admin.problems import KINDS
+from lb.admin.writes import if_match_in
+from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
+from lb.registry import Code, Command, Registry, Reply
+from lb.renames import public_name
+from lb.telemetry.metrics import Reading
+
+
+def test_put_adds_a_backend(office: Office) -> None:
+    answer = office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3})
+    plain = answer.plain
+
+    assert answer.status == 201
+    assert (plain["revision"], plain["routed"]) == (3, True)
+    assert plain["backend"]["address"] == "127.0.0.1:9009"
+    assert plain["backend"]["weight"] == 3
+    assert plain["backend"]["source"] == "api"
+    assert answer.headers["ETag"] == '"3"'
+    assert office.backend("127.0.0.1:9009")["changed"]["by"]["member"] == "a"
+
+
+def test_first_write_waits_for_the_config_file_to_be_applied(office: Office) -> None:
+    """A newly bootstrapped cluster learns the configured upstreams a moment later."""
+    store = office.instance.memory_store
+    known, registry = store.registry, replace(store.registry, upstreams={})
+    store.registry = registry
+    threading.Timer(0.2, lambda: setattr(store, "registry", known)).start()
+
+    assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 201
+
+    store.registry, office.instance.group.quorum = registry, False
+    assert office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {"weight": 3}).status == 404
+
+
+def test_put_of_a_named_backend_needs_an_address(office: Office) -> None:
+    named = f"{APP}/backends/two"
+
+    answer = office.ask("PUT", named, {"address": "127.0.0.1:9009", "weight": 2})
+
+    assert answer.status == 201
+    assert answer.plain["backend"]["name"] == "two"
+    assert office.get(named).plain["address"] == "127.0.0.1:9009"
+    assert office.ask("PUT", f"{APP}/backends/three", {}).status == 400
+
+
+def test_put_of_an_existing_backend_keeps_its_state(office: Office) -> None:
+    office.ask("PATCH", FIRST, {"state": "draining"})
+
+    answer = office.ask("PUT", FIRST, {"weight": 2})
+
+    assert answer.status == 200
+    assert answer.plain["backend"]["state"] == "draining"
+    assert answer.plain["backend"]["source"] == "api"
+
+
+def test_patch_changes_only_the_given_fields(office: Office) -> None:
+    answer = office.ask("PATCH", FIRST, {"weight": 9})
+
+    assert answer.status == 200
+    backend = answer.plain["backend"]
+    assert (backend["weight"], backend["state"], backend["source"]) == (9, "active", "file")
+
+
+def test_no_op_write_returns_the_current_revision(office: Office) -> None:
+    answer = office.ask("PATCH", FIRST, {"weight": 1})
+
+    assert (answer.status, answer.plain["revision"]) == (200, 2)
+
+
+def test_delete_removes_a_backend(office: Office) -> None:
+    answer = office.ask("DELETE", FIRST)
+
+    assert (answer.status, answer.plain["revision"]) == (200, 3)
+    assert office.get(FIRST).code == "not-found"
+    assert office.ask("DELETE", FIRST).code == "not-found"
+
+
+def test_the_last_active_backend_stays_unless_forced(office: Office) -> None:
+    office.ask("DELETE", FIRST)
+
+    refused = office.ask("DELETE", SECOND)
+
+    assert (refused.status, refused.code) == (409, "would-empty")
+    assert office.ask("DELETE", f"{SECOND}?force=true").status == 200
+
+
+def test_one_patch_changes_several_backends_in_one_revision(office: Office) -> None:
+    body = {"backends": {"127.0.0.1:9001": {"weight": 5}, "127.0.0.1:9002": None}}
+
+    answer = office.ask("PATCH", APP, body)
+
+    assert (answer.status, answer.plain["revision"]) == (200, 3)
+    left = answer.plain["upstream"]["backends"]
+    assert [(each["address"], each["weight"]) for each in left] == [("127.0.0.1:9001", 5)]
+
+
+def test_patch_accepts_the_list_that_get_returns(office: Office) -> None:
+    body = {"backends": [{"address": "127.0.0.1:9001", "state": "disabled"}]}
+
+    assert office.ask("PATCH", APP, body).status == 200
+    assert office.backend("127.0.0.1:9001")["state"] == "disabled"
+
+
+def test_configured_upstream_cannot_be_removed(office: Office) -> None:
+    assert office.ask("DELETE", "/v1/upstreams/images").code == "upstream-in-use"
+
+    text = office.instance.path.read_text()
+    before, _, _ = text.partition("[upstream.images]")
+    office.instance.path.write_text(before.replace('upstream = "images"', 'upstream = "app"'))
+    office.ask("POST", "/v1/config/reload", {})
+
+    assert office.ask("DELETE", "/v1/upstreams/images").status == 200
+    assert office.get("/v1/upstreams/images").status == 404
+
+
+def test_if_match_rejects_a_stale_write(office: Office) -> None:
+    etag = office.get(FIRST).headers["ETag"]
+    office.ask("PATCH", FIRST, {"weight": 2})
+
+    late = office.ask("PATCH", FIRST, {"weight": 3}, If_Match=etag)
+
+    assert (late.status, late.code) == (412, "precondition-failed")
+    now = office.get(FIRST).headers["ETag"]
+    assert office.ask("PATCH", FIRST, {"weight": 3}, If_Match=now).status == 200
+
+
+@pytest.mark.parametrize(
+    ("header", "revisions"),
+    [
+        (None, None),
+        ("*", "*"),
+        ('"17"', (17,)),
+        ('W/"17", "18"', (17, 18)),
+        ("17", (17,)),
+        ('"no revision"', ()),
+        ('"-1"', ()),
+        ('"' + "9" * 40 + '"', ()),
+    ],
+)
+def test_if_match_is_parsed(header: str | None, revisions: object) -> None:
+    assert if_match_in(header) == revisions
+
+
+def test_if_none_match_creates_only(office: Office) -> None:
+    there = office.ask("PUT", FIRST, {"weight": 3}, If_None_Match="*")
+
+    assert there.code == "precondition-failed"
+    new = office.ask("PUT", f"{APP}/backends/127.0.0.1:9009", {}, If_None_Match="*")
+    assert new.status == 201
+
+
+def test_repeated_write_is_applied_once(office: Office) -> None:
+    new = f"{APP}/backends/127.0.0.1:9009"
+    first = office.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
+    office.ask("DELETE", new)
+
+    again = office.ask("PUT", new, {"weight": 2}, Idempotency_Key="k")
+    other = office.ask("PUT", new, {"weight": 3}, Idempotency_Key="k")
+
+    assert again.plain["revision"] == first.plain["revision"]
+    assert office.get(new).status == 404
+    assert (other.status, other.code) == (422, "key-reused")
+
+
+def test_write_reports_when_not_all_workers_applied_it(office: Office) -> None:
+    office.instance.routes_by_newest = False
+
+    answer = office.ask("PATCH", f"{FIRST}?wait=all", {"weight": 2})
+
+    assert answer.plain["routed"] is False
+    assert answer.plain["behind"] == ["a"]
+    assert answer.headers["X-Revision"] == "0"
+
+
+@pytest.mark.parametrize("spelling", ["unix:%2Frun%2Fapp.sock", "unix:/run/app.sock"])
+def test_address_with_slashes_can_be_used_in_the_path(office: Office, spelling: str) -> None:
+    path = f"{APP}/backends/{spelling}"
+
+    assert office.ask("PUT", path, {}).status == 201
+    assert office.get(path).plain["address"] == "unix:/run/app.sock"
+    assert office.ask("DELETE", path).status == 200
+
+
+def test_address_is_normalized(office: Office) -> None:
+    office.ask("PUT", f"{APP}/backends/App.Example:80", {})
+
+    assert office.get(f"{APP}/backends/app.example:80").status == 200
+    assert office.get(f"{APP}/backends/APP.example:80").status == 200
+
+
+def test_weight_may_be_an_integral_float(office: Office) -> None:
+    assert office.ask("PATCH", FIRST, {"weight": 3.0}).plain["backend"]["weight"] == 3
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "code", "says"),
+    [
+        (FIRST, {"wieght": 3}, "bad-request", 'did you mean "weight"?'),
+        (FIRST, {"weight": "3"}, "bad-request", "must be an integer"),
+        (FIRST, {"weight": True}, "bad-request", "must be an integer"),
+        (FIRST, {"weight": 1001}, "invalid", "0 to 1000"),
+        (FIRST, {"weight": -1}, "invalid", "0 to 1000"),
+        (FIRST, {"state": "gone"}, "bad-request", "active"),
+        (FIRST, {"backup": 1}, "bad-request", "true or false"),
+        (FIRST, {"labels": ["x"]}, "bad-request", "labels"),
+        (FIRST, {"labels": {"x": 1}}, "bad-request", "labels"),
+        (FIRST, {"ttl": 15}, "bad-request", "no unit"),
+        (FIRST, {"ttl": "soon"}, "bad-request", "not a duration"),
+        (FIRST, {"ttl": "1s"}, "invalid", "5 to"),
+        (FIRST, {"name": "other"}, "bad-request", "the path"),
+        (FIRST, {"address": 3}, "bad-request", "string"),
+        (f"{APP}/backends/no%20address", {}, "bad-request", "port"),
+        (
+            f"{APP}/backends/%2E%2E",
+            {"address": "127.0.0.1:1"},
+            "invalid",
+            "not a valid backend address",
+        ),
+        (f"{APP}/backends/10.0.0.1:99999", {}, "bad-request", "99999"),
+        (f"{APP}/backends/srv:%2F%2Fa", {}, "bad-request", "not a valid SRV address"),
+        ("/v1/upstreams/nope/backends/127.0.0.1:1", {}, "not-found", "nope"),
+    ],
+)
+def test_invalid_write_is_rejected_with_a_message(
+    office: Office, path: str, body: dict[str, Any], code: str, says: str
+) -> None:
+    answer = office.ask("PUT", path, body)
+
+    assert answer.code == code
+    assert says in answer.plain["detail"] + answer.plain["hint"]
+    assert office.instance.store.registry.revision == 2
+
+
+@pytest.mark.parametrize("body", [[], {"backends": 3}, {"backends": [3]}, {"x": 1}, {}])
+def test_a_bad_patch_of_an_upstream_is_refused(office: Office, body: object) -> None:
+    assert office.ask("PATCH", APP, body).code == "bad-request"
+
+
+class FailingStore:
+    """A store that cannot commit, as can happen in a cluster."""
+
+    def __init__(self, registry: Registry, error: Exception) -> None:
+        self.registry = registry
+        self._error = error
+
+    async def propose(self, command: Command) -> Reply:
+        raise self._error
+
+    def subscribe(self, on_change: object) -> None:
+        raise AssertionError("nobody asks for this here")
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "code"),
+    [
+        (NoQuorum("the group has no quorum"), 503, "no-quorum"),
+        (UnknownOutcome("sent, not confirmed"), 504, "unknown-outcome"),
+        (NotStored("the disk is full", "make room"), 503, "not-applied"),
+    ],
+)
+def test_failed_commit_is_reported(
+    office: Office, error: Exception, status: int, code: str
+) -> None:
+    office.instance.store = FailingStore(office.instance.store.registry, error)
+
+    answer = office.ask("PATCH", FIRST, {"weight": 2}, Idempotency_Key="k")
+
+    assert (answer.status, answer.code) == (status, code)
+    assert answer.plain.get("idempotency_key") == ("k" if status == 504 else None)
+
+
+def test_every_registry_rejection_maps_to_a_problem() -> None:
+    assert {public_name(code) for code in Code} <= set(KINDS)
+
+
+def test_frequent_writes_reuse_counters_that_are_slow_to_read(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Summing the counters of thousands of backends is expensive for the controller."""
+    asked: list[float] = []
+    now = [100.0]
+    quick = office.instance.reading
+
+    def reading() -> Reading:
+        asked.append(now[0])
+        now[0] += 0.2
+        return quick()
+
+    monkeypatch.setattr(office.instance, "reading", reading)
+    monkeypatch.setattr(writes, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    for later in (0.0, writes.READING_AGE, 14.0, 2.0):
+        now[0] += later
+        assert office.ask("PATCH", FIRST, {"weight": 2}).status == 200
+
+    assert asked == pytest.approx([100.0, 100.2 + writes.READING_AGE + 16.0])
+
+
+LEASED = f"{APP}/backends/127.0.0.1:9009"
+
+
+def leave_only_a_lease(office: Office) -> None:
+    office.ask("PUT", LEASED, {"ttl": "30s"})
+    assert office.ask("DELETE", FIRST).status == office.ask("DELETE", SECOND).status == 200
+
+
+@pytest.mark.parametrize(
+    "removal", [("DELETE", LEASED, None), ("PATCH", APP, {"backends": {"127.0.0.1:9009": None}})]
+)
+def test_the_last_leased_backend_can_be_removed_and_the_removal_retried(
+    office: Office, removal: tuple[str, str, Any]
+) -> None:
+    leave_only_a_lease(office)
+    key: dict[str, Any] = {"Idempotency-Key": "once"}
+
+    first, again = office.ask(*removal, **key), office.ask(*removal, **key)
+
+    assert (first.status, again.status) == (200, 200)
+    assert not office.instance.store.registry.upstreams["app"].backends
+
+
+def test_a_lease_does_not_help_to_remove_a_permanent_backend(office: Office) -> None:
+    office.ask("PUT", LEASED, {"ttl": "30s"})
+    everything = dict.fromkeys(f"127.0.0.1:{port}" for port in (9001, 9002, 9009))
+
+    assert office.ask("PATCH", APP, {"backends": everything}).code == "would-empty"
+
+
+def test_a_lease_that_this_member_has_not_applied_yet_can_be_removed(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = office.instance.memory_store
+    behind = store.registry
+    leave_only_a_lease(office)
+    current, store.registry = store.registry, behind
+
+    async def catch_up(_: object) -> None:
+        store.registry = current
+
+    monkeypatch.setattr(writes, "confirm", catch_up)
+
+    assert office.ask("DELETE", LEASED).status == 200

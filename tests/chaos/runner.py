@@ -1,0 +1,258 @@
+"""One chaos run: a cluster on a faulty network, its clients and watchers, and the final check."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import random
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import takewhile
+from pathlib import Path
+
+from chaos.checkers import judge
+from chaos.clients import REST_SECONDS, UPSTREAMS, Client, Notes, Watcher
+from chaos.faults import NETWORK, ON_THE_WIRE, PROCESSES, Deck, Scene
+from chaos.proxy import Proxy
+from e2e.cluster_harness import Group, Instance
+from e2e.harness import until
+
+CLIENTS = 8
+WATCHERS = 3
+ROUND_SECONDS = (1.0, 4.0)
+BETWEEN_SECONDS = (0.3, 1.5)
+CALM_SECONDS = 40.0
+FAULTS = (*NETWORK, *PROCESSES, *ON_THE_WIRE)
+
+CONFIG = '[listener.web]\naddress = "127.0.0.1:{port}"\nupstream = "u0"\n' + "".join(
+    f'[upstream.{name}]\nbackends = ["127.0.0.1:9"]\n' for name in UPSTREAMS
+)
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The result of a run. `wrong` lists the violations."""
+
+    seed: int
+    completed: int
+    seconds: float
+    wrong: list[str]
+    leaders: dict[int, str]  # Leader by term, as reported by status.
+    fired: Counter[str]
+    counts: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def leader_changes(self) -> int:
+        """Return the number of leader changes, including re-elections."""
+        return max(0, len(self.leaders) - 1)
+
+    def report(self) -> str:
+        """Format the result as text."""
+        lines = [
+            f"seed {self.seed}: {self.completed:,} calls completed in {self.seconds:.0f} s, "
+            f"{self.leader_changes} leader changes",
+            *(f"  {fault:24} {self.fired[fault]:7,}" for fault in FAULTS),
+            *(f"  {what:24} {count:7,}" for what, count in sorted(self.counts.items())),
+            *self.wrong[:20],
+        ]
+        return "\n".join(lines)
+
+
+class Crowd:
+    """Clients and watchers on all instances of a group."""
+
+    def __init__(
+        self,
+        group: Group,
+        seed: int,
+        *,
+        calls_max: int = 1 << 40,
+        consistent: bool = True,
+        rest: float = REST_SECONDS,
+    ) -> None:
+        desks = [(each.name, each.desk) for each in group]
+        self.notes = Notes(seed, calls_max)
+        self._group = group
+        group.everywhere(knows_its_upstreams, "what the files say has been decided")
+        start = group.leader().status()["revision"] + 1
+        self._clients = [
+            Client(number, desks, self.notes, consistent=consistent, rest=rest)
+            for number in range(1, CLIENTS + 1)
+        ]
+        self._watchers = [Watcher(number, desks, start) for number in range(1, WATCHERS + 1)]
+
+    def start(self) -> None:
+        """Start all clients and watchers."""
+        for thread in (*self._watchers, *self._clients):
+            thread.start()
+
+    def stop(self) -> None:
+        """Stop all clients and watchers without waiting for outstanding calls to succeed."""
+        self.notes.calm.clear()
+        self.notes.stopping.set()
+        for watcher in self._watchers:
+            watcher.finish()
+
+    def finish(self) -> list[str]:
+        """After faults have ended, let all calls finish and return the violations."""
+        self.notes.calm.set()
+        self.notes.stopping.set()
+        for client in self._clients:
+            client.join(CALM_SECONDS)
+        waiting = [client.name for client in self._clients if client.is_alive()]
+        wrong = [f"{name} has no answer yet" for name in waiting]
+        newest = self._group.leader().status()["revision"]
+        with contextlib.suppress(AssertionError):  # `judge` reports missing events.
+            until(lambda: all(each.newest >= newest for each in self._watchers), "all told")
+        for watcher in self._watchers:
+            watcher.finish()
+        for watcher in self._watchers:
+            watcher.join(CALM_SECONDS)
+        wrong += judge(self.notes.history, [each.watched for each in self._watchers], newest)
+        for watcher in self._watchers:
+            wrong += watcher.surprises
+            self.notes.counts.update({f"watch {how}": n for how, n in watcher.resumed.items()})
+        return wrong + self.notes.surprises
+
+
+class Lookout(threading.Thread):
+    """Continuously polls all instances for the current leader."""
+
+    def __init__(self, group: Group) -> None:
+        super().__init__(name="lookout", daemon=True)
+        self.leaders: dict[int, str] = {}
+        self.wrong: list[str] = []
+        self._group = group
+        self._over = threading.Event()
+
+    def run(self) -> None:
+        """Poll until `finish` is called."""
+        while not self._over.wait(0.1):
+            for instance in self._group:
+                with contextlib.suppress(OSError, http.client.HTTPException, ValueError):
+                    self._note(instance)
+
+    def finish(self) -> None:
+        """Stop polling."""
+        self._over.set()
+        self.join(CALM_SECONDS)
+
+    def _note(self, instance: Instance) -> None:
+        said = instance.status()
+        if said["role"] != "leader":
+            return
+        first = self.leaders.setdefault(said["term"], instance.name)
+        if first != instance.name:
+            self.wrong.append(f"two leaders in term {said['term']}: {first}, {instance.name}")
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """A run ends when these targets are met and every fault has fired, or after `seconds_max`."""
+
+    completed: int
+    leader_changes: int
+    seconds_max: float
+
+
+def run(folder: Path, seed: int, goal: Goal, before: Path | None = None) -> Outcome:
+    """
+    Inject every kind of fault into a cluster under load, and check the history.
+
+    `before` is the package of an earlier version, which one member runs.
+    """
+    rng = random.Random(seed)
+    started = time.monotonic()
+    with behind_a_bad_network(folder, seed, before) as (group, proxy):
+        scene = Scene(group, proxy, rng, proxy.fired)
+        crowd, lookout = Crowd(group, seed), Lookout(group)
+        crowd.start()
+        lookout.start()
+        try:
+            _strike(scene, crowd.notes, lookout, goal)
+            restart_the_ended(group)
+            group.formed()
+            group.leader()
+            wrong = crowd.finish()
+        finally:
+            lookout.finish()
+            crowd.stop()
+        wrong += lookout.wrong
+        wrong += [f"{each.name} says: {line}" for each in group for line in alarms(each.log())]
+        seconds = time.monotonic() - started
+        return Outcome(
+            seed,
+            crowd.notes.completed,
+            seconds,
+            wrong,
+            lookout.leaders,
+            proxy.fired,
+            crowd.notes.counts,
+        )
+
+
+@contextlib.contextmanager
+def behind_a_bad_network(
+    folder: Path, seed: int, before: Path | None = None
+) -> Iterator[tuple[Group, Proxy]]:
+    """Run a group of three whose members reach each other through a proxy only."""
+    with contextlib.ExitStack() as stack:
+        proxy = Proxy(folder, seed)
+        stack.callback(proxy.close)
+        group = Group(folder, CONFIG, network=proxy)
+        if before is not None:
+            group["b"].environ = {"PYTHONPATH": str(before)}
+        stack.callback(group.end)
+        yield group.start(), proxy
+
+
+def alarms(log: str) -> list[str]:
+    """Return the log lines that no process or network fault should ever cause."""
+    lines = log.splitlines()
+    return [
+        # Include the traceback, because the log is deleted with the test.
+        "\n".join([line, *takewhile(lambda each: each.startswith("    |"), lines[at:])])
+        for at, line in enumerate(lines, 1)
+        if "Traceback" in line or "AssertionError" in line or "damaged" in line
+    ]
+
+
+def _strike(scene: Scene, notes: Notes, lookout: Lookout, goal: Goal) -> None:
+    network, processes = Deck(NETWORK, scene.rng), Deck(PROCESSES, scene.rng)
+    deadline = time.monotonic() + goal.seconds_max
+    rounds = 0
+    pause = threading.Event().wait
+    while time.monotonic() < deadline:
+        if (
+            notes.completed >= goal.completed
+            and len(lookout.leaders) > goal.leader_changes
+            and all(scene.fired[fault] for fault in FAULTS)
+        ):
+            return
+        rounds += 1
+        restart_the_ended(scene.group)
+        with contextlib.ExitStack() as stack:
+            stack.callback(scene.proxy.heal)
+            for deck in (network, processes) if rounds % 3 else (network,):
+                name, strike = deck.draw()
+                stack.enter_context(strike(scene))
+                scene.fired[name] += 1
+            pause(scene.rng.uniform(*ROUND_SECONDS))
+        pause(scene.rng.uniform(*BETWEEN_SECONDS))
+
+
+def knows_its_upstreams(instance: Instance) -> bool:
+    """Return whether the registry has all upstreams. Until then they come from the config file."""
+    shown = instance.admin("/v1/upstreams").json()["upstreams"]
+    return len(shown) >= len(UPSTREAMS) and all(each["revision"] for each in shown)
+
+
+def restart_the_ended(group: Group) -> None:
+    """Restart instances that exited after a kill during startup, as a service manager would."""
+    for instance in group:
+        if not instance.runs:
+            instance.end()
+            instance.launch()

@@ -1,0 +1,22 @@
+"""Helpers that run CLI commands in the test process."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from admin_harness import Office
+from click.testing import CliRunner, Result
+
+from lb.cli.root import lb
+
+
+def run(*words: str, office: Office | None = None, **env: str) -> Result:
+    if office is not None:
+        env["LB_ADMIN"] = office.address
+    return CliRunner().invoke(lb, list(words), env=env, prog_name="lb")
+
+
+def json_of(result: Result) -> Any:
+    assert result.exit_code == 0, result.stderr
+    return json.loads(result.stdout)

@@ -1,0 +1,501 @@
+"""The requests, output and files of `lb cluster`."""
+
+from __future__ import annotations
+
+import json
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+from cryptography import x509
+from cryptography.x509.verification import PolicyBuilder, Store
+from fake_admin import FakeAdmin, fake_admin
+
+from lb.cli.cluster_backup import differences
+from lb.cli.cluster_status import alarms, in_short, in_words
+from lb.cli.root import lb
+
+
+@pytest.fixture
+def fake() -> Iterator[FakeAdmin]:
+    with fake_admin() as opened:
+        yield opened
+
+
+def run(fake: FakeAdmin | None, *words: str) -> Result:
+    env = {"LB_ADMIN": fake.address} if fake else {}
+    return CliRunner().invoke(lb, list(words), env=env, prog_name="lb")
+
+
+def member(name: str, role: str = "voter", **more: Any) -> dict[str, Any]:
+    return {
+        "name": name,
+        "address": f"10.0.0.{ord(name) - 96}:9901",
+        "role": role,
+        "match": 17,
+        "lag": 0,
+        "last_contact_ms": 12,
+        "version": "0.1.0",
+        "uptime_s": 7.2,
+        "config_hash": "4f1c0a9be2",
+        "live": True,
+        **more,
+    }
+
+
+def group(state: str = "ok", **more: Any) -> dict[str, Any]:
+    return {
+        "id": "7f00aa11",
+        "role": "follower",
+        "leader": "a",
+        "term": 3,
+        "revision": 17,
+        "commit": 40,
+        "applied": 40,
+        "quorum": state == "ok",
+        "state": state,
+        "waiting_for": [],
+        "members": [member(name) for name in "abc"],
+        "detail": "",
+        "age_s": 0.0,
+        **more,
+    }
+
+
+# --- Status ---
+
+
+def test_status_prints_a_summary_line_and_a_table(fake: FakeAdmin) -> None:
+    fake.says("GET /v1/cluster", group())
+
+    result = run(fake, "cluster", "status")
+
+    assert result.exit_code == 0
+    lines = result.stdout.splitlines()
+    assert lines[0] == "cluster 7f00aa11  ok  leader a, term 3, revision 17"
+    assert lines[1] == "  3 voters: the cluster can tolerate 1 failure"
+    assert lines[2].split()[:3] == ["NAME", "ROLE", "ADDRESS"]
+    assert lines[3].split() == [
+        *("a", "leader", "10.0.0.1:9901", "17", "0", "12", "ms", "ago", "7s", "0.1.0", "4f1c0a9b")
+    ]
+    assert lines[4].split()[1] == "voter"
+    assert json.loads(run(fake, "cluster", "status", "-o", "json").stdout)["id"] == "7f00aa11"
+
+
+@pytest.mark.parametrize(
+    ("plain", "says"),
+    [
+        (group(members=[member("a")]), "one voter: the cluster state is available only while"),
+        (group("alone", quorum=True, members=[]), "one voter"),
+        (group(failure_tolerance=0), "3 voters: the cluster can tolerate 0 failures"),
+        (group(members=[member("a"), member("b")]), "cannot tolerate a failure"),
+        (
+            group(members=[member("a"), member("d", "learner", lag=120)]),
+            "d is a learner, 120 entries behind",
+        ),
+        (
+            group(members=[member("a"), member("b", last_contact_ms=12_000)]),
+            "b has not responded for 12s",
+        ),
+        (group(members=[member("a"), member("b", lag=1000)]), "b is 1000 entries behind"),
+        (group(downgrade_window_s=2400), "the last upgrade can be rolled back for another 40m"),
+        (
+            group(members=[member("a"), member("b", config_hash="ffffffff")]),
+            "the members' configs differ",
+        ),
+        (
+            group("forming", id="", leader="", waiting_for=["b", "c"], members=[]),
+            "no cluster yet: waiting for b, c; until then, this instance uses the backends",
+        ),
+        (group("forming", members=[]), "run `lb cluster bootstrap` to continue without"),
+        (
+            group("no-quorum", leader="", age_s=75.0),
+            "still routed with the last known backends, last confirmed 1m 15s ago (revision 17)",
+        ),
+        (
+            group("no-quorum", members=[member("a"), member("b", live=False)]),
+            "not responding: b",
+        ),
+        (group("no-quorum"), "lb cluster recover --lost"),
+        (group("forming", detail="the name b is taken", members=[]), "the name b is taken"),
+        (group("removed"), "delete raft/ in its data_dir"),
+        (
+            group("damaged", detail="raft/wal-7.log, at offset 4096: no such frame"),
+            "write-ahead log is damaged: raft/wal-7.log, at offset 4096",
+        ),
+        (group("halted", detail="an unknown command"), "an unknown command"),
+        (
+            group("of-tomorrow"),
+            "of-tomorrow: this version of the CLI does not recognize that state",
+        ),
+    ],
+)
+def test_each_state_has_a_description(plain: dict[str, Any], says: str) -> None:
+    assert says in "\n".join(in_words(plain))
+
+
+@pytest.mark.parametrize(
+    ("state", "says"),
+    [
+        ("ok", "the cluster state is stored in etcd://10.0.0.9"),
+        ("forming", "not registered in etcd://10.0.0.9 yet"),
+        ("no-quorum", "etcd://10.0.0.9 is unavailable"),
+    ],
+)
+def test_cluster_in_an_external_store_has_its_own_descriptions(state: str, says: str) -> None:
+    members = [member(name, "learner", match=None, lag=None) for name in "ab"]
+    plain = group(state, quorum=state == "ok", members=members, store="etcd://10.0.0.9")
+    text = "\n".join(in_words(plain))
+    assert text.startswith(says)
+    assert "vote" not in text
+
+
+def test_bootstrap_is_not_suggested_when_a_cluster_is_known() -> None:
+    said = "\n".join(in_words(group("forming", detail="the name b is taken")))
+
+    assert "lb cluster bootstrap" not in said
+
+
+@pytest.mark.parametrize("state", ["forming", "no-quorum", "removed", "damaged", "halted"])
+def test_unhealthy_cluster_is_exit_status_1(fake: FakeAdmin, state: str) -> None:
+    fake.says("GET /v1/cluster", group(state))
+
+    result = run(fake, "cluster", "status")
+
+    assert result.exit_code == 1
+    assert f"  {state}  " in result.stdout
+
+
+def test_copied_data_directory_is_exit_status_1(fake: FakeAdmin) -> None:
+    fake.says("GET /v1/cluster", group(detail="a second process that says it is b is refused"))
+
+    result = run(fake, "cluster", "status")
+
+    assert result.exit_code == 1
+    assert "a second process that says it is b is refused" in result.stdout
+
+
+def test_a_status_names_leader_term_and_revision() -> None:
+    assert in_short(group()) == "follower (ok), leader a, term 3, revision 17"
+    assert in_short(group("no-quorum", leader="")).startswith("follower (no-quorum), leader none")
+    assert in_short(group("alone")) == "standalone, revision 17"
+
+
+@pytest.mark.parametrize(
+    ("plain", "says"),
+    [
+        (group(), ""),
+        (group("alone", quorum=True), ""),
+        (group(detail="c: not heard, and no other"), "c: not heard"),
+        (
+            group("forming", revision=0),
+            "no cluster yet: routing with the backends in the config file",
+        ),
+        (group("forming"), "not joined to the cluster: routing with the LAST KNOWN backends"),
+        (
+            group("no-quorum", age_s=75.0),
+            "NO QUORUM: routing with the LAST KNOWN backends",
+        ),
+        (group(quorum=False), "NO QUORUM"),
+        (group("removed"), "REMOVED"),
+        (group("damaged"), "WRITE-AHEAD LOG IS DAMAGED"),
+        (group("halted"), "STOPPED APPLYING CLUSTER CHANGES"),
+    ],
+)
+def test_critical_conditions_are_prominent(plain: dict[str, Any], says: str) -> None:
+    said = "\n".join(alarms(plain))
+
+    assert said.startswith(says)
+    assert bool(said) == bool(says)
+
+
+# --- Membership ---
+
+
+def test_members_are_added_removed_and_made_leader(fake: FakeAdmin) -> None:
+    fake.says("PUT /v1/cluster/members/d", {"revision": 18})
+    fake.says("DELETE /v1/cluster/members/c", {"revision": 19})
+    fake.says("POST /v1/cluster/transfer-leader", {"leader": "b"})
+
+    added = run(fake, "cluster", "add", "d", "10.0.0.4:9901", "--note", "more")
+    assert added.exit_code == 0
+    assert "invited d at 10.0.0.4:9901" in added.stderr
+    assert fake.last("PUT").plain == {"address": "10.0.0.4:9901"}
+    assert fake.last("PUT").query == {"note": "more"}
+
+    removed = run(fake, "cluster", "remove", "c", "--force")
+    assert removed.exit_code == 0
+    assert "delete raft/" in removed.stderr
+    assert fake.last("DELETE").query == {"force": "true"}
+
+    fake.says("POST /v1/cluster/bump-revision", {"revision": 1_000_017})
+    assert "to revision 1000017" in run(fake, "cluster", "bump-revision").stderr
+    moved = run(fake, "cluster", "transfer-leader", "b")
+    assert moved.stderr == "b is now the leader\n"
+    assert fake.last("POST").plain == {"to": "b"}
+    assert json.loads(run(fake, "cluster", "transfer-leader", "-o", "json").stdout) == {
+        "leader": "b"
+    }
+    assert fake.last("POST").plain == {}
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "exit_status"), [(409, "name-taken", 5), (503, "no-quorum", 5), (504, "", 6)]
+)
+def test_rejected_cluster_change_is_exit_status_5_or_6(
+    fake: FakeAdmin, status: int, code: str, exit_status: int
+) -> None:
+    fake.refuses("PUT /v1/cluster/members/d", status, code, "there is a d, and it is alive")
+
+    result = run(fake, "cluster", "add", "d", "10.0.0.4:9901")
+
+    assert result.exit_code == exit_status
+    assert result.stderr == "lb: there is a d, and it is alive\n"
+
+
+@pytest.mark.parametrize("ok", [True, False])
+def test_ok_to_stop_is_an_exit_status(fake: FakeAdmin, ok: bool) -> None:
+    fake.says("GET /v1/cluster/ok-to-stop", {"ok": ok, "reason": "so it is"})
+
+    result = run(fake, "cluster", "ok-to-stop")
+
+    assert result.exit_code == (0 if ok else 1)
+    assert "so it is" in result.stderr
+    assert result.stdout == ""
+    assert ("do not stop this instance" in result.stderr) != ok
+
+
+def test_bootstrap_and_recover_explain_and_ask_for_confirmation(fake: FakeAdmin) -> None:
+    fake.says("GET /v1/cluster", group("forming", waiting_for=["b", "c"]))
+    fake.says("POST /v1/cluster/bootstrap", {"id": "1"})
+    fake.says("POST /v1/cluster/recover", {"id": "2"})
+
+    for words in (["bootstrap"], ["recover", "--lost", "b,c"]):
+        unasked = run(fake, "cluster", *words)
+        assert unasked.exit_code == 2
+        assert "b and c" in unasked.stderr
+        assert "add --yes" in unasked.stderr
+        assert not [each for each in fake.asked if each.method == "POST"]
+
+    assert run(fake, "cluster", "bootstrap", "--yes").exit_code == 0
+    assert fake.last("POST").path == "/v1/cluster/bootstrap"
+    assert run(fake, "cluster", "recover", "--lost", "b, c", "-y").exit_code == 0
+    assert fake.last("POST").plain == {"lost": ["b", "c"]}
+    assert run(fake, "cluster", "recover").exit_code == 2
+
+
+# --- Backends across the cluster ---
+
+
+def test_backends_are_shown_as_each_member_sees_them(fake: FakeAdmin) -> None:
+    backends = [
+        {"name": "", "address": "x:1", "weight": 1, "state": "active"},
+        {"name": "two", "address": "x:2", "weight": 3, "state": "draining"},
+    ]
+    members = {
+        "a": {
+            "revision": 17,
+            "backends": {"x:1": {"health": "healthy", "usable": True, "in_flight": 2}},
+        },
+        "b": {
+            "revision": 16,
+            "backends": {"two": {"health": "unhealthy", "usable": True, "in_flight": 0}},
+        },
+        "c": {"error": "it does not answer"},
+    }
+    plain = {"revision": 17, "panic": False, "backends": backends, "leaving": []}
+    fake.says("GET /v1/upstreams/app", {**plain, "members": members})
+
+    result = run(fake, "backend", "list", "app", "--view", "cluster", "--consistent")
+
+    assert fake.last("GET").query == {"view": "cluster", "consistent": "true"}
+    assert [line.split() for line in result.stdout.splitlines()] == [
+        ["BACKEND", "WEIGHT", "STATE", "a", "b", "c"],
+        ["x:1", "1", "active", "healthy,", "2", "in", "flight", "-", "-"],
+        ["two", "3", "draining", "-", "unhealthy", "-"],
+    ]
+    assert result.stderr.splitlines() == [
+        "b is still at revision 16; this listing is from revision 17",
+        "c: it does not answer",
+    ]
+
+
+def test_a_write_may_wait_for_all_and_be_a_lease(fake: FakeAdmin) -> None:
+    done = {"revision": 18, "routed": True, "behind": ["b"], "unreachable": ["c"]}
+    fake.says("PUT /v1/upstreams/app/backends/x:1", done, status=201)
+    fake.says("PATCH /v1/upstreams/app/backends/x:1", {"revision": 19, "routed": True})
+
+    added = run(fake, "backend", "add", "app", "x:1", "--ttl", "15s", "--wait", "all")
+
+    assert added.exit_code == 0
+    assert fake.last("PUT").query == {"wait": "all"}
+    assert fake.last("PUT").plain == {"ttl": "15000ms"}
+    assert added.stderr.splitlines() == [
+        "added x:1 (revision 18)",
+        "committed, but not yet applied by all workers of these instances: b",
+        "committed, but these instances are unreachable: c",
+    ]
+    assert run(fake, "backend", "drain", "app", "x:1", "--wait", "all").exit_code == 0
+    assert fake.last("PATCH").query == {"wait": "all"}
+    assert run(fake, "backend", "drain", "app", "x:1", "--wait", "some").exit_code == 2
+
+
+# --- Backups ----------------------------------------------------------------------------------
+
+
+def kept(**upstreams: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    return {
+        "id": "7f00aa11",
+        "revision": 17,
+        "upstreams": {name: {"backends": backends} for name, backends in upstreams.items()},
+    }
+
+
+def entry(address: str, **more: Any) -> dict[str, Any]:
+    changed = {"by": {}, "revision": 3, "at": 1.0}
+    return {"address": address, "weight": 1, "state": "active", "changed": changed, **more}
+
+
+def test_backup_is_written_completely_and_readable_only_by_its_owner(
+    fake: FakeAdmin, tmp_path: Path
+) -> None:
+    fake.says("GET /v1/cluster/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
+
+    result = run(fake, "cluster", "backup", "here.json")
+
+    assert result.exit_code == 0
+    assert "1 upstreams with 2 backends, revision 17" in result.stderr
+    written = tmp_path / "here.json"
+    assert json.loads(written.read_text())["revision"] == 17
+    assert stat.S_IMODE(written.stat().st_mode) == 0o600
+    assert [each.name for each in tmp_path.iterdir()] == ["here.json"]
+    assert json.loads(run(fake, "cluster", "backup", "-").stdout)["revision"] == 17
+    told = json.loads(run(fake, "cluster", "backup", "here.json", "-o", "json").stdout)
+    assert told == {"file": "here.json", "cluster": "7f00aa11", "revision": 17}
+    nowhere = run(fake, "cluster", "backup", "no/such/folder.json")
+    assert nowhere.exit_code == 1
+    assert "cannot write" in nowhere.stderr
+
+
+def test_a_restore_says_what_changes_and_asks_first(fake: FakeAdmin, tmp_path: Path) -> None:
+    fake.says("GET /v1/cluster/backup", kept(app={"x:1": entry("x:1"), "x:2": entry("x:2")}))
+    fake.says("POST /v1/cluster/restore", {"revision": 18})
+    other = kept(app={"x:1": entry("x:1", weight=3), "x:3": entry("x:3")})
+    tmp_path.joinpath("there.json").write_text(json.dumps(other))
+
+    dry = run(fake, "cluster", "restore", "there.json", "--dry-run")
+    unasked = run(fake, "cluster", "restore", "there.json")
+    done = run(fake, "cluster", "restore", "there.json", "--yes", "--note", "back")
+
+    assert dry.exit_code == 0
+    assert dry.stdout.splitlines() == [
+        "~ app: x:1: weight 1 -> 3",
+        "- app: x:2",
+        "+ app: x:3",
+    ]
+    assert "dry run" in dry.stderr
+    assert unasked.exit_code == 2
+    assert done.exit_code == 0
+    assert "restored (revision 18)" in done.stderr
+    assert fake.last("POST").plain == other
+    assert fake.last("POST").query == {"note": "back"}
+    assert len([each for each in fake.asked if each.method == "POST"]) == 1
+
+
+def test_differences_name_whole_upstreams() -> None:
+    now, then = kept(app={}, old={"x:1": entry("x:1")}), kept(app={}, new={"x:9": entry("x:9")})
+
+    assert list(differences(now, then)) == [
+        "+ new: a new upstream",
+        "+ new: x:9",
+        "- old: the whole upstream",
+    ]
+
+
+def test_differences_include_changes_outside_upstreams() -> None:
+    def split(**shares: float) -> dict[str, Any]:
+        return {"shares": [*shares.items()]}
+
+    now = {**kept(app={}), "splits": {"r": split(old=1.0)}}
+    then = {
+        **kept(app={}),
+        "id": "another",
+        "splits": {"r": split(old=0.0, new=1.0)},
+        "blocks": {"203.0.113.7": {}},
+        "rollouts": [{"id": 9, "name": "release 3", "stage": "in-force"}],
+    }
+
+    assert list(differences(now, then)) == [
+        "~ route r is split: old=100% -> old=0%, new=100%",
+        "+ client 203.0.113.7 is blocked, unless the block has expired",
+        "+ rollout 9 (release 3): active",
+        "~ the revision is bumped, so that revisions issued since the backup are not reused",
+    ]
+
+
+@pytest.mark.parametrize("text", ["nonsense", "[]", '{"upstreams": 1}'])
+def test_invalid_backup_is_not_sent(fake: FakeAdmin, tmp_path: Path, text: str) -> None:
+    tmp_path.joinpath("there.json").write_text(text)
+
+    result = run(fake, "cluster", "restore", "there.json", "--yes")
+
+    assert result.exit_code == 2
+    assert "is not a valid backup" in result.stderr
+    assert fake.asked == []
+
+
+# --- Certificates -----------------------------------------------------------------------------
+
+
+def test_certificates_share_one_ca_and_carry_the_member_name(tmp_path: Path) -> None:
+    first = run(None, "cluster", "cert", "a", "--ca-dir", "ca")
+    second = run(None, "cluster", "cert", "b", "--ca-dir", "ca", "-o", "json")
+
+    assert first.exit_code == 0
+    assert first.stdout == (
+        '[cluster]\ntls = { cert = "a.pem", key = "a.key", ca = "cluster-ca.pem" }\n'
+    )
+    assert "created the cluster CA" in first.stderr
+    assert json.loads(second.stdout)["new_ca"] is False
+    ca = x509.load_pem_x509_certificate((tmp_path / "ca/cluster-ca.pem").read_bytes())
+    for name in "ab":
+        made = x509.load_pem_x509_certificate((tmp_path / f"ca/{name}.pem").read_bytes())
+        builder = PolicyBuilder().store(Store([ca]))
+        builder.build_server_verifier(x509.DNSName(name)).verify(made, [])
+        builder.build_client_verifier().verify(made, [])
+    for path in (tmp_path / "ca").iterdir():
+        assert stat.S_IMODE(path.stat().st_mode) == (0o600 if path.suffix == ".key" else 0o644)
+    assert stat.S_IMODE((tmp_path / "ca").stat().st_mode) == 0o700
+
+
+def test_certificate_is_replaced_only_on_request(tmp_path: Path) -> None:
+    run(None, "cluster", "cert", "a", "--ca-dir", "ca")
+    before = (tmp_path / "ca/a.pem").read_bytes()
+
+    again = run(None, "cluster", "cert", "a", "--ca-dir", "ca")
+    assert again.exit_code == 1
+    assert "--renew" in again.stderr
+    assert (tmp_path / "ca/a.pem").read_bytes() == before
+    assert run(None, "cluster", "cert", "a", "--ca-dir", "ca", "--renew").exit_code == 0
+    assert (tmp_path / "ca/a.pem").read_bytes() != before
+
+
+@pytest.mark.parametrize("name", ["a b", "", "cluster-ca", "../a", "a" * 64])
+def test_invalid_member_name_gets_no_certificate(name: str, tmp_path: Path) -> None:
+    result = run(None, "cluster", "cert", name, "--ca-dir", "ca")
+
+    assert result.exit_code == 2
+    assert not (tmp_path / "ca").exists()
+
+
+def test_incomplete_ca_is_not_regenerated(tmp_path: Path) -> None:
+    run(None, "cluster", "cert", "a", "--ca-dir", "ca")
+    (tmp_path / "ca/cluster-ca.key").unlink()
+
+    result = run(None, "cluster", "cert", "b", "--ca-dir", "ca")
+
+    assert result.exit_code == 1
+    assert "cluster-ca.key is missing" in result.stderr

@@ -1,0 +1,128 @@
+"""No command lets untrusted text control the terminal."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import click
+import pytest
+from admin_harness import Office
+
+from cli.harness import run
+from lb.cli import admin_client as client
+from lb.cli.output import print_table, put, put_text
+from lb.cli.root import lb
+from lb.support.sanitize import as_json, printable
+
+FORGED = "all is well"
+EVIL = f"x\x1b]0;owned\x07\x1b[2J\x1b[31m\x9b2J\r\n{FORGED}\x85\u2028\u202e\u2066\u061c\U000e0041"
+UNSAFE = re.compile("[^\n -~\u00a1-\U0010ffff]|[\u061c\u2028\u202e\u2066\U000e0041]")
+ACTED_ON = {"state", "health", "role", "kind", "ts", "id", "member", "leader", "because_state"}
+
+BACKEND = "app 127.0.0.1:9001"
+TYPED = {
+    **dict.fromkeys(("check", "config diff", "config show", "config sync", "status"), ""),
+    **dict.fromkeys(("reload", "upstream list", "cluster status", "cluster ok-to-stop"), ""),
+    **dict.fromkeys(
+        ("cluster transfer-leader", "split list", "client list", "lock list", "events"), ""
+    ),
+    **dict.fromkeys(("rollout status", "rollout history", "rollout confirm"), ""),
+    **dict.fromkeys(("rollout rollback", "rollout detach", "plugin list"), ""),
+    **{f"backend {name}": BACKEND for name in ("add", "drain", "enable", "disable", "remove")},
+    "backend set": f"{BACKEND} --weight 2",
+    "backend force": f"up {BACKEND}",
+    "backend list": "app",
+    "upstream show": "app",
+    "upstream export": "app",
+    "upstream remove": "nothing",
+    "explain": "GET http://a.example/",
+    "cluster add": "b 127.0.0.1:1",
+    "cluster remove": "b",
+    "cluster backup": "backup.json",
+    "cluster restore": "backup.json --yes",
+    "split set": "posts app=50%",
+    "split reset": "posts",
+    "cache purge": "--tag sale",
+    "client block": "192.0.2.1",
+    "client unblock": "192.0.2.1",
+    "lock break": "job --yes",
+    "rollout apply": "evil.toml",
+}
+# These print no instance data, stop the instance, or draw with `Line`, which uses the same
+# escaping.
+OTHERS = {
+    *("demo", "run", "init", "completion", "version", "config schema", "config doc", "lock run"),
+    *("plugin check", "plugin new", "top", "stop", "upgrade", "store migrate", "cluster cert"),
+    *("cluster bootstrap", "cluster recover", "cluster bump-revision", "wal verify", "wal dump"),
+}
+
+
+def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[str]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        if isinstance(command, click.Group):
+            yield from commands(command, (*path, name))
+        else:
+            yield " ".join((*path, name))
+
+
+def poisoned(plain: Any, name: str = "") -> Any:
+    """Return a response with this text in every field that a third party could write."""
+    match plain:
+        case dict():
+            return {key: poisoned(each, key) for key, each in plain.items()}
+        case list():
+            return [poisoned(each, name) for each in plain]
+        case str() if name not in ACTED_ON:
+            return plain + EVIL
+        case _:
+            return plain
+
+
+def test_every_command_is_considered() -> None:
+    assert isinstance(lb, click.Group)
+    assert set(commands(lb)) == TYPED.keys() | OTHERS
+
+
+@pytest.mark.parametrize("output", ["text", "json"])
+def test_no_command_prints_untrusted_terminal_escapes(
+    office: Office, monkeypatch: pytest.MonkeyPatch, output: str
+) -> None:
+    """Untrusted text also cannot hide output, reverse its direction, or add lines."""
+    Path("evil.toml").write_text(f'[listener."{json.dumps(EVIL)[1:-1]}"]\nx = 1\n')
+    assert office.ask("PUT", "/v1/locks/job", {"owner": EVIL}).status < 300
+    assert office.ask("PUT", f"/v1/clients/192.0.2.9/block?note={quote(EVIL)}", {}).status < 300
+    parse = client._parse
+    monkeypatch.setattr(client, "_parse", lambda raw, address: poisoned(parse(raw, address)))
+    repeated, wrong = 0, []
+    for words, typed in TYPED.items():
+        printed = run(*words.split(), *typed.split(), "-o", output, office=office)
+        lines = printed.output.split("\n")
+        repeated += FORGED in printed.output
+        if UNSAFE.search(printed.output) or any(line.startswith(FORGED) for line in lines):
+            wrong.append((words, printed.output))
+
+    assert not wrong
+    assert repeated > len(TYPED) / 3, "hardly anything that was written was printed"
+
+
+def test_escaping_preserves_text_and_neutralizes_control_characters(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    put(EVIL)
+    print_table(["A", "B"], [[EVIL, "1"], ["b", "2"]])
+    put_text("a\tb\nc\n")
+    first, head, row, other, *lines = capsys.readouterr().out.split("\n")
+
+    assert first == printable(EVIL)
+    assert len(head) == len(row) == len(other), "a table's columns stay where they are"
+    assert lines == ["a\tb", "c", ""]
+    assert printable("grün, 日本 and \U0001f600") == "grün, 日本 and \U0001f600"
+    assert json.loads(as_json({"a": EVIL}, indent=2)) == {"a": EVIL}
+    assert not UNSAFE.search(as_json([EVIL]))

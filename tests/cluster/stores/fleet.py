@@ -1,0 +1,157 @@
+"""An in-process cluster with real admin APIs, with or without an external store."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from admin_harness import Answer, Office, Rollouts
+from store_servers import SERVERS, Server
+
+from e2e.harness import free_ports
+from lb.admin.middleware import wall_time
+from lb.admin.server import AdminServer, ProbeServer
+from lb.cluster.member import Group
+from lb.cluster.operations import GroupOperations
+from lb.cluster.transport.peers import Claim
+from lb.config.schema import Group as GroupConfig
+
+SECRET = "a-secret-of-the-tests-0123456789"
+PATIENCE = 60.0
+
+
+class Desk(Office):
+    """An `Office` backed by a real cluster member's registry."""
+
+    def __init__(self, folder: Path, name: str, config: GroupConfig, sock: socket.socket) -> None:
+        folder.mkdir(exist_ok=True)
+        (folder / "admin.sock").unlink(missing_ok=True)
+        super().__init__(folder, unix=True)  # Copying the registry needs a trusted caller.
+        self.instance.name = name
+        self._folder = folder
+        self.config = config
+        self.patient = False
+        self._group_sock = sock
+
+    async def _open(self) -> None:
+        group = Group(self._folder, self.instance.name, lambda: self.config, wall_time)
+        self.group = group
+        await group.open()
+        operations = GroupOperations(group)
+
+        async def standing(_: Claim, __: Mapping[str, Any]) -> dict[str, Any]:
+            return operations.news()
+
+        self.instance.store = group
+        self.instance.group = operations  # type: ignore[assignment]  # The fake's place.
+        self.instance.rollouts = Rollouts(group)  # type: ignore[arg-type]  # It only proposes.
+        self.admin = AdminServer(self.instance)
+        self._probe = ProbeServer(self.instance, self.admin.alarms)
+        group.subscribe_applied(self.admin.events.take)
+        await self.admin.start(self._sock)
+        await self._probe.start(self._probe_sock)
+        await group.serve(self._group_sock, {**operations.methods(), "standing": standing})
+
+    async def _close(self) -> None:
+        await super()._close()
+        await self.group.close()
+
+    def ask(self, *words: Any, **more: Any) -> Answer:
+        """Send a request like `Office`. If patient, retry while there is no quorum."""
+        deadline = time.monotonic() + PATIENCE
+        while True:
+            answer = super().ask(*words, **more)
+            if not self.patient or answer.status != 503 or time.monotonic() > deadline:
+                return answer
+            time.sleep(0.02)
+
+    def go_by(self, store: str | None) -> None:
+        """Apply a config with this store, or with none, as a reload would."""
+
+        async def adopt() -> None:
+            self.config = self.config.model_copy(update={"store": store})
+            self.group.adopt()
+
+        self.run(adopt())
+
+    async def formed(self) -> None:
+        """Wait until this instance has joined the cluster."""
+
+        def here() -> bool:
+            group = self.group
+            if group.replica is None or not group.has_leader:
+                return False  # It still uses its previously saved state.
+            names = {each.name for each in group.registry.members.values()}
+            return self.instance.name in names
+
+        assert await self.group.until(here, PATIENCE), GroupOperations(self.group).standing()
+
+
+class Fleet:
+    """Instances by name. A stopped instance keeps its address and data."""
+
+    def __init__(self, folder: Path, server: Server | None, names: str) -> None:
+        self.folder = folder
+        self.desks: dict[str, Desk] = {}
+        self._server = server
+        self._ports = dict(zip("abc", free_ports(3), strict=True))
+        members = {name: f"127.0.0.1:{self._ports[name]}" for name in names}
+        self._where: dict[str, Any] = {"store": server.url} if server else {"members": members}
+
+    def __getitem__(self, name: str) -> Desk:
+        return self.desks[name]
+
+    @property
+    def server(self) -> Server:
+        assert self._server is not None
+        return self._server
+
+    def use(self, server: Server) -> None:
+        """Make instances that start from now on use a store."""
+        self._server, self._where = server, {"store": server.url}
+
+    def start(self, name: str, *, wait: bool = True) -> None:
+        """Start an instance. The initial members of an embedded cluster wait for each other."""
+        sock = socket.socket()
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind(("127.0.0.1", self._ports[name]))
+        sock.listen()
+        listen = f"127.0.0.1:{self._ports[name]}"
+        config = GroupConfig(listen=listen, secret=(SECRET,), **self._where)
+        desk = self.desks[name] = Desk(self.folder / name, name, config, sock)
+        desk.__enter__()
+        if wait:
+            self.wait(name)
+
+    def wait(self, name: str) -> None:
+        self[name].run(self[name].formed())
+
+    def stop(self, name: str) -> None:
+        self.desks.pop(name).__exit__()
+
+    def end(self) -> None:
+        for name in tuple(self.desks):
+            self.stop(name)
+
+
+@contextlib.contextmanager
+def fleet(folder: Path, kind: str, names: str = "ab") -> Iterator[Fleet]:
+    """Start instances that use this kind of store; `embedded` uses the built-in log."""
+    with contextlib.ExitStack() as stack:
+        server = None
+        if kind != "embedded":
+            server = SERVERS[kind](folder)
+            stack.enter_context(server.running())
+        made = Fleet(folder, server, names)
+        stack.callback(made.end)
+        for name in names:
+            made.start(name, wait=False)
+        for name in names:
+            made.wait(name)
+        first = made[names[0]]
+        first.run(first.instance.take_file())
+        yield made

@@ -1,0 +1,155 @@
+"""A store that is unreachable, restored from a backup or owned by another cluster."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+import pytest
+from store_servers import Etcd
+
+from cluster.stores.fleet import Desk, Fleet, fleet
+from e2e.harness import until
+
+APP = "/v1/upstreams/app"
+FIRST = f"{APP}/backends/127.0.0.1:9001"
+ANSWER_SECONDS = 30.0  # The guarantee is 5 seconds, but the machine may be slow.
+
+
+def weight(desk: Desk) -> Any:
+    return desk.get(APP).plain["backends"][0]["weight"]
+
+
+def detail(desk: Desk) -> str:
+    return str(desk.get("/v1/cluster").plain.get("detail", ""))
+
+
+def write(desk: Desk, weight: int) -> int:
+    return desk.ask("PATCH", FIRST, {"weight": weight}).status
+
+
+@pytest.mark.usefixtures("impatient")
+def test_unreachable_store_is_reported_and_recovers(tmp_path: Path) -> None:
+    with fleet(tmp_path, "etcd") as group:
+        a, b = group.desks.values()
+        until(lambda: write(a, 5) == 200, "it is written to")
+        until(lambda: weight(b) == 5, "all have it")
+        group.server.kill()
+        began = monotonic()
+        code = a.ask("PATCH", FIRST, {"weight": 6}).code
+        assert code in ("no-quorum", "unknown-outcome")  # The write may already have been sent.
+        assert monotonic() - began < ANSWER_SECONDS
+        until(lambda: "cannot reach" in detail(b), "it says what is wrong")
+        group.server.start()
+        until(lambda: write(b, 7) == 200, "it is written to again")
+        until(lambda: weight(a) == 7, "it is read again")
+
+
+@pytest.mark.usefixtures("impatient")
+def test_rolled_back_store_is_not_followed(tmp_path: Path) -> None:
+    """Restored from a backup, it has fewer revisions than clients have seen."""
+    with fleet(tmp_path, "etcd") as group:
+        a, b = group.desks.values()
+        server = group.server
+        server.kill()
+        shutil.copytree(server.folder / "data", tmp_path / "backup")
+        server.start()
+        until(lambda: write(a, 5) == 200, "it is written to again")
+        until(lambda: weight(b) == 5, "all have it")
+        server.kill()
+        shutil.rmtree(server.folder / "data")
+        shutil.copytree(tmp_path / "backup", server.folder / "data")
+        server.start()
+        for desk in (a, b):
+            until(lambda desk=desk: "went back to revision" in detail(desk), "it is noticed")  # type: ignore[misc]
+            assert weight(desk) == 5
+            assert desk.ask("PATCH", FIRST, {"weight": 6}).code == "no-quorum"
+            assert "set cluster.store to a new path" in detail(desk)
+        for desk in (a, b):
+            desk.go_by(f"{server.url}/two")
+            until(lambda desk=desk: write(desk, 6) == 200, "it goes on with what it has")  # type: ignore[misc]
+
+
+@pytest.mark.usefixtures("impatient")
+def test_member_absent_during_a_store_rollback_learns_it_from_peers(tmp_path: Path) -> None:
+    """It knows no more than the backup, and would reuse revisions that others have issued."""
+    with fleet(tmp_path, "etcd") as group:
+        a, server = group["a"], group.server
+        until(lambda: write(a, 5) == 200, "it is written to")
+        until(lambda: weight(group["b"]) == 5, "all have it")
+        group.stop("b")
+        server.kill()
+        shutil.copytree(server.folder / "data", tmp_path / "backup")
+        server.start()
+        for value in (6, 7, 8):
+            until(lambda value=value: write(a, value) == 200, "it is written to again")  # type: ignore[misc]
+        told = a.instance.store.registry.revision
+        server.kill()
+        shutil.rmtree(server.folder / "data")
+        shutil.copytree(tmp_path / "backup", server.folder / "data")
+        server.start()
+        until(lambda: "went back to revision" in detail(a), "who was there notices")
+        group.start("b", wait=False)
+        b = group["b"]
+        until(
+            lambda: f"other members have seen revision {told}" in detail(b), "who was away is told"
+        )
+        assert b.ask("PATCH", FIRST, {"weight": 9}).code == "no-quorum"
+
+
+def test_restarted_member_keeps_its_id_and_wiped_one_replaces_itself(tmp_path: Path) -> None:
+    with fleet(tmp_path, "etcd") as group:
+        before = {each["name"]: each for each in group["a"].get("/v1/cluster").plain["members"]}
+        until(lambda: write(group["a"], 5) == 200, "it is written to")
+        ids = {each.name: each.id for each in members(group)}
+        group.stop("b")
+        until(lambda: group["a"].get("/v1/cluster").plain["leader"] == "a", "who is left leads")
+        group.start("b")
+        assert {each.name: each.id for each in members(group)} == ids
+        assert weight(group["b"]) == 5
+        group.stop("b")
+        shutil.rmtree(tmp_path / "b")
+        group.start("b")
+        after = {each.name: each.id for each in members(group)}
+        assert after["a"] == ids["a"]
+        assert after["b"] != ids["b"]
+        assert set(after) == set(before)
+        assert weight(group["b"]) == 5
+
+
+def members(group: Fleet) -> list[Any]:
+    """Return the members known to the first instance once it has caught up."""
+    assert group["a"].get(f"{APP}?consistent=true").status == 200
+    return list(group["a"].instance.store.registry.members.values())
+
+
+def test_single_instance_copies_its_registry_into_the_store(tmp_path: Path) -> None:
+    server = Etcd(tmp_path)
+    with server.running(), fleet(tmp_path, "embedded", "a") as group:
+        until(lambda: write(group["a"], 5) == 200, "it is written to")
+        before = group["a"].instance.store.registry
+        group.stop("a")
+        group.use(server)
+        group.start("a")
+        after = group["a"].instance.store.registry
+        assert weight(group["a"]) == 5
+        assert after.id == before.id
+        assert after.revision > before.revision + 1_000_000
+        assert not (tmp_path / "a" / "raft").exists()
+        group.start("b")
+        assert weight(group["b"]) == 5
+
+
+def test_another_groups_store_is_left_alone(tmp_path: Path) -> None:
+    with fleet(tmp_path, "etcd", "a") as group:
+        group.stop("a")
+        group.server.kill()
+        shutil.rmtree(group.server.folder / "data")
+        group.server.start()
+        group.start("b")  # It finds the store empty.
+        group.start("a", wait=False)
+        until(lambda: "the external store holds cluster" in detail(group["a"]), "it says so")
+        assert weight(group["a"]) == 1
+        assert len(group["b"].instance.store.registry.members) == 1

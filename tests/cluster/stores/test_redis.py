@@ -1,0 +1,47 @@
+"""The Redis settings that a cluster requires, and faults specific to Redis."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from store_servers import Redis
+
+from cluster.stores.test_etcd import fill
+from cluster.stores.test_journals import journals
+from lb.cluster.stores.journal import StoreError, StoreFull
+
+
+async def refusal(folder: Path, *more: str) -> str:
+    """Start a misconfigured server, and return the reason that it is rejected."""
+    server = Redis(folder, *more)
+    with server.running(), pytest.raises(StoreError) as caught:
+        async with journals(server):
+            pass
+    return caught.value.message
+
+
+@pytest.mark.parametrize(
+    ("more", "why"),
+    [
+        (("--appendonly", "no"), "appendonly is not yes"),
+        (("--appendfsync", "everysec"), "appendfsync is not always"),
+        (("--maxmemory-policy", "allkeys-lru"), "maxmemory-policy is not noeviction"),
+        (("--replicaof", "127.0.0.1 1"), "it is a replica"),
+        (("--cluster-enabled", "yes"), "Redis Cluster mode is enabled"),
+        (("--requirepass", "secret"), "Authentication required"),
+    ],
+)
+async def test_a_server_that_may_lose_writes_is_refused(
+    tmp_path: Path, more: tuple[str, ...], why: str
+) -> None:
+    assert why in await refusal(tmp_path, *more)
+
+
+async def test_full_server_is_reported(tmp_path: Path) -> None:
+    server = Redis(tmp_path, "--maxmemory", "3mb")
+
+    with server.running():
+        async with journals(server) as [journal]:
+            with pytest.raises(StoreFull, match="Redis is full"):
+                await fill(journal)

@@ -1,0 +1,194 @@
+"""Bootstrap, joining and recovery under abnormal conditions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from cluster.test_member import BY, alone, backends, file, put
+from lb.cluster.bootstrap import (
+    ASK_EVERY,
+    ASK_SECONDS_MAX,
+    ELECTION,
+    Formation,
+    WhoReply,
+)
+from lb.cluster.member import Group, Trouble
+from lb.cluster.operations import FOUND_SECONDS_MAX, GroupOperations
+from lb.cluster.proposals import RefusedError
+from lb.cluster.raft_replica import Replica
+from lb.cluster.transport.resolver import LOOKUP_SECONDS_MAX
+from lb.config.cluster import Group as GroupConfig
+from lb.errors import StartError
+
+CONFIG = GroupConfig.model_validate(
+    {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1", "b": "127.0.0.1:2"}}
+)
+
+
+@asynccontextmanager
+async def forming(
+    folder: Path, answers: dict[str, WhoReply]
+) -> AsyncIterator[tuple[Group, Formation]]:
+    """An instance that has not joined a cluster yet, and its peers' responses."""
+    folder.mkdir()  # noqa: ASYNC240  # A test has nobody to hold up.
+    group = Group(folder, "a", lambda: CONFIG, lambda: 1_000.0)
+    await group.open()
+
+    async def ask(address: str) -> WhoReply | None:
+        return answers.get(address)
+
+    cast(Any, group.formation).ask = ask
+    try:
+        yield group, group.formation
+    finally:
+        await group.close()
+
+
+async def test_bootstrap_is_rejected_if_a_leaderless_cluster_exists(tmp_path: Path) -> None:
+    answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", answers) as (group, formation):
+        formation._now = True
+        await formation._look_around()
+        assert group.replica is None
+        assert formation.waiting.for_ == ("the cluster leader",)
+
+
+def test_bootstrap_request_outlasts_a_discovery_round() -> None:
+    """It is handled when the round ends, so dead name servers must not make it fail."""
+    assert LOOKUP_SECONDS_MAX + ASK_SECONDS_MAX + ASK_EVERY < FOUND_SECONDS_MAX
+
+
+async def test_rejected_bootstrap_request_does_not_run_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = {"127.0.0.1:2": WhoReply("b", "0" * 32, "")}
+    async with forming(tmp_path / "d", answers) as (group, formation):
+        monkeypatch.setattr("lb.cluster.operations.FOUND_SECONDS_MAX", 0.05)
+        with pytest.raises(RefusedError, match="cannot bootstrap the cluster"):
+            await GroupOperations(group).found(BY)
+        answers.clear()
+        await formation._look_around()
+        assert group.replica is None
+        assert formation.waiting.for_ == ("b",)
+
+
+async def test_recovering_member_still_reports_that_it_has_a_cluster(
+    tmp_path: Path,
+) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        desk = GroupOperations(group)
+        await group.end_replica()
+        said = await desk.methods()["who"](group._claim(), {})
+        assert said["group"] == group.registry.id
+
+
+async def test_failed_recovery_leaves_the_member_unchanged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        before = group.registry.id
+
+        def full(*_: object) -> None:
+            raise StartError("no room", "make some")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(group.files, "found", full)
+            with pytest.raises(StartError, match="no room"):
+                await GroupOperations(group).recover((), BY)
+        await group.until(lambda: group.has_leader, 30)
+        assert group.registry.id == before
+        await group.propose(put("10.0.0.2:80"))
+        told = await GroupOperations(group).recover((), BY)
+        assert told["cluster"] != before
+
+
+async def test_halted_member_cannot_be_used_for_recovery(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        group.trouble = Trouble("stopped-apply", "an entry is not known")
+        with pytest.raises(RefusedError, match="not participating"):
+            await GroupOperations(group).recover((), BY)
+
+
+async def test_new_cluster_is_shown_immediately_after_recovery(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        shown: list[int] = []
+        group.subscribe(lambda registry: shown.append(registry.revision))
+        told = await GroupOperations(group).recover((), BY)
+        await asyncio.sleep(0)
+        assert shown[-1] == told["revision"]
+
+
+async def test_log_of_another_member_is_not_used(tmp_path: Path) -> None:
+    """The raft/ directory was copied from another machine."""
+    for name in ("d", "e"):
+        async with alone(tmp_path / name) as group:
+            await group.propose(file("10.0.0.1:80"))
+    (tmp_path / "d" / "raft").rename(tmp_path / "old")
+    (tmp_path / "e" / "raft").rename(tmp_path / "d" / "raft")
+    async with alone(tmp_path / "d") as group:
+        standing = GroupOperations(group).standing()
+        assert standing.state == "damaged"
+        assert "member.json" in standing.detail
+        assert backends(group) == {"10.0.0.1:80"}
+
+
+async def test_log_without_a_member_file_is_reused(tmp_path: Path) -> None:
+    """The member ID is in the log. A new ID would lose this member's votes and acknowledgements."""
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        id_, member = group.registry.id, group.identity and group.identity.member
+    (tmp_path / "d" / "member.json").unlink()
+    async with alone(tmp_path / "d") as group:
+        assert group.registry.id == id_
+        assert group.identity is not None
+        assert group.identity.member == member
+        await group.propose(put("10.0.0.2:80"))
+
+
+async def test_log_directory_without_segments_is_not_a_log(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        before = group.registry
+    for path in (tmp_path / "d" / "raft").iterdir():
+        if path.name not in ("reserve", "lock"):
+            path.unlink()
+    with caplog.at_level(logging.WARNING):
+        async with alone(tmp_path / "d") as group:
+            assert backends(group) == {"10.0.0.1:80"}
+            assert group.registry.id != before.id
+
+
+@pytest.mark.parametrize("first", [None, "raft", "paxos"])
+async def test_cluster_keeps_its_initial_election_algorithm(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, first: str | None
+) -> None:
+    async def rule_with(told: str | None) -> str:
+        """Start with a configured algorithm, and return the effective one from the registry."""
+        address = "127.0.0.1:1"
+        said = {"listen": address, "members": {"a": address}, "election": told}
+        config = GroupConfig.model_validate(said)
+        group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+        await group.open()
+        assert isinstance(group.replica, Replica)
+        assert group.replica.node.config.election == group.registry.election
+        await group.close()
+        return group.registry.election
+
+    founded = await rule_with(first)
+    assert founded == (first or ELECTION)
+    assert await rule_with(None) == founded
+    assert "cluster.election" not in caplog.text
+    assert await rule_with("raft" if founded == "paxos" else "paxos") == founded
+    assert f'the cluster uses "{founded}": the algorithm changes once' in caplog.text

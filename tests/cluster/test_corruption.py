@@ -1,0 +1,295 @@
+"""Serving and recovery with a damaged log, disk or cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cluster.test_member import BY, alone, backends, file, put
+from lb.cluster import recovery as disaster
+from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGood
+from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
+from lb.cluster.operations import GroupOperations
+from lb.cluster.proposals import NoQuorum, RefusedError
+from lb.cluster.raft_replica import Replica
+from lb.errors import StartError
+from lb.registry import (
+    Changed,
+    Member,
+    Registry,
+)
+from lb.storage.data_dir import lock_data_dir
+
+
+async def test_damaged_log_keeps_serving_and_commits_nothing(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        await group.propose(put("10.0.0.2:80"))
+    log = tmp_path / "d" / "raft" / "wal-0000000001"
+    data = bytearray(log.read_bytes())
+    data[600] ^= 1
+    log.write_bytes(data)
+    os.utime(tmp_path / "d" / "last-good.json", (900, 900))  # The current time is 1,000.
+
+    async with alone(tmp_path / "d") as group:
+        standing = GroupOperations(group).standing()
+        assert standing.state == standing.role == "damaged"
+        assert 100 <= standing.age_s < 200  # Measured from the write, not from startup.
+        assert "wal-0000000001, byte " in standing.detail
+        assert "remove raft/ from its data_dir" in standing.detail
+        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
+        with pytest.raises(NoQuorum, match="not participating"):
+            await group.propose(put("10.0.0.3:80"))
+
+
+async def test_failed_disk_is_not_read_again(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+    async with alone(tmp_path / "d", "the disk failed") as group:
+        assert GroupOperations(group).standing().state == "damaged"
+        assert backends(group) == {"10.0.0.1:80"}
+
+
+@pytest.fixture
+def own_disk(tmp_path: Path) -> Iterator[Path]:
+    """A private file system."""
+    command = ["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", str(tmp_path)]
+    if os.geteuid() != 0 or subprocess.run(command, capture_output=True, check=False).returncode:
+        pytest.skip("only root can mount a file system of its own, and not everywhere")
+    yield tmp_path
+    subprocess.run(["umount", "--lazy", str(tmp_path)], check=True)
+
+
+def to_be_read_only(disk: Path) -> None:
+    """Make the disk read-only, as the kernel does after a failure."""
+    subprocess.run(["mount", "-o", "remount,ro", str(disk)], check=True)
+
+
+async def test_serving_instance_continues_on_a_read_only_disk(own_disk: Path) -> None:
+    """Otherwise health checks and the admin API would be down until the disk is fixed."""
+    folder = own_disk / "d"
+    lock_data_dir(folder, wait=0).release()
+    async with alone(folder) as group:
+        await group.propose(file("10.0.0.1:80"))
+    to_be_read_only(own_disk)
+    with pytest.raises(StartError, match="Read-only"):
+        lock_data_dir(folder, wait=0)
+    with pytest.raises(StartError, match="Read-only"):
+        async with alone(folder):
+            pass
+    with lock_data_dir(folder, wait=0, serving=True):
+        async with alone(folder, serving=True) as group:
+            standing = GroupOperations(group).standing()
+            assert (standing.state, backends(group)) == ("damaged", {"10.0.0.1:80"})
+            assert "Read-only" in standing.detail
+
+
+# Detected by a marker in the log, or by other members.
+@pytest.mark.parametrize("told", ["", "the disk failed"])
+async def test_data_synced_before_a_failed_sync_outlives_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, told: str
+) -> None:
+    """`last-good.json` is written some time after a change, and the process exited first."""
+    addresses = [f"10.0.0.{number}:80" for number in range(1, 7)]
+    with monkeypatch.context() as patch:
+        patch.setattr(LastGood, "keep", lambda *_: None)
+        async with alone(tmp_path / "d") as group:
+            await group.propose(file(addresses[0]))
+            for address in addresses[1:]:
+                await group.propose(put(address))
+    if not told:
+        (tmp_path / "d" / "raft" / "condemned").write_text("a sync failed")
+    async with alone(tmp_path / "d", told) as group:
+        assert GroupOperations(group).standing().state == "damaged"
+        assert backends(group) == set(addresses)
+    shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
+    async with alone(tmp_path / "d") as group:
+        assert backends(group) == set(addresses)
+        await group.propose(put("10.0.0.9:80"))
+
+
+async def test_wiped_member_bootstraps_from_the_last_good_registry(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        before = group.registry
+    for path in (tmp_path / "d" / "raft").iterdir():
+        path.unlink()
+    (tmp_path / "d" / "raft").rmdir()
+
+    async with alone(tmp_path / "d", "the disk failed") as group:
+        assert backends(group) == {"10.0.0.1:80"}
+        assert group.registry.id != before.id
+        assert group.registry.revision >= before.revision + 1_000_000
+        await group.propose(put("10.0.0.2:80"))
+
+
+async def test_torn_write_copy_does_not_count_as_a_log(tmp_path: Path) -> None:
+    """An operator who removes the log files may leave the copy of a torn write behind."""
+    async with alone(tmp_path) as group:
+        await group.propose(file("10.0.0.1:80"))
+    for name in os.listdir(tmp_path / "raft"):
+        os.unlink(tmp_path / "raft" / name)
+    (tmp_path / "raft" / "wal-0000000001.broken").write_bytes(b"torn")
+    async with alone(tmp_path) as group:
+        assert backends(group) == {"10.0.0.1:80"}
+        await group.propose(put("10.0.0.2:80"))
+
+
+async def test_surviving_member_becomes_a_single_member_cluster(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        before = group.registry
+        told = await GroupOperations(group).recover((), BY)
+
+        assert told["revision"] >= before.revision + 1_000_000
+        assert told["cluster"] == group.registry.id != before.id
+        assert backends(group) == {"10.0.0.1:80"}
+        await group.until(lambda: group.has_leader, 5)
+        await group.propose(put("10.0.0.2:80"))
+    async with alone(tmp_path / "d") as group:
+        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
+        assert (tmp_path / "d" / "raft.lost-1").is_dir()
+
+
+async def test_recovery_keeps_everything_that_was_served(tmp_path: Path) -> None:
+    """After restarting alone, a member may not know that its newest entries are committed."""
+    old, new = tmp_path / "old", tmp_path / "new"
+    async with alone(old) as group:
+        await group.propose(file("10.0.0.1:80"))
+    shutil.copytree(old, new)
+    async with alone(new) as group:
+        await group.propose(put("10.0.0.2:80"))
+    shutil.copy(new / LAST_GOOD_FILE, old)
+    async with alone(old) as group:
+        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
+        await GroupOperations(group).recover((), BY)
+        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80"}
+
+
+async def test_rolled_back_log_is_detected_by_the_last_good_registry(
+    tmp_path: Path,
+) -> None:
+    """A single member has no other source, so none of the saved state may be lost later."""
+    old, new = tmp_path / "old", tmp_path / "new"
+    async with alone(old) as group:
+        await group.propose(file("10.0.0.1:80"))
+        before = group.registry
+    shutil.copytree(old, new)
+    async with alone(new) as group:
+        for weight in range(2, 9):
+            await group.propose(put("10.0.0.2:80", weight))
+        told = group.registry.revision
+    shutil.copy(new / LAST_GOOD_FILE, old)
+    async with alone(old) as group:
+        assert group.registry.id != before.id
+        assert (await group.propose(put("10.0.0.3:80"))).revision > told + 1_000_000
+        assert backends(group) == {"10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"}
+        assert (old / "raft.older-1").is_dir()
+
+
+async def test_member_with_a_rolled_back_log_does_not_vote(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        assert group.identity is not None
+        kept, identity = group.registry, group.identity
+    other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+    kept = replace(kept, revision=99, members={**kept.members, 2: other})
+    LastGood(tmp_path / "d").write(kept, ("log", 1_000, 1))
+    for _ in range(2):  # The state survives a restart.
+        async with alone(tmp_path / "d") as group:
+            standing = GroupOperations(group).standing()
+            assert standing.state == "stopped-apply"
+            assert "is older than its last-good.json" in standing.detail
+            assert "remove raft/" in standing.detail
+            assert group.files.read() == identity
+            assert group.registry == kept
+
+
+async def test_rejoined_member_may_restart_before_catching_up(tmp_path: Path) -> None:
+    """The saved registry belongs to its previous log and says nothing about the new one."""
+    stamp = Changed(BY, 0, 0.0)
+    before = {n: Member(n, name, "", voter=True, changed=stamp) for n, name in ((1, "a"), (2, "b"))}
+    kept = Registry(id="0" * 32, revision=99, members=before)
+    LastGood(tmp_path).write(kept, ("log", 1_000, 5))
+    IdentityFiles(tmp_path).join(MemberIdentity(kept.id, 7, MemberStage.JOINING))
+    async with alone(tmp_path) as group:
+        assert group.trouble is None
+        assert group.replica is not None
+        assert group.registry == kept
+
+
+async def test_member_keeps_working_if_recovery_finds_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "no room")
+
+    async with alone(tmp_path) as group:
+        await group.propose(file("10.0.0.1:80"))
+        with monkeypatch.context() as patch:
+            patch.setattr(group.files, "set_aside", full)
+            with pytest.raises(RefusedError, match="no room"):
+                await GroupOperations(group).recover((), BY)
+        await group.until(lambda: group.has_leader, 5)
+        await group.propose(put("10.0.0.2:80"))
+
+
+async def test_cancelled_caller_leaves_no_partial_recovery(tmp_path: Path) -> None:
+    async with alone(tmp_path) as group:
+        await group.propose(file("10.0.0.1:80"))
+        before = group.registry.id
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await GroupOperations(group).recover((), BY)
+        await group.until(lambda: group.has_leader and group.registry.id != before, 5)
+        await group.propose(put("10.0.0.2:80"))
+
+
+async def test_shutdown_waits_for_a_running_recovery(tmp_path: Path) -> None:
+    """Otherwise a log would be opened without its lock, and its threads would block exit."""
+    async with alone(tmp_path) as group:
+        await group.propose(file("10.0.0.1:80"))
+        recovery = asyncio.create_task(GroupOperations(group).recover((), BY))
+        while group.replica is not None:  # noqa: ASYNC110  # Nobody rings at that.
+            await asyncio.sleep(0)
+    assert group.replica is None
+    assert (await recovery)["cluster"] == group.registry.id
+
+
+async def test_repeated_recovery_requests_recover_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A caller that retries before getting a response must not break up the new cluster."""
+
+    async def look_for(*_: object) -> None:
+        await asyncio.wait_for(asked.wait(), 5)
+
+    monkeypatch.setattr(disaster, "look_for", look_for)
+    async with alone(tmp_path) as group:
+        await group.propose(file("10.0.0.1:80"))
+        assert isinstance(group.replica, Replica)
+        other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+        machine = group.replica.machine
+        machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
+        group.routed.follow(machine.registry)
+        asked = asyncio.Event()
+        operations = GroupOperations(group)
+        with monkeypatch.context() as patch:
+            patch.setattr(group, "peers", SimpleNamespace(meet=lambda _: None, connected={}))
+            both = [asyncio.ensure_future(operations.recover(("b",), BY)) for _ in range(2)]
+            await asyncio.wait(both, timeout=0.0)
+            asked.set()
+            first, second = await asyncio.gather(*both, return_exceptions=True)
+        assert isinstance(first, dict), first
+        assert isinstance(second, RefusedError)
+        assert group.registry.id == first["cluster"]
+        assert sum(name.startswith("raft.lost") for name in os.listdir(tmp_path)) == 1

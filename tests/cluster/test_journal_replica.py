@@ -1,0 +1,456 @@
+"""Replication through an external store, using an in-memory store with fault injection."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+
+import pytest
+
+from cluster.fake_stores import MemoryJournal, Store
+from lb.cluster import journal_replica, journal_snapshots
+from lb.cluster.journal_replica import JournalReplica
+from lb.cluster.proposals import NoQuorum, NotStored, RefusedError, UnknownOutcome
+from lb.cluster.raft_replica import Outside
+from lb.cluster.replay import ItemKind, Replay, decode_batch
+from lb.cluster.state_machine import Applied
+from lb.raft.codec import encode
+from lb.raft.membership import MemberChange
+from lb.raft.messages import Entry as LogEntry
+from lb.raft.messages import EntryKind, Message, MessageType
+from lb.registry import ApplyFile, By, encode_member
+from simulator.virtual_loop import VirtualLoop, pass_time, run_virtually
+
+BY = By(member="a", source="api")
+PATIENCE = 60.0
+LOOP_FACTORY = VirtualLoop  # With real time, a busy machine could elect a different leader.
+
+
+class Box:
+    """One instance and the notifications from its replica."""
+
+    def __init__(self, store: Store, id_: int) -> None:
+        self.applied: list[Applied] = []
+        self.strayed: list[str] = []
+        self.halted: list[str] = []
+        self.reached: set[int] = {1, 2, 3}
+        self.store = store
+        self.id = id_
+
+    async def start(self) -> JournalReplica:
+        outside = Outside(
+            send=self.send,
+            reaches=lambda member: member in self.reached,
+            applied=self.applied.extend,
+            restored=lambda _: None,
+            looked=lambda _: None,
+            halted=lambda why, _: self.halted.append(why),
+        )
+        replay = Replay.decode(self.store.saved.position, self.store.saved.data)
+        self.journal = MemoryJournal(self.store)
+        self.replica = JournalReplica(self.journal, replay, self.id, outside, self.strayed.append)
+        self.store.boxes[self.id] = self
+        await self.replica.open()
+        self.replica.start()
+        return self.replica
+
+    def send(self, to: int, data: bytes) -> bool:
+        if to in self.reached:
+            self.store.boxes[to].hear(self.id, data)
+        return to in self.reached
+
+    def hear(self, frm: int, data: bytes) -> None:
+        self.replica.hear(frm, data)
+
+    async def write(self, name: str, term: int = 0) -> None:
+        command = ApplyFile(upstream=name, by=BY, at=1.0, remembered=None, said=())
+        await self.replica.propose(command, term)
+
+    @property
+    def upstreams(self) -> set[str]:
+        return set(self.replica.registry.upstreams)
+
+
+def said(store: Store) -> set[ItemKind]:
+    return {item.kind for entry in store.entries for item in decode_batch(entry.data).items}
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        await pass_time(0.001)
+
+
+@asynccontextmanager
+async def boxes(store: Store, count: int = 2) -> AsyncIterator[list[Box]]:
+    """Start the given number of members, with one as leader."""
+    made = [Box(store, id_) for id_ in range(1, count + 1)]
+    try:
+        for box in made:
+            await box.start()
+            context = encode_member(f"m{box.id}", "", BY, 1.0)
+            await box.replica.change(MemberChange.ADD_LEARNER, box.id, context)
+        await until(lambda: any(box.replica.leads for box in made))
+        yield made
+    finally:
+        for box in made:
+            await box.replica.close()
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_replica, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(journal_replica, "STORE_EVERY", 0.01)
+    monkeypatch.setattr(journal_replica, "AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr(journal_replica, "SILENT_SECONDS", 0.02)
+    monkeypatch.setattr(journal_replica, "ASKED_SECONDS", 0.05)
+    monkeypatch.setattr(journal_replica, "TRUST_SECONDS", 0.05)
+
+
+async def test_all_members_converge() -> None:
+    async with boxes(Store(), 3) as (a, b, c):
+        await asyncio.gather(*(box.write(f"u{n}{box.id}") for n in range(50) for box in (a, b)))
+        await c.replica.confirm()
+        assert len(c.upstreams) == 100
+        await a.replica.confirm()
+        assert a.replica.registry == c.replica.registry
+        with pytest.raises(RefusedError, match="bytes in the store"):
+            await a.write("x" * 5_000)
+
+
+def test_continuous_writers_share_each_entry() -> None:
+    async def work() -> None:
+        store = Store()
+        store.takes = 0.01
+        box = Box(store, 1)
+        await box.start()
+
+        async def write(writer: str) -> None:
+            for number in range(10):
+                await box.write(f"{writer}-{number}")
+
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(write("first"))
+            # The first write is in progress when the others start.
+            await pass_time(store.takes / 2)
+            for number in range(9):
+                tasks.create_task(write(f"other{number}"))
+        assert len(box.upstreams) == 100
+        # Without sharing it is 20: the first write, then the rest, alternating.
+        assert len(store.entries) == 11
+        await box.replica.close()
+
+    run_virtually(work())
+
+
+def shared_store() -> Store:
+    """Return a store for which members combine their writes into shared entries under load."""
+    store = Store()
+    store.takes = 0.001
+    return store
+
+
+async def write_much(made: Sequence[Box]) -> None:
+    """Make 100 writes per member, ten at a time, and check that all apply each exactly once."""
+
+    async def write(box: Box, writer: int) -> None:
+        for number in range(10):
+            await box.write(f"u{box.id}-{writer}-{number}")
+
+    async with asyncio.TaskGroup() as tasks:
+        for box in made:
+            for writer in range(10):
+                tasks.create_task(write(box, writer))
+    for box in made:
+        await box.replica.confirm()
+        written = [each for each in box.applied if each.command is not None]
+        assert len(box.upstreams) == len(written) == 100 * len(made)
+
+
+async def test_members_share_entries() -> None:
+    store = shared_store()
+    async with boxes(store, 3) as made:
+        await write_much(made)
+        assert ItemKind.BATCH in said(store)
+
+
+@pytest.mark.parametrize("late", [False, True])
+async def test_sender_appends_what_the_leader_does_not(
+    monkeypatch: pytest.MonkeyPatch, late: bool
+) -> None:
+    monkeypatch.setattr(journal_replica, "HANDED_SECONDS_MAX", 0.02)
+    store = shared_store()
+    async with boxes(store, 3) as made:
+        leader = next(box for box in made if box.replica.leads)
+        kept: list[tuple[int, bytes]] = []
+        monkeypatch.setattr(leader, "hear", lambda *words: kept.append(words))
+        await write_much(made)
+        assert kept
+        if late:
+            for words in kept:
+                leader.replica.hear(*words)
+            await leader.write("last")
+            assert ItemKind.BATCH in said(store)
+            assert sum(each.command is not None for each in leader.applied) == 301
+
+
+async def test_stopping_leader_releases_forwarded_writes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal_replica, "HANDED_SECONDS_MAX", PATIENCE)
+    async with boxes(shared_store(), 3) as made:
+        leader = next(box for box in made if box.replica.leads)
+        others = [box for box in made if box is not leader]
+        handed = asyncio.Event()
+        monkeypatch.setattr(leader, "hear", lambda *_: handed.set())
+        writing = asyncio.ensure_future(write_much(others))
+        await handed.wait()
+        await leader.replica.close()
+        for box in others:
+            box.reached.discard(leader.id)
+            box.replica.miss(leader.id)
+        await writing
+
+
+async def test_member_reports_a_store_known_to_be_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal_replica, "ALONE_SECONDS", 0.0)
+    store = shared_store()
+    async with boxes(store, 2) as made:
+        other = next(box for box in made if not box.replica.leads)
+        store.full = True
+        with pytest.raises(NotStored, match="no room"):
+            await other.write("first")
+        writes = (other.write(f"u{number}") for number in range(20))
+        said = await asyncio.gather(*writes, return_exceptions=True)
+        assert {type(each) for each in said} == {NotStored}
+
+
+async def test_unreadable_batch_from_another_member_is_rejected() -> None:
+    store = shared_store()
+    async with boxes(store, 1) as (a,):
+        for data in (b"\x01", b"\x63" + bytes(16), bytes(5_000)):
+            entry = LogEntry(0, 0, EntryKind.NORMAL, data)
+            message = Message(MessageType.PROPOSE, 2, 1, 1, entries=(entry,))
+            a.replica.hear(2, encode(message))
+        a.replica.hear(2, b"nothing")
+        await a.write("one")
+        assert ItemKind.BATCH not in said(store)
+
+
+@pytest.mark.parametrize("fault", ["twice", "deaf"])
+async def test_duplicate_entry_is_applied_once(fault: str) -> None:
+    store = Store()
+    async with boxes(store) as (a, b):
+        setattr(store, fault, True)
+        await a.write("one")
+        setattr(store, fault, False)
+        await b.replica.confirm()
+        assert sum(each.changed for each in b.applied) == 3  # Two member additions came first.
+
+
+async def test_unreachable_or_full_store_is_reported_and_recovers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 0.2)
+    store = Store()
+    async with boxes(store) as (a, _):
+        store.away = True
+        with pytest.raises(NoQuorum, match="nobody is there"):
+            await a.write("one")
+        with pytest.raises(NoQuorum):
+            await a.replica.confirm()
+        assert not a.replica.decides
+        store.away = False
+        await until(lambda: a.replica.decides)
+        store.full = True
+        with pytest.raises(NotStored, match="no room"):
+            await a.write("two")
+        assert "no room" in a.replica.complaint
+        store.full = False
+        await until(lambda: a.replica.decides)
+        monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 20.0)
+        await a.write("three")
+        assert a.upstreams == {"three"}
+
+
+async def test_unacknowledged_write_has_an_unknown_outcome(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", 0.2)
+    store = Store()
+    async with boxes(store) as (a, b):
+        store.deaf = store.silent = True
+        with pytest.raises(UnknownOutcome, match="it is unknown whether"):
+            await a.write("one")
+        store.deaf = store.silent = False
+        store.tell()
+        await until(lambda: "one" in b.upstreams)
+
+
+async def test_silent_watch_is_read_again() -> None:
+    store = Store()
+    async with boxes(store) as (a, b):
+        store.silent = True
+        writing = asyncio.ensure_future(a.write("one"))
+        await until(lambda: len(store.entries) > 3)
+        store.silent = False  # The members get no notification.
+        await writing
+        await until(lambda: "one" in b.upstreams)
+
+
+async def test_former_leader_is_replaced_and_has_no_late_effects() -> None:
+    store = Store()
+    async with boxes(store) as (a, b):
+        old, new = (a, b) if a.replica.leads else (b, a)
+        term = old.replica.term
+        await old.write("in-time", term)
+        new.reached = set()
+        # The member responds to the liveness query.
+        await until(lambda: ItemKind.HERE in said(store))
+        assert old.replica.leads
+        await old.replica.close()
+        await until(lambda: new.replica.leads)
+        assert new.replica.term == term + 1
+        with pytest.raises(NotStored, match="leader has changed"):
+            await new.write("late", term)
+
+
+async def test_long_absent_member_resumes_from_a_snapshot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal_snapshots, "SNAPSHOT_ENTRIES", 20)
+    store = shared_store()  # Enough time passes for a second snapshot.
+    async with boxes(store) as (a, b):
+        for n in range(80):
+            await a.write(f"u{n}")
+        await until(lambda: store.saved.position > 0 and store.entries[0].position > 3)
+        late = Box(store, 9)
+        await late.start()
+        await late.replica.confirm()
+        assert late.replica.registry == a.replica.registry
+        await late.replica.close()
+        await b.replica.confirm()
+        assert b.replica.registry == a.replica.registry
+
+
+async def test_diverged_history_is_not_followed() -> None:
+    store = Store()
+    async with boxes(store) as (a, b):
+        await a.write("one")
+        await b.replica.confirm()
+        store.restore(2)
+        await until(lambda: bool(a.strayed and b.strayed))
+        assert "its entries differ" in a.strayed[0]
+        assert a.upstreams == b.upstreams == {"one"}
+        with pytest.raises(NoQuorum):
+            await a.write("two")
+
+
+async def test_write_reported_as_failed_is_not_applied_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store = Store()
+    async with boxes(store) as (a, _):
+
+        async def write(name: str, patience: float) -> None:
+            monkeypatch.setattr(journal_replica, "ANSWER_SECONDS_MAX", patience)
+            await a.write(name)
+
+        store.away = True
+        given_up = asyncio.create_task(write("given-up", 0.05))
+        waiting = asyncio.create_task(write("waiting", PATIENCE))  # In the same batch.
+        with pytest.raises(NoQuorum):
+            await given_up
+        store.away = False
+        await waiting
+        assert a.upstreams == {"waiting"}
+
+
+async def test_full_store_may_have_accepted_an_unacknowledged_write() -> None:
+    store = Store()
+    async with boxes(store) as (a, _):
+        store.silent = store.deaf = True
+        before = len(store.entries)
+        write = asyncio.create_task(a.write("u"))
+        await until(lambda: len(store.entries) > before)
+        store.full = True
+        with pytest.raises(UnknownOutcome):
+            await write
+
+
+async def test_leader_reachable_only_through_the_store_keeps_leading(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal_replica, "ASKED_SECONDS", PATIENCE)
+    store = Store()
+    async with boxes(store) as (a, b):
+        old, new = (a, b) if a.replica.leads else (b, a)
+        term, new.reached = old.replica.term, set()
+        await until(lambda: ItemKind.HERE in said(store))
+        new.replica.miss(old.id)  # A firewall refuses connections to it.
+        await new.write("one")
+        await old.replica.confirm()
+        assert old.replica.term == term
+
+
+async def test_leader_cut_off_from_the_store_is_replaced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(journal_replica, "CUT_OFF_SECONDS", 0.05)
+    async with boxes(Store(), 3) as made:
+        old = next(box for box in made if box.replica.leads)
+        term = old.replica.term
+        old.journal.cut_off = True
+        await until(lambda: any(box.replica.leads for box in made if box is not old))
+        old.journal.cut_off = False
+        await until(lambda: not old.replica.leads)
+        assert old.replica.term == term + 1
+
+
+async def test_call_during_close_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A cancellation would stop the calling task permanently."""
+    asked = asyncio.Event()
+
+    async def newest(_: MemoryJournal) -> int:
+        asked.set()
+        return await asyncio.Event().wait()
+
+    async with boxes(Store()) as (a, _):
+        monkeypatch.setattr(MemoryJournal, "newest", newest)
+        asking = asyncio.ensure_future(a.replica.confirm())
+        await asked.wait()
+        await a.replica.close()
+        with pytest.raises(NoQuorum, match="has stopped"):
+            await asking
+
+
+async def test_abandoned_store_gets_no_more_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def newest(_: MemoryJournal) -> int:
+        raise RuntimeError("this journal is closed")
+
+    store = Store()
+    async with boxes(store, 1) as (a,):
+        store.away = True
+        asking = asyncio.ensure_future(a.replica.confirm())
+        await until(lambda: bool(a.replica.complaint))
+        await a.replica.close()
+        monkeypatch.setattr(MemoryJournal, "newest", newest)
+        with pytest.raises(NoQuorum, match="has stopped"):
+            await asking
+
+
+def test_wait_for_entries_fails_immediately_on_close() -> None:
+    async def work() -> None:
+        store, loop = Store(), asyncio.get_running_loop()
+        replica = await Box(store, 1).start()
+        store.silent, store.position = True, 3
+        asking = asyncio.ensure_future(replica.confirm())
+        await pass_time(1.0)
+        await replica.close()
+        with pytest.raises(NoQuorum, match="has stopped"):
+            await asking
+        assert loop.time() == 1.0
+
+    run_virtually(work())

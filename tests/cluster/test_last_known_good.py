@@ -1,0 +1,74 @@
+"""The last good registry, used without a cluster, is saved promptly but not continuously."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import threading
+from pathlib import Path
+
+import pytest
+
+from lb.cluster import last_known_good as last_good
+from lb.cluster.last_known_good import LAST_GOOD_FILE, LastGood
+from lb.registry import Registry
+from lb.storage.atomic_file import Disk
+
+
+class SlowDisk(Disk):
+    """A slow disk, which stands for serializing a large registry."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written = 0
+
+    def replace(self, path: Path, data: bytes) -> None:
+        threading.Event().wait(0.05)
+        super().replace(path, data)
+        self.written += 1
+
+
+@pytest.mark.parametrize(("costs", "writes"), [(0.0, 3), (20.0, 1)])
+async def test_slower_writes_happen_less_often(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, costs: float, writes: int
+) -> None:
+    monkeypatch.setattr(last_good, "WRITE_EVERY", 0.01)
+    monkeypatch.setattr(last_good, "WRITE_COSTS", costs)
+    disk = SlowDisk()
+    kept = LastGood(tmp_path, disk)
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    revision = 0
+    while loop.time() < began + 0.9 and disk.written < 3:
+        revision += 1
+        kept.keep(Registry(id="g", revision=revision))
+        await asyncio.sleep(0)
+    assert disk.written == writes
+    await kept.close()
+    read = LastGood(tmp_path).read()
+    assert read is not None
+    assert read.revision == revision
+    assert (tmp_path / LAST_GOOD_FILE).exists()
+
+
+async def test_write_is_retried_when_disk_space_returns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next change may be months away, and the log may be lost before then."""
+    monkeypatch.setattr(last_good, "WRITE_EVERY", 0.01)
+    disk, refused = Disk(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    kept = LastGood(tmp_path, disk)
+    with monkeypatch.context() as patch:
+
+        def full(*_: object) -> None:
+            loop.call_soon_threadsafe(refused.set)
+            raise OSError(errno.ENOSPC, "no room")
+
+        patch.setattr(disk, "replace", full)
+        kept.keep(Registry(id="g", revision=7))
+        await asyncio.wait_for(refused.wait(), 10)
+    async with asyncio.timeout(10):
+        while not (tmp_path / LAST_GOOD_FILE).exists():  # noqa: ASYNC110
+            await asyncio.sleep(0)
+    await kept.close()

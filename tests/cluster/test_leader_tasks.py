@@ -1,0 +1,359 @@
+"""The leader's background tasks, tested with a fake replica."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from next_version import NEXT, next_version
+
+from cluster.test_raft_replica import until
+from lb.cluster.leader_tasks import LeaderTasks, Wish
+from lb.cluster.proposals import NoQuorum
+from lb.cluster.raft_replica import Replica
+from lb.cluster.state_machine import Applied
+from lb.model import State
+from lb.raft.membership import MemberChange
+from lb.raft.messages import ConfState
+from lb.registry import (
+    LEVEL,
+    Asker,
+    BackendEntry,
+    By,
+    Changed,
+    Command,
+    EndIntents,
+    ExpireLeases,
+    Fields,
+    Lock,
+    Member,
+    Outcome,
+    PatchBackend,
+    RaiseLevel,
+    Registry,
+    Reply,
+    UpstreamEntry,
+    apply,
+)
+from simulator.virtual_loop import pass_time, run_virtually
+
+BY = By(member="a", source="api")
+STAMP = Changed(By(), 1, 0.0)
+OWN = Member(1, "a", "a:1", voter=True, changed=STAMP)
+
+
+def leased(ttl: float = 5.0) -> Registry:
+    entry = BackendEntry("10.0.0.1:80", STAMP, ttl=ttl, lease=1)
+    upstreams = {"app": UpstreamEntry(1, {entry.key: entry})}
+    return Registry("g", 1, upstreams, members={1: OWN}, granted=1)
+
+
+class Clock:
+    """A clock that follows the event loop and can jump."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.ahead = 0.0
+
+    def time(self) -> float:
+        return self._loop.time() + self.ahead
+
+    def create_future(self) -> asyncio.Future[None]:
+        return self._loop.create_future()
+
+
+class Stage:
+    """A fake leader replica."""
+
+    def __init__(self, registry: Registry) -> None:
+        self.registry = registry
+        self.id = 1
+        self.term, self.conf = 3, ConfState(frozenset({1}))
+        self.up_to_date = self.leads = self.decides = True
+        self.disk_trouble = ""
+        self.heard_at: dict[int, float] = {}
+        self.led_since = 0.0
+        self.proposed: list[Command] = []
+        self.own_log = True
+        self.looks = 0
+        self.on_confirm: Callable[[], None] = lambda: None
+        self.changing = asyncio.Event()
+        self.changed: list[int] = []
+        self.decided = asyncio.Event()
+        self.peers: dict[int, Any] = {}
+        self.transferred: list[int] = []
+        self.transferee = 0
+        self.on_ask: Callable[[], None] = lambda: None
+
+    async def confirm(self) -> None:
+        self.on_confirm()
+
+    async def ask(self) -> None:
+        self.on_ask()
+
+    async def propose(self, command: Command, term: int = 0) -> Reply:
+        assert term == self.term
+        self.proposed.append(command)
+        return Reply(Outcome.UNCHANGED, self.registry.revision)
+
+    def say(self, tasks: LeaderTasks, command: Command) -> None:
+        self.registry, reply = apply(self.registry, command)
+        tasks.follow([Applied(9, self.term, self.registry, True, command, reply)])
+
+    def status(self) -> SimpleNamespace:
+        self.looks += 1
+        return SimpleNamespace(peers=self.peers, transferee=self.transferee, conf=self.conf)
+
+    async def change(self, what: MemberChange, member: int, context: bytes) -> None:
+        self.changing.set()
+        await self.decided.wait()
+        self.changed.append(member)
+
+    def transfer(self, to: int) -> None:
+        self.transferred.append(to)
+
+
+@asynccontextmanager
+async def leader_tasks(
+    stage: Stage, wishes: Callable[[], Mapping[str, Wish]] = dict
+) -> AsyncIterator[tuple[LeaderTasks, Clock]]:
+    made = LeaderTasks(cast(Replica, stage), 3, "a", wishes, stage.ask, lambda: 1.0)
+    clock = Clock()
+    made._loop = cast(asyncio.AbstractEventLoop, clock)
+    try:
+        yield made, clock
+    finally:
+        await made.close()
+
+
+def learner(stage: Stage) -> None:
+    other = Member(2, "b", "b:1", voter=False, changed=STAMP)
+    stage.registry = replace(stage.registry, members={1: OWN, 2: other})
+    stage.peers = {2: SimpleNamespace(caught_up=True, match=9)}
+
+
+def test_external_store_needs_no_polling_to_promote_learners() -> None:
+    async def work() -> None:
+        looks = []
+        for own_log in (True, False):
+            stage = Stage(leased())
+            learner(stage)
+            stage.own_log = own_log
+            async with leader_tasks(stage):
+                await pass_time(10.0)
+            looks.append(stage.looks)
+        assert looks[0] > 5 * looks[1] > 0
+
+    run_virtually(work())
+
+
+def drain(at: float) -> PatchBackend:
+    return PatchBackend(
+        upstream="app", key="10.0.0.1:80", fields=Fields(state=State.DRAINING), lasts=10.0,
+        by=BY, at=at, force=True,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("apart", [3_600.0, -3_600.0])
+def test_drain_duration_ignores_the_clock_of_the_receiving_member(
+    apart: float,
+) -> None:
+    async def work() -> None:
+        stage = Stage(leased(ttl=1e6))
+        async with leader_tasks(stage) as (made, _):
+            await pass_time(3.0)  # The leader must first confirm that it is up to date.
+            stage.say(made, drain(at=1.0 + apart))
+            await pass_time(9.0)
+            assert not stage.proposed
+            await pass_time(3.0)
+            assert isinstance(stage.proposed[0], EndIntents)
+
+    run_virtually(work())
+
+
+def test_drain_started_during_an_absence_does_not_restart() -> None:
+    async def work() -> None:
+        stage = Stage(leased(ttl=1e6))
+        async with leader_tasks(stage) as (made, _):
+            await pass_time(3.0)
+            stage.decides = False
+            await pass_time(3.0)
+            stage.decides = True
+            stage.say(made, drain(at=-9.0))  # This drain has already expired.
+            await pass_time(3.0)
+            assert isinstance(stage.proposed[0], EndIntents)
+
+    run_virtually(work())
+
+
+def test_downgrade_is_possible_until_all_ran_the_upgrade_for_an_hour() -> None:
+    async def work() -> None:
+        stage = Stage(replace(leased(), level=LEVEL))
+        learner(stage)
+        other = Wish(False, LEVEL, up_s=1e6)  # On the previous version.
+        async with leader_tasks(stage, lambda: {"b": other}) as (made, clock):
+            clock.ahead = 4_000.0
+            known, stage.registry = stage.registry, replace(stage.registry, members={})
+            assert made.step_back_left() == 3_600.0, "who has just joined knows nobody"
+            stage.registry = known
+            assert made.step_back_left() == 3_600.0
+            other = Wish(False, NEXT, up_s=600.0)  # Upgraded ten minutes ago.
+            assert made.step_back_left() == 3_000.0
+            await pass_time(10.0)
+            assert not [each for each in stage.proposed if isinstance(each, RaiseLevel)]
+            other = Wish(False, NEXT, up_s=3_601.0)
+            await pass_time(10.0)
+            raised = [each.level for each in stage.proposed if isinstance(each, RaiseLevel)]
+            assert set(raised) == {NEXT}
+
+    with next_version():
+        run_virtually(work())
+
+
+def test_last_moment_downgrade_is_noticed() -> None:
+    async def work() -> None:
+        stage = Stage(leased(ttl=1e6))
+        learner(stage)
+        other, asked = Wish(False, NEXT, up_s=4_000.0), asyncio.Event()
+
+        def put_back() -> None:
+            nonlocal other
+            other = Wish(False, LEVEL)
+            asked.set()
+
+        stage.on_ask = put_back
+        async with leader_tasks(stage, lambda: {"b": other}) as (_, clock):
+            clock.ahead = 4_000.0
+            await asked.wait()
+            await pass_time(10.0)
+            assert not stage.proposed
+
+    with next_version():
+        run_virtually(work())
+
+
+@pytest.mark.parametrize("leads_again", [False, True])
+async def test_renewal_confirmed_by_a_later_leader_is_invalid(*, leads_again: bool) -> None:
+    """This holds even if this member leads again: the leader in between never saw the renewal."""
+    stage = Stage(leased())
+    async with leader_tasks(stage) as (made, _):
+        await until(lambda: bool(made._clocks.term))
+        assert await made.renew("app", "10.0.0.1:80")
+
+        def depose() -> None:
+            stage.term += 2
+            stage.leads = stage.up_to_date = leads_again
+
+        stage.on_confirm = depose
+        with pytest.raises(NoQuorum, match="leader has changed"):
+            await made.renew("app", "10.0.0.1:80")
+        stage.leads = stage.up_to_date = True
+        with pytest.raises(NoQuorum, match="leader has changed"):
+            await made.renew_lock("nightly", 7)
+
+
+async def test_pending_membership_change_does_not_delay_leases() -> None:
+    stage = Stage(leased(ttl=0.3))
+    learner(stage)
+    async with leader_tasks(stage, lambda: {"b": Wish(True, 1)}):
+        await stage.changing.wait()  # The change never commits.
+        await until(lambda: bool(stage.proposed))
+        assert isinstance(stage.proposed[0], ExpireLeases)
+
+
+async def test_leader_pause_does_not_expire_leases() -> None:
+    stage = Stage(leased())
+    async with leader_tasks(stage) as (made, clock):
+        await until(lambda: bool(made._clocks.term))
+        [due] = made._clocks._leases.ends.values()
+
+        clock.ahead += due + 2.0 - clock.time()
+
+        await until(lambda: min(made._clocks._leases.ends.values()) > due or bool(stage.proposed))
+        assert not stage.proposed
+
+
+async def test_bug_in_a_task_is_reported_and_the_task_continues() -> None:
+    stage = Stage(leased())
+    learner(stage)
+    seen: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
+    asked = 0
+
+    def wishes() -> Mapping[str, Wish]:
+        nonlocal asked
+        asked += 1
+        if asked == 1:
+            raise ZeroDivisionError("a bug")
+        return {"b": Wish(True, 1)}
+
+    async with leader_tasks(stage, wishes):
+        await stage.changing.wait()
+    [context] = seen
+    assert isinstance(context["exception"], ZeroDivisionError)
+
+
+@pytest.mark.parametrize(("voter", "changes"), [("auto", ["d", "c"]), (False, ["c"])])
+async def test_replacement_is_promoted_before_the_old_voter_is_removed(
+    voter: bool | str, changes: list[str]
+) -> None:
+    stage = Stage(leased())
+    stage.decided.set()
+    stage.conf = ConfState(frozenset({1, 2, 3}), frozenset({4}))
+    others = {n: Member(n, name, "", n < 4, STAMP) for n, name in ((2, "b"), (3, "c"), (4, "d"))}
+    stage.registry = Registry("g", 1, members={1: OWN, **others})
+    stage.peers = {n: SimpleNamespace(match=9, caught_up=True) for n in others}
+    async with leader_tasks(stage, lambda: {"d": Wish(voter, 1)}) as (made, clock):
+        stage.heard_at = {n: clock.time() for n in others}
+        await made.remove("c", By(), force=False)
+    assert stage.changed == [others[{"c": 3, "d": 4}[name]].id for name in changes]
+
+
+async def test_leadership_is_not_transferred_to_a_member_with_a_full_disk() -> None:
+    stage = Stage(leased())
+    stage.up_to_date = False  # As with a disk that has hung since the election.
+    stage.disk_trouble = "is nearly full"
+    stage.conf = ConfState(frozenset({1, 2, 3}))
+    others = {n: Member(n, name, "", True, STAMP) for n, name in ((2, "b"), (3, "c"))}
+    stage.registry = Registry("g", 1, members={1: OWN, **others})
+    stage.peers = {2: SimpleNamespace(match=9), 3: SimpleNamespace(match=5)}
+    full = {"b": Wish(True, 1, full=True), "c": Wish(True, 1)}
+    async with leader_tasks(stage, lambda: full) as (made, clock):
+        stage.heard_at = {2: clock.time(), 3: clock.time()}
+        await until(lambda: bool(stage.transferred))
+        assert stage.transferred[0] == 3
+        full["c"] = Wish(True, 1, full=True)
+        assert made.successor(with_room=True) is None
+        assert made.successor() is not None
+
+
+async def test_lock_released_on_another_member_is_not_renewed() -> None:
+    """Another member applied and acknowledged the release before this one."""
+    stage = Stage(leased())
+    held = Lock(Asker("backup", 30.0, "request", BY), 7, 1.0)
+    stage.registry = replace(stage.registry, locks={"nightly": held})
+    async with leader_tasks(stage) as (made, _):
+        assert await made.renew_lock("nightly", 7)
+
+        def catch_up() -> None:
+            stage.registry = replace(stage.registry, locks={})
+
+        stage.on_confirm = catch_up
+        assert not await made.renew_lock("nightly", 7)
+
+
+async def test_leases_do_not_expire_once_writes_are_no_longer_accepted() -> None:
+    stage = Stage(replace(leased(ttl=0.1), moved="etcd://10.0.0.9"))
+    async with leader_tasks(stage) as (made, clock):
+        await until(
+            lambda: min(made._clocks._leases.ends.values(), default=math.inf) + 1.3 < clock.time()
+        )
+        assert not stage.proposed
+        stage.registry = replace(stage.registry, moved="")
+        await until(lambda: bool(stage.proposed))

@@ -1,0 +1,557 @@
+"""An instance's cluster membership over its data_dir: alone, after damage and after disasters."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from next_version import NEXT, next_version
+
+from cluster.fake_stores import MemoryJournal, Store
+from cluster.transport.test_security import Files
+from lb.admin.middleware import as_problem
+from lb.cluster import leader_logging as leader_log
+from lb.cluster import store_bootstrap as attachment
+from lb.cluster.bootstrap import WhoReply
+from lb.cluster.divergence import DivergenceCheck
+from lb.cluster.journal_replica import AnyReplica
+from lb.cluster.member import LEAD_SECONDS_MAX, Group
+from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
+from lb.cluster.migration import move_to
+from lb.cluster.operations import GroupOperations
+from lb.cluster.proposals import NoQuorum, NotStored, RefusedError
+from lb.cluster.raft_replica import Replica
+from lb.cluster.store_bootstrap import Attachment
+from lb.config.schema import Group as GroupConfig
+from lb.errors import AccordError, OperatorError
+from lb.registry import (
+    LEVEL,
+    ApplyFile,
+    By,
+    Changed,
+    Fields,
+    Member,
+    MoveRegistry,
+    PutBackend,
+    Registry,
+    Restore,
+    Said,
+    TakeLock,
+)
+from lb.support.tasks import RestartingTasks
+
+BY = By(member="a", source="api")
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    """Poll a condition that has no notification; `run` applies the timeout."""
+    while not condition():  # noqa: ASYNC110  # Whatever it is waits for the loop.
+        await asyncio.sleep(0)
+
+
+@asynccontextmanager
+async def alone(
+    folder: Path, failed_disk: str = "", *, serving: bool = False
+) -> AsyncIterator[Group]:
+    folder.mkdir(exist_ok=True)  # noqa: ASYNC240  # A test has nobody to hold up.
+    group = Group(folder, "a", lambda: None, lambda: 1_000.0)
+    try:
+        await group.open(failed_disk, serving=serving)
+        yield group
+    finally:
+        await group.close()
+
+
+async def test_failing_subscriber_does_not_block_registry_updates(
+    tmp_path: Path,
+) -> None:
+    def fails(_: object) -> None:
+        raise ValueError("a bug")
+
+    seen = list[Registry]()
+    async with alone(tmp_path / "a") as group:
+        mistakes = list[object]()
+        asyncio.get_running_loop().set_exception_handler(lambda _, about: mistakes.append(about))
+        group.subscribe_applied(fails)
+        group.subscribe(seen.append)
+        await group.propose(file("10.0.0.1:80"))
+        async with asyncio.timeout(10):
+            await until(lambda: bool(seen))
+        assert seen[-1].upstreams.keys() == {"app"}
+        assert mistakes
+
+
+def file(*addresses: str) -> ApplyFile:
+    said = tuple(Said(address) for address in addresses)
+    return ApplyFile(upstream="app", by=BY, at=1.0, remembered=None, said=said)
+
+
+def put(address: str, weight: int = 2) -> PutBackend:
+    return PutBackend(upstream="app", by=BY, at=1.0, key=address, fields=Fields(weight=weight))
+
+
+def backends(group: Group) -> set[str]:
+    return set(group.registry.upstreams["app"].backends)
+
+
+async def test_single_instance_is_a_cluster_that_commits_immediately(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        standing = GroupOperations(group).standing()
+        assert (standing.role, standing.leader, standing.state) == ("leader", "a", "ok")
+        assert standing.quorum
+        assert [each.name for each in standing.members] == ["a"]
+        assert (await group.propose(file("10.0.0.1:80"))).revision == 1
+        id_ = group.registry.id
+    async with alone(tmp_path / "d") as group:
+        assert group.registry.id == id_
+        assert backends(group) == {"10.0.0.1:80"}
+
+
+def lock(name: str) -> TakeLock:
+    return TakeLock(lock=name, owner="a", ttl=30.0, idempotency_key=name, by=BY, at=1.0)
+
+
+async def test_first_use_of_a_new_command_raises_the_level_permanently(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        with next_version():
+            await group.propose(file("10.0.0.1:80"))
+            assert group.registry.level == LEVEL, "the version before could still take over"
+            assert (await group.propose(lock("x"))).refusal is None
+            assert group.registry.level == NEXT
+
+
+async def test_last_upgraded_member_waits_for_the_new_level_to_be_seen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the first use of a new feature right after an upgrade would be rejected."""
+    async with alone(tmp_path / "d") as group:
+        assert isinstance(group.replica, Replica)
+        before = group.replica.machine.registry
+        other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+        group.replica.machine.registry = replace(before, members={**before.members, 2: other})
+        said: dict[str, dict[str, Any]] = {"b": {"voter": "auto", "level": NEXT}}
+
+        async def ask_all(*_: object) -> dict[str, dict[str, Any]]:
+            return said
+
+        monkeypatch.setattr(group, "ask_all", ask_all)
+        asyncio.get_running_loop().call_later(0.2, group.others.news.update, said)
+        with next_version():
+            assert (await group.propose(lock("x"))).refusal is None
+            assert group.registry.level == NEXT
+
+
+async def test_restart_without_a_quorum_is_logged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """As after a power cut with most voters still down, when no leader is ever seen."""
+    monkeypatch.setattr(leader_log, "LEADERLESS_S", 0.05)
+    IdentityFiles(tmp_path).join(MemberIdentity("0" * 32, 7, MemberStage.JOINING))
+    async with alone(tmp_path):
+        await until(lambda: "has had no leader" in caplog.text)
+
+
+async def test_waiting_for_other_members_does_not_block_traffic(tmp_path: Path) -> None:
+    members = {"a": "127.0.0.1:9", "b": "127.0.0.2:9"}
+    config = GroupConfig(listen="127.0.0.1:9", members=members)
+    folder = tmp_path / "d"
+    folder.mkdir()
+    group = Group(folder, "a", lambda: config, lambda: 1_000.0)
+    began = asyncio.get_running_loop().time()
+    await group.open()
+    assert asyncio.get_running_loop().time() - began < LEAD_SECONDS_MAX / 2
+    assert GroupOperations(group).standing().state == "forming"
+    await group.close()
+
+
+@pytest.mark.parametrize("others", ["is nearly full", ""])
+async def test_write_that_no_leader_would_accept_is_rejected_on_any_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, others: str
+) -> None:
+    """A full leader drops the write, and this member would never learn the outcome."""
+    async with alone(tmp_path) as group:
+        assert isinstance(group.replica, Replica)
+        other = Member(2, "b", "", voter=True, changed=Changed(BY, 0, 0.0))
+        machine = group.replica.machine
+        machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
+        group.routed.follow(machine.registry)
+        group.others.news = {"b": {"full": others}}
+        monkeypatch.setattr(Replica, "leads", False)
+        monkeypatch.setattr(Replica, "disk_trouble", "is nearly full")
+        if others:
+            with pytest.raises(NotStored, match="nearly full"):
+                await group.propose(file("10.0.0.1:80"))
+        else:
+            await group.propose(file("10.0.0.1:80"))
+        monkeypatch.undo()
+
+
+@pytest.mark.parametrize(("known", "raised"), [(1, False), (70, True)])
+async def test_leader_continues_above_the_revisions_of_all_members(
+    tmp_path: Path, known: int, raised: bool
+) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        group.others.news = {
+            "b": {"knows": [group.registry.id, known]},
+            "c": {"knows": ["another group", 5_000]},
+            "old": {},
+        }
+        await group.others.heed_memories()
+        assert (group.registry.revision >= known + 1_000_000) is raised
+        once = group.registry.revision
+        await group.others.heed_memories()
+        assert group.registry.revision == once
+
+
+async def test_election_algorithm_changes_once_all_members_configure_it(
+    tmp_path: Path,
+) -> None:
+    address = "127.0.0.1:1"
+    config = GroupConfig.model_validate(
+        {"listen": address, "members": {"a": address}, "election": "raft"}
+    )
+    async with alone(tmp_path) as group:
+        group.config = lambda: config
+        assert isinstance(group.replica, Replica)
+        other = Member(2, "b", "", voter=False, changed=Changed(BY, 0, 0.0))
+        machine = group.replica.machine
+        machine.registry = replace(machine.registry, members={**machine.registry.members, 2: other})
+        news: list[dict[str, Any]] = [{}, {"election": None}, {"election": "paxos"}]
+        for said in news:
+            group.others.news = {"b": said}
+            await group.others.settle_election()
+            assert group.replica.node.config.election == "paxos"
+        group.others.news = {"b": {"election": "raft"}}
+        await group.others.settle_election()
+        assert group.registry.election == "raft"
+        assert group.replica.node.config.election == "raft"
+
+
+async def test_recovery_rejects_a_wrong_list_of_lost_members(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        with pytest.raises(RefusedError, match="--lost must list all other voters"):
+            await GroupOperations(group).recover(("b",), BY)
+        await group.propose(file("10.0.0.1:80"))
+
+
+async def test_interrupted_bootstrap_is_restarted(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d"):
+        pass
+    identity = tmp_path / "d" / "member.json"
+    group = Group(tmp_path / "d", "a", lambda: None, lambda: 1.0)
+    kept = group.files.read()
+    assert kept is not None
+    assert identity.exists()
+    group.files.write(replace(kept, standing=MemberStage.FOUNDING))
+    async with alone(tmp_path / "d") as again:
+        assert again.has_leader
+        assert again.registry.id != kept.group
+
+
+async def test_unreadable_member_file_gives_a_hint(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d"):
+        pass
+    (tmp_path / "d" / "member.json").write_text("{}")
+    with pytest.raises(AccordError) as caught:
+        async with alone(tmp_path / "d"):
+            pass
+    assert "rejoins with a new member ID" in caught.value.hint
+
+
+CHILD = """
+import asyncio, sys
+sys.path[:0] = [sys.argv[2], sys.argv[3]]
+from cluster import test_member as t
+async def main():
+    async with t.alone(t.Path(sys.argv[1])) as group:
+        await group.propose(t.file("10.0.0.1:80"))
+        for n in range(100_000):
+            reply = await group.propose(t.put("10.0.0.2:80", n % 1_000))
+            print(reply.revision, flush=True)
+asyncio.run(main())
+"""
+
+
+async def test_acknowledged_writes_survive_a_kill_at_any_moment(tmp_path: Path) -> None:
+    folder = tmp_path / "d"
+    tests = Path(__file__).parents[1]
+    command = [sys.executable, "-c", CHILD, str(folder), str(tests), str(tests.parent)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: ASYNC220
+        assert process.stdout
+        answered = [int(process.stdout.readline()) for _ in range(20)]
+        process.send_signal(signal.SIGKILL)
+        answered += [int(line) for line in process.stdout.read().split("\n")[:-1]]
+    async with alone(folder) as group:
+        assert answered[-1] <= group.registry.revision <= answered[-1] + 1
+
+
+async def test_member_halted_for_divergence_stays_halted_after_restart(
+    tmp_path: Path,
+) -> None:
+    why = "its registry differs from the leader's as of revision 1000; remove raft/"
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        assert group.identity is not None
+        group.identity = group.files.stop(group.identity, why)
+    async with alone(tmp_path / "d") as group:
+        standing = GroupOperations(group).standing()
+        assert (standing.state, standing.detail) == ("stopped-apply", why)
+        assert backends(group) == {"10.0.0.1:80"}  # Traffic continues with the last good registry.
+        with pytest.raises(NoQuorum, match="not participating"):
+            await group.propose(put("10.0.0.3:80"))
+    shutil.rmtree(tmp_path / "d" / "raft")  # As the error message instructs.
+    async with alone(tmp_path / "d") as group:
+        assert GroupOperations(group).standing().state == "ok"
+        await group.propose(put("10.0.0.3:80"))
+
+
+async def _hashed(group: Group) -> DivergenceCheck:
+    """Trigger the registry hash, which needs two checks without a write between them."""
+    await group.propose(file("10.0.0.1:80"))
+    for _ in range(2):
+        assert not group.others.divergence.to_plain()
+        await group.others.compare_states()
+    assert len(group.others.divergence.to_plain()) == 1
+    return group.others.divergence
+
+
+@pytest.mark.parametrize(
+    ("others", "outvoted", "undecided"),
+    [
+        ({"b": "ours", "c": "ours"}, 0, 0),
+        ({"b": "another", "c": "another"}, 1, 0),  # Regardless of which member leads.
+        ({"b": "another", "c": "ours"}, 0, 0),  # Member b must halt.
+        ({"b": "another"}, 0, 1),  # One of three is unreachable, so there is no majority yet.
+        ({"b": "another", "c": "a third"}, 0, 1),
+        ({"b": "ours", "c": "ours", "learner": "another"}, 0, 0),
+        ({"b": "ours", "learner": "another"}, 0, 0),
+        ({"learner": "another"}, 0, 1),
+    ],
+)
+async def test_only_a_member_that_differs_from_the_majority_is_diverged(
+    tmp_path: Path,
+    others: dict[str, str],
+    outvoted: int,
+    undecided: int,
+) -> None:
+    async with alone(tmp_path / "d") as group:
+        ours = (await _hashed(group)).to_plain()
+        said = {
+            name: ours if said == "ours" else [[at, said] for at, _ in ours]
+            for name, said in others.items()
+        }
+        found = group.others.divergence.compare("a", said, {"a", "b", "c"})
+        assert (found.outvoted, found.open) == (outvoted, undecided)
+        differ = {name for name, said in others.items() if said != "ours"}
+        assert set(found.others) == (differ if outvoted or undecided else set())
+
+
+async def test_outvoted_member_halts_permanently_even_as_leader(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        [[index, _]] = (await _hashed(group)).to_plain()
+        voters = {
+            id_: Member(id_, name, "", voter=True, changed=Changed(BY, 0, 0.0))
+            for id_, name in enumerate("abc", 1)
+        }
+        group.routed.registry = replace(group.registry, members=voters)
+        group.others.news = {"b": {"hashes": [[index, "another"]]}}
+        await group.others.compare_states()
+        assert group.replica is not None
+        assert group.replica.running  # Perhaps b is wrong.
+        said = GroupOperations(group).standing().detail
+        assert "registries of a and b differ" in said
+        assert "neither version has a majority of voters" in said
+
+        group.others.news["c"] = {"hashes": [[index, "another"]]}
+        await group.others.compare_states()
+        assert not group.replica.leads
+        assert group.identity is not None
+        assert "differs from that of most voters (b, c) at rev" in group.identity.stopped
+        again = group.files.read()
+        assert again is not None
+        assert again.stopped == group.identity.stopped
+
+
+async def test_members_on_another_log_do_not_count_for_divergence(tmp_path: Path) -> None:
+    """During a move to a store, some members still use the old log: its indexes are unrelated."""
+    async with alone(tmp_path / "d") as group:
+        [[index, _]] = (await _hashed(group)).to_plain()
+        voters = {
+            id_: Member(id_, name, "", voter=True, changed=Changed(BY, 0, 0.0))
+            for id_, name in enumerate("abc", 1)
+        }
+        group.routed.registry = replace(group.registry, members=voters)
+        said = GroupOperations(group).news() | {"hashes": [[index, "another"]]}
+        moved = said | {"log": f"{group.registry.id} etcd://10.0.0.9"}
+        group.others.news = {"b": moved, "c": moved}
+        await group.others.compare_states()
+        assert group.trouble is None
+        assert not group.others.dispute
+
+        group.others.news = {"b": said, "c": said}
+        await group.others.compare_states()
+        assert "differs from that of most voters" in GroupOperations(group).standing().detail
+
+
+async def test_lease_not_yet_applied_by_the_leader_is_not_denied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A follower already acknowledged the registration, but the leader's disk is slower."""
+    async with alone(tmp_path / "d") as group:
+        await group.propose(file("10.0.0.1:80"))
+        before = group.registry
+        leased = replace(put("10.0.0.2:80"), fields=Fields(ttl=15.0))
+        await group.propose(leased)
+        assert isinstance(group.replica, Replica)
+        machine, after = group.replica.machine, group.registry
+        machine.registry = before
+
+        async def confirm() -> None:
+            machine.registry = after
+
+        monkeypatch.setattr(group.replica, "confirm", confirm)
+        told = await GroupOperations(group).renew("app", "10.0.0.2:80", BY)
+        assert told["ttl"] == 15.0
+        with pytest.raises(RefusedError, match="no leased backend"):
+            await GroupOperations(group).renew("app", "10.0.0.1:80", BY)
+
+
+async def test_write_too_large_for_the_log_is_rejected_as_too_large(tmp_path: Path) -> None:
+    """This is a client error, and a retry would not help."""
+    noise = random.Random(1).randbytes(2 << 20).hex()
+    upstreams = {"app": {"noise": noise}}
+    restore = Restore(upstream="", by=BY, at=1.0, content={"upstreams": upstreams})
+    async with alone(tmp_path / "d") as group:
+        with pytest.raises(RefusedError, match="the limit for one entry is 1048576") as refused:
+            await group.propose(restore)
+        assert as_problem(refused.value).status == 413
+
+
+async def test_consecutive_reloads_connect_to_a_new_store_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looked: list[Attachment] = []
+
+    async def look(self: Attachment) -> None:
+        looked.append(self)
+
+    monkeypatch.setattr(Attachment, "run", look)
+
+    async def turns() -> None:
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    class Leaving:
+        registry, leads = Registry(id="g"), False
+        closed = asyncio.Event()
+
+        async def close(self) -> None:
+            await self.closed.wait()
+
+    config = GroupConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
+    group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    await group.open()
+    await group.serve(socket.create_server(("127.0.0.1", 0)), {})
+    group.replica = cast("AnyReplica", Leaving())
+    for path in "bc":
+        config = config.model_copy(update={"store": f"etcd://127.0.0.1:1/{path}"})
+        group.adopt()
+        await turns()
+    Leaving.closed.set()
+    await until(lambda: group.formation in looked)
+    await turns()
+    await group.close()
+    assert looked.count(cast("Attachment", group.formation)) == 1
+
+
+async def test_serving_instance_waits_for_unreadable_certificates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after a renewal with a root-only key. Exiting would stop the health checks."""
+    monkeypatch.setattr("lb.cluster.member.FILES_EVERY", 0.01)
+    files = Files(tmp_path, "a")
+    files.key.rename(tmp_path / "away")
+    tls = {"cert": str(files.cert), "key": str(files.key), "ca": str(files.ca)}
+    own = {"listen": "127.0.0.1:1", "members": {"a": "127.0.0.1:1"}}
+    config = GroupConfig.model_validate({**own, "tls": tls})
+    group = Group(tmp_path / "d", "a", lambda: config, lambda: 1_000.0)
+    (tmp_path / "d").mkdir()
+    await group.open()
+    sock = socket.create_server(("127.0.0.1", 0))
+    with pytest.raises(OperatorError, match=r"a\.key"):
+        await group.serve(sock, {})
+    await group.serve(sock, {}, serving=True)
+    assert "a.key" in group.unmet
+    assert group.peers is None
+    (tmp_path / "away").rename(files.key)
+    await until(lambda: group.peers is not None and not group.unmet)
+    await group.close()
+
+
+async def test_no_task_starts_after_close(tmp_path: Path) -> None:
+    tasks = RestartingTasks()
+    await tasks.close()
+    begun = []
+
+    async def chore() -> None:
+        begun.append(1)
+
+    tasks.begin(chore)
+    await asyncio.sleep(0)
+    assert not begun
+
+
+async def test_store_removed_by_a_reload_is_not_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = Store()
+    monkeypatch.setattr(attachment, "journal_of", lambda _: MemoryJournal(store))
+    config = GroupConfig(listen="127.0.0.1:1", store="etcd://127.0.0.1:1/a")
+    group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    await group.open()
+    settle = group.files.settle
+
+    def reloaded_meanwhile(identity: MemberIdentity) -> None:
+        settle(identity)
+        group.formation = Attachment(group)
+
+    monkeypatch.setattr(group.files, "settle", reloaded_meanwhile)
+    await group.formation.run()
+    assert group.replica is None
+    await group.close()
+
+
+async def test_no_bootstrap_after_a_reload_configures_a_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = GroupConfig(listen="127.0.0.1:1", members={"a": "127.0.0.1:1", "b": "127.0.0.1:2"})
+    group = Group(tmp_path, "a", lambda: config, lambda: 1_000.0)
+    await group.open()
+
+    async def ask(address: str) -> WhoReply:
+        group.formation = Attachment(group)
+        return WhoReply("b")
+
+    monkeypatch.setattr(group.formation, "ask", ask)
+    await group.formation.run()
+    assert group.replica is None
+    await group.close()
+
+
+async def test_registry_migrates_to_one_store_at_a_time(tmp_path: Path) -> None:
+    async with alone(tmp_path / "d") as group:
+        await group.propose(MoveRegistry(by=BY, at=1.0, to="etcd://127.0.0.1:1/a"))
+        with pytest.raises(RefusedError, match="was migrated to etcd"):
+            await move_to(group, "etcd://127.0.0.1:1/b", BY)

@@ -1,0 +1,283 @@
+"""Replicas with real consensus cores, disks and threads, and an in-process network."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from lb.cluster.member_identity import IdentityFiles, MemberIdentity, MemberStage
+from lb.cluster.proposals import NoQuorum
+from lb.cluster.raft_replica import Outside, Replica
+from lb.cluster.state_machine import Applied
+from lb.raft.membership import MemberChange
+from lb.raft.messages import NOBODY, SoftState
+from lb.registry import (
+    ApplyFile,
+    By,
+    Changed,
+    Command,
+    Fields,
+    Member,
+    PutBackend,
+    Registry,
+    Said,
+    encode_member,
+    state_hash,
+)
+
+GROUP = "0123456789abcdef" * 2
+SECONDS_MAX = 30.0
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(SECONDS_MAX):
+        while not condition():  # noqa: ASYNC110  # Whatever it is waits for the loop.
+            await asyncio.sleep(0)
+
+
+class Wires:
+    """Delivers messages between replicas on one loop. A partitioned member receives nothing."""
+
+    def __init__(self) -> None:
+        self.replicas: dict[int, Replica] = {}
+        self.cut: set[int] = set()
+        self.halted: list[str] = []
+
+    def reaches(self, frm: int, to: int) -> bool:
+        return to in self.replicas and not {frm, to} & self.cut
+
+    def send(self, frm: int, to: int, data: bytes) -> bool:
+        if not self.reaches(frm, to):
+            return False
+        asyncio.get_running_loop().call_soon(self.replicas[to].hear, frm, data)
+        return True
+
+
+class Box:
+    """One member's directory, and its replica while it runs."""
+
+    def __init__(self, folder: Path, wires: Wires, member: int) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.files = IdentityFiles(folder)
+        self.member = member
+        self.applied: list[Applied] = []
+        self.restored: list[Registry] = []
+        self.leaders: list[SoftState] = []
+        self._wires = wires
+        self.replica: Replica
+
+    def found(self) -> None:
+        changed = Changed(By(), 0, 0.0)
+        own = Member(self.member, str(self.member), "", voter=True, changed=changed)
+        registry = Registry(id=GROUP, members={self.member: own}, election="paxos")
+        self.files.found(GROUP, registry, self.member)
+
+    def join(self) -> None:
+        self.files.join(MemberIdentity(GROUP, self.member, MemberStage.JOINING))
+
+    def start(self) -> Replica:
+        def take(news: Sequence[Applied]) -> None:
+            self.applied += news
+
+        outside = Outside(
+            send=lambda to, data: self._wires.send(self.member, to, data),
+            reaches=lambda to: self._wires.reaches(self.member, to),
+            applied=take,
+            restored=self.restored.append,
+            looked=self.leaders.append,
+            halted=lambda why, hint: self._wires.halted.append(why),
+        )
+        identity = MemberIdentity(GROUP, self.member, MemberStage.MEMBER)
+        self.replica = Replica(*self.files.open(identity), outside)
+        self._wires.replicas[self.member] = self.replica
+        self.replica.start()
+        return self.replica
+
+    async def lead_alone(self) -> Replica:
+        """Bootstrap a single-member cluster, and wait until it has a leader."""
+        self.found()
+        replica = self.start()
+        await until(lambda: replica.up_to_date)
+        return replica
+
+    async def stop(self) -> None:
+        self._wires.replicas.pop(self.member, None)
+        await self.replica.close()
+
+
+def caught_up(leader: Replica, member: int) -> bool:
+    return leader.status().peers[member].caught_up
+
+
+def put(key: str, weight: int = 1) -> Command:
+    return PutBackend(
+        upstream="app", by=By(), at=1.0, key=key, fields=Fields(weight=weight),
+        idempotency_key=f"{key} {weight}",
+    )  # fmt: skip
+
+
+def file(*addresses: str) -> Command:
+    said = tuple(Said(address) for address in addresses)
+    return ApplyFile(upstream="app", by=By(), at=1.0, remembered=None, said=said)
+
+
+def backends(replica: Replica) -> set[str]:
+    entry = replica.registry.upstreams.get("app")
+    return set(entry.backends) if entry else set()
+
+
+@asynccontextmanager
+async def group_of(tmp_path: Path, count: int) -> AsyncIterator[list[Box]]:
+    """A cluster of voters, bootstrapped by the first and joined by the others."""
+    wires = Wires()
+    boxes = [Box(tmp_path / str(n), wires, n) for n in range(1, count + 1)]
+    first = await boxes[0].lead_alone()
+    try:
+        for box in boxes[1:]:
+            context = encode_member(str(box.member), "", By(), 1.0)
+            box.join()
+            box.start()
+            await first.change(MemberChange.ADD_LEARNER, box.member, context)
+            await until(partial(caught_up, first, box.member))
+            await first.change(MemberChange.PROMOTE, box.member, context)
+        yield boxes
+    finally:
+        for box in boxes:
+            if box.member in wires.replicas:
+                await box.stop()
+
+
+async def test_single_member_leads_immediately_and_persists_its_writes(tmp_path: Path) -> None:
+    box = Box(tmp_path / "a", Wires(), 7)
+    box.found()
+    replica = box.start()
+    reply = await replica.propose(file("10.0.0.1:80"))
+    assert reply.revision == 1
+    await replica.propose(put("10.0.0.2:80"))
+    before = state_hash(replica.registry)
+    await box.stop()
+
+    again = box.start()
+    await until(lambda: again.up_to_date)
+
+    assert backends(again) == {"10.0.0.1:80", "10.0.0.2:80"}
+    assert state_hash(again.registry) == before
+    changed = [each.replayed for each in box.applied if each.changed]
+    assert changed[:2] == [False, False]  # When first written.
+    assert changed[2]  # When the log is replayed.
+    await box.stop()
+
+
+async def test_a_write_on_any_member_is_applied_on_all(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 3) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        for number, box in enumerate(boxes):
+            reply = await box.replica.propose(put(f"10.0.1.{number}:80"))
+            assert reply.revision == box.replica.registry.revision
+        await until(lambda: all(len(backends(box.replica)) == 4 for box in boxes))
+        assert len({state_hash(box.replica.registry) for box in boxes}) == 1
+        names = [member.name for member in boxes[2].replica.registry.members.values()]
+        assert names == ["1", "2", "3"]
+
+
+async def test_writes_continue_after_the_leader_is_lost(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 3) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        await boxes[0].stop()
+
+        await boxes[1].replica.propose(put("10.0.0.2:80"))
+
+        await until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
+
+
+async def test_write_without_a_quorum_is_rejected_and_never_applied(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 3) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        await boxes[0].stop()
+        await boxes[1].stop()
+        started = asyncio.get_running_loop().time()
+
+        write, read = await asyncio.gather(
+            boxes[2].replica.propose(put("10.0.0.2:80")),
+            boxes[2].replica.confirm(),
+            return_exceptions=True,
+        )
+
+        assert isinstance(write, NoQuorum)
+        assert isinstance(read, NoQuorum)
+        assert asyncio.get_running_loop().time() - started < SECONDS_MAX
+        assert backends(boxes[2].replica) == {"10.0.0.1:80"}
+
+
+async def test_confirmed_read_sees_every_earlier_write(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 3) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        for number in range(20):
+            await boxes[number % 3].replica.propose(put(f"10.0.1.{number}:80"))
+            reader = boxes[(number + 1) % 3].replica
+            await reader.confirm()
+            assert f"10.0.1.{number}:80" in backends(reader)
+
+
+async def test_repeated_idempotency_key_is_applied_once(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 3) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        first = await boxes[1].replica.propose(put("10.0.0.2:80"))
+
+        again = await boxes[2].replica.propose(replace(put("10.0.0.2:80"), at=9.0))
+
+        assert again.repeated
+        assert again.revision == first.revision
+
+
+async def test_leadership_is_transferred_cleanly(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 3) as boxes:
+        boxes[0].replica.transfer(2)
+        await until(lambda: boxes[1].replica.up_to_date)
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        assert not boxes[0].replica.leads
+
+
+async def test_write_waits_during_a_leadership_transfer(tmp_path: Path) -> None:
+    """The target is unreachable, so the transfer lasts until its timeout."""
+    async with group_of(tmp_path, 3) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        boxes[0]._wires.cut.add(2)
+        boxes[0].replica.transfer(2)
+        assert boxes[0].replica.status().transferee == 2
+
+        await boxes[0].replica.propose(put("10.0.0.2:80"))
+
+        assert boxes[0].replica.status().transferee == NOBODY
+        await until(lambda: backends(boxes[2].replica) == {"10.0.0.1:80", "10.0.0.2:80"})
+
+
+async def test_late_joiner_gets_a_snapshot_with_all_members(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 2) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        late = Box(tmp_path / "9", boxes[0]._wires, 9)
+        late.join()
+        late.start()
+        await boxes[0].replica.change(
+            MemberChange.ADD_LEARNER, 9, encode_member("9", "", By(), 1.0)
+        )
+        await until(lambda: backends(late.replica) == {"10.0.0.1:80"})
+        assert late.restored
+        assert late.replica.node.config.election == "paxos", "the rule comes with the registry"
+        assert set(late.replica.registry.members) == {1, 2, 9}
+        await late.stop()
+
+
+async def test_concurrent_writes_share_disk_syncs(tmp_path: Path) -> None:
+    async with group_of(tmp_path, 3) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        replies = await asyncio.gather(
+            *(boxes[n % 3].replica.propose(put(f"10.1.{n // 250}.{n % 250}:80"))
+              for n in range(300))
+        )  # fmt: skip
+        revisions = sorted(reply.revision for reply in replies)
+        assert revisions == list(range(revisions[0], revisions[0] + 300))

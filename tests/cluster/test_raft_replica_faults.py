@@ -1,0 +1,244 @@
+"""On an unexpected fault, a replica halts completely and reports it instead of guessing."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cluster.test_raft_replica import Box, Wires, backends, file, group_of, put, until
+from lb.cluster.pending import PendingProposals
+from lb.cluster.proposals import NoQuorum, NotStored, UnknownOutcome
+from lb.cluster.state_machine import CannotApplyError, StateMachine
+from lb.raft.membership import ConfChange, MemberChange
+from lb.raft.messages import (
+    CallOutcome,
+    Dropped,
+    Entry,
+    EntryKind,
+    Failed,
+    Placed,
+    SnapMeta,
+    Snapshot,
+)
+from lb.registry import By, Fields, PatchBackend, Registry
+from lb.storage.log_store import DiskFullError, Sizes, Storage
+
+
+def test_unknown_membership_change_stops_applying() -> None:
+    machine = StateMachine(Registry(id="g"))
+    data = ConfChange(MemberChange.ADD_LEARNER, 5, b"of a version to come").encode()
+
+    with pytest.raises(CannotApplyError, match="entry 9 is not supported by this version"):
+        machine.apply(Entry(9, 2, EntryKind.CONF, data))
+
+    assert machine.registry == Registry(id="g")
+
+
+async def test_unknown_membership_change_halts_the_member(
+    tmp_path: Path,
+) -> None:
+    wires = Wires()
+    box = Box(tmp_path / "a", wires, 7)
+    replica = await box.lead_alone()
+
+    with pytest.raises(UnknownOutcome):
+        await replica.change(MemberChange.ADD_LEARNER, 8, b"of a version to come")
+
+    assert not replica.running
+    [why] = wires.halted
+    assert "not supported" in why
+    await box.stop()
+
+
+async def test_bug_in_apply_is_reported_and_halts_the_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    wires = Wires()
+    box = Box(tmp_path / "a", wires, 7)
+    replica = await box.lead_alone()
+
+    def broken(_: StateMachine, __: Entry) -> None:
+        raise ZeroDivisionError("a bug")
+
+    monkeypatch.setattr(StateMachine, "apply", broken)
+    with pytest.raises(UnknownOutcome):
+        await replica.propose(file("10.0.0.1:80"))
+
+    assert not replica.running
+    assert wires.halted
+    assert "ZeroDivisionError: a bug" in caplog.text
+    with pytest.raises(NoQuorum, match="has stopped"):
+        await replica.propose(file("10.0.0.1:80"))
+    await box.stop()
+
+
+async def test_possibly_applied_write_is_never_reported_as_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first attempt is lost in transit, and there is no room for the second."""
+    box = Box(tmp_path / "a", Wires(), 7)
+    replica = await box.lead_alone()
+    tries: list[bytes] = []
+
+    def propose(_: bytes, ctx: bytes) -> None:
+        tries.append(ctx)
+        if len(tries) > 1:
+            raise Dropped("too many calls are waiting for a response")
+        replica.fail(Failed(ctx, CallOutcome.UNKNOWN, "the leader is none any more"))
+
+    monkeypatch.setattr(replica.node, "propose", propose)
+    with pytest.raises(UnknownOutcome):
+        await replica.propose(put("10.0.0.1:80"))
+    assert len(tries) == 2
+    await box.stop()
+
+
+async def test_failed_snapshot_is_reported_and_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    box = Box(tmp_path / "a", Wires(), 7)
+    replica = await box.lead_alone()
+    seen: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(
+        lambda _, context: seen.append(context["exception"])
+    )
+    monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_ENTRIES", 1)
+    monkeypatch.setattr("lb.cluster.snapshots.NO_ROOM_AGAIN", 0.0)
+    with monkeypatch.context() as patch:
+
+        def broken(_: Registry) -> bytes:
+            raise ZeroDivisionError("a bug")
+
+        patch.setattr("lb.cluster.snapshots.encode_state", broken)
+        await replica.propose(file("10.0.0.1:80"))
+        await until(lambda: bool(seen))
+    with monkeypatch.context() as patch:
+
+        def full(*_: object) -> None:
+            raise DiskFullError("no room")
+
+        patch.setattr(Storage, "put_snapshot", full)
+        await replica.propose(put("10.0.0.2:80"))
+        await until(lambda: "not enough disk space for a snapshot" in caplog.text)
+
+    await until(lambda: replica._snapshots.task is None)
+    await replica.propose(put("10.0.0.3:80"))
+    await until(lambda: replica._log.snapshot_meta().index >= 4)
+    await box.stop()
+
+
+async def test_large_writes_leave_a_small_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Even a few large writes trigger a snapshot that replaces them in memory and on disk."""
+    monkeypatch.setattr("lb.cluster.snapshots.SNAPSHOT_BYTES", 100 << 10)
+    monkeypatch.setattr("lb.cluster.snapshots.TRAILING_BYTES", 50 << 10)
+    monkeypatch.setattr(
+        "lb.cluster.member_identity.SIZES", Sizes(segment=64 << 10, reserve=64 << 10)
+    )
+    box = Box(tmp_path / "a", Wires(), 7)
+    box.found()
+    replica = box.start()
+    await replica.propose(file("10.0.0.1:80"))
+    for number in range(100):
+        labels: dict[str, str | None] = {str(n): f"{number:0250}" for n in range(32)}
+        await replica.propose(
+            PatchBackend(
+                upstream="app", by=By(), at=1.0, key="10.0.0.1:80", fields=Fields(labels=labels)
+            )
+        )
+    await until(lambda: replica._log.last - replica._log.first < 20)
+    raft = tmp_path / "a" / "raft"
+    await until(lambda: len(list(raft.glob("wal-*"))) <= 6)
+    await box.stop()
+
+
+async def test_full_disk_triggers_compaction_up_to_the_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    box = Box(tmp_path / "a", Wires(), 7)
+    box.found()
+    replica = box.start()
+    await replica.propose(file("10.0.0.1:80"))
+    for number in range(10):
+        await replica.propose(put("10.0.0.1:80", number + 1))
+    monkeypatch.setattr(replica._disk._storage, "full", True)
+    await until(lambda: replica._log.first > replica.node.applied_index)
+    await box.stop()
+
+
+async def test_leader_with_a_full_disk_rejects_forwarded_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with group_of(tmp_path, 2) as boxes:
+        await boxes[0].replica.propose(file("10.0.0.1:80"))
+        leader, other = boxes[0].replica, boxes[1].replica
+        monkeypatch.setattr(leader._disk._storage, "full", True)
+        monkeypatch.setattr("lb.cluster.raft_replica.ANSWER_SECONDS_MAX", 0.5)
+        with pytest.raises(NotStored):
+            await leader.propose(put("10.0.0.2:80"))
+        with pytest.raises(UnknownOutcome):
+            await other.propose(put("10.0.0.3:80"))
+        assert leader.leads
+        await other.confirm()
+        assert backends(leader) == backends(other) == {"10.0.0.1:80"}
+        monkeypatch.setattr(leader._disk._storage, "full", False)
+        await leader.propose(put("10.0.0.2:80"))
+
+
+async def test_later_of_two_snapshots_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each is unpacked in a thread, and the first may take longer."""
+    box = Box(tmp_path / "a", Wires(), 7)
+    replica = await box.lead_alone()
+    node, later = replica.node, threading.Event()
+    meta = SnapMeta(node.applied_index, node.term, node.conf)
+
+    def unpack(data: bytes) -> Registry:
+        later.wait(0.2) if data == b"1" else later.set()
+        return replace(replica.registry, revision=int(data))
+
+    monkeypatch.setattr("lb.cluster.raft_replica.decode_state", unpack)
+    for data in (b"1", b"2"):
+        replica.restore(Snapshot(meta, data))
+    await until(lambda: len(box.restored) == 2)
+    assert replica.registry.revision == 2
+    await box.stop()
+
+
+async def test_no_snapshot_is_installed_after_shutdown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    box = Box(tmp_path / "a", Wires(), 7)
+    replica = await box.lead_alone()
+    node, ended, before = replica.node, threading.Event(), asyncio.all_tasks()
+    meta = SnapMeta(node.applied_index, node.term, node.conf)
+
+    def unpack(_: bytes) -> Registry:
+        assert ended.wait(60)
+        return replica.registry
+
+    monkeypatch.setattr("lb.cluster.raft_replica.decode_state", unpack)
+    for data in (b"1", b"2"):
+        replica.restore(Snapshot(meta, data))
+    await asyncio.sleep(0)
+    await box.stop()
+    ended.set()
+    await until(lambda: asyncio.all_tasks() <= before)
+
+    assert not box.restored
+
+
+async def test_abandoned_waiters_are_freed() -> None:
+    waiting = PendingProposals()
+    for number in range(10):
+        ctx = waiting.new_ctx()
+        answer = waiting.proposed(ctx)
+        waiting.place(Placed(ctx, 100 + number // 2, 3), 0)
+        assert len(waiting)
+        answer.cancel()  # The wait timed out before the log reached that index.
+        waiting.forget(ctx)
+    assert len(waiting) == 0

@@ -1,0 +1,402 @@
+"""Peer transports on loopback, with hostile clients and proxies to test them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+import ssl
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+from lb.cluster.transport.frames import FrameKind, FrameReader, frame_of
+from lb.cluster.transport.handshake import Claim, Dialer, Mode, Ourselves, Purpose
+from lb.cluster.transport.peers import PROTOCOL, CallRefused, Method, Peers, Plain, Security
+from lb.cluster.transport.security import fingerprint_of
+from lb.ipc.event_loop import EventLoop
+from lb.raft.codec import encode
+from lb.raft.messages import Message, MessageType
+
+GROUP = "0af1" * 8
+SECRET = b"correct horse battery staple"
+PATIENCE = 30.0
+
+Result = TypeVar("Result")
+
+
+def run(work: Coroutine[Any, Any, Result]) -> Result:
+    """Run one test on the controller's type of event loop."""
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
+        return runner.run(work)
+
+
+async def until(condition: Callable[[], object], seconds: float = PATIENCE) -> None:
+    """Wait until a condition is true."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "it never came to be"
+        await asyncio.sleep(0.002)
+
+
+def claim_of(name: str, member: int = 0, group: str = GROUP, **other: Any) -> Claim:
+    said: dict[str, Any] = {"version": "1.0", "build": "b1", "protocol": PROTOCOL, "level": 1}
+    address = other.pop("address", "127.0.0.1:1")
+    return Claim(group if member else "", member, name, address, **{**said, **other})
+
+
+def message(frm: int, to: int, number: int = 0) -> bytes:
+    return encode(Message(MessageType.HEARTBEAT, frm, to, term=1, commit=number))
+
+
+def listening(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
+    sock = socket.socket()
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.bind((host, port))
+    sock.listen(128)
+    return sock
+
+
+def address_of(sock: socket.socket) -> str:
+    host, port = sock.getsockname()[:2]
+    return f"{host}:{port}"
+
+
+@dataclass
+class Instance:
+    """One instance's transport and what it received."""
+
+    claim: Claim
+    security: Security
+    peers: Peers = field(init=False)
+    heard: list[tuple[int, bytes]] = field(default_factory=list)
+    gone: list[int] = field(default_factory=list)  # Members whose addresses had no listener.
+    turned_down: str = ""  # The reason for rejecting all peers.
+    methods: dict[str, Method] = field(default_factory=dict)
+    on_heard: Callable[[int, bytes], None] | None = None
+
+    @property
+    def id(self) -> int:
+        return self.claim.member
+
+    @property
+    def name(self) -> str:
+        return self.claim.name
+
+    @property
+    def address(self) -> str:
+        return self.claim.address
+
+    async def start(self) -> None:
+        async def who(claim: Claim, params: Plain) -> Plain:
+            return {"name": self.name, "asked_by": claim.name, **params}
+
+        async def no(claim: Claim, params: Plain) -> Plain:
+            raise CallRefused("never", "it does not", "ask another")
+
+        sock = listening()
+        self.claim = claim_of(
+            self.name, self.id, self.claim.group, address=address_of(sock),
+            protocol=self.claim.protocol,
+        )  # fmt: skip
+        self.methods = {"who": who, "join": no, "standing": who, **self.methods}
+        self.peers = Peers(
+            lambda: self.claim,
+            self.security,
+            self._hear,
+            self.methods,
+            lambda claim: self.turned_down,
+            self.gone.append,
+            rng=random.Random(self.id),
+        )
+        await self.peers.open(sock)
+
+    def _hear(self, frm: int, data: bytes) -> None:
+        self.heard.append((frm, data))
+        if self.on_heard is not None:
+            self.on_heard(frm, data)
+
+    def meet(self, *others: Instance, by: Mapping[str, str] | None = None) -> None:
+        """Connect to other instances; `by` overrides addresses by name."""
+        by = by or {}
+        self.peers.meet({each.id: (each.name, by.get(each.name, each.address)) for each in others})
+
+    def reaches(self, *others: Instance) -> bool:
+        return set(self.peers.connected) >= {each.id for each in others}
+
+
+@asynccontextmanager
+async def instances(*made: Instance) -> AsyncIterator[None]:
+    """Start instances, and check for leaks afterwards."""
+    before = open_sockets(), asyncio.all_tasks()
+    try:
+        for each in made:
+            await each.start()
+        yield
+    finally:
+        for each in made:
+            await each.peers.close()
+    await until(lambda: open_sockets() <= before[0])
+    await until(lambda: asyncio.all_tasks() <= before[1])
+
+
+def open_sockets() -> set[str]:
+    """Return this process's sockets. Other descriptors are ignored: the loop opens them lazily."""
+    found = set()
+    for fd in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # The descriptor of the listing itself.
+            found.add(os.readlink(fd))
+    return {name for name in found if name.startswith("socket:")}
+
+
+def some(count: int, security: Callable[[], Security]) -> list[Instance]:
+    """Return instances of one cluster, named a, b, c, ... with IDs 1, 2, 3, ..."""
+    return [
+        Instance(claim_of(name, number), security())
+        for number, name in enumerate("abcdefg"[:count], 1)
+    ]
+
+
+def with_secret() -> Security:
+    return Security.secret((SECRET,))
+
+
+def anybody() -> ssl.SSLContext:
+    """Return a TLS context that accepts any certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+class Stranger:
+    """A raw client that sends arbitrary bytes, in plaintext or over TLS after `secured`."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock = sock
+        self.got = b""
+        self.tls: ssl.SSLObject | None = None
+        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._loop = asyncio.get_running_loop()
+
+    @classmethod
+    async def to(cls, address: str, source: str = "127.0.0.1") -> Self:
+        host, port = address.split(":")
+        sock = socket.socket()
+        sock.setblocking(False)
+        sock.bind((source, 0))
+        await asyncio.get_running_loop().sock_connect(sock, (host, int(port)))
+        return cls(sock)
+
+    async def secured(
+        self, context: ssl.SSLContext | None = None, *, answers: bool = False
+    ) -> Self:
+        """Start TLS with any peer. Raises ssl.SSLError if the peer does not use TLS."""
+        made = context or anybody()
+        self.tls = made.wrap_bio(self._in, self._out, server_side=answers)
+        await self._through(self.tls.do_handshake)
+        return self
+
+    @property
+    def certificate(self) -> bytes:
+        """The fingerprint of the peer's certificate."""
+        assert self.tls is not None
+        return fingerprint_of(self.tls.getpeercert(binary_form=True) or b"")
+
+    async def _through(self, step: Callable[[], Result]) -> Result:
+        while True:
+            try:
+                return step()
+            except ssl.SSLWantReadError:
+                await self._flush()
+                data = await self._receive()
+                self._in.write(data) if data else self._in.write_eof()
+            finally:
+                await self._flush()
+
+    async def _flush(self) -> None:
+        if data := self._out.read():
+            await self._loop.sock_sendall(self.sock, data)
+
+    async def _receive(self) -> bytes:
+        try:
+            return await self._loop.sock_recv(self.sock, 1 << 16)
+        except ConnectionResetError:
+            return b""
+
+    async def say(self, data: bytes) -> None:
+        tls = self.tls
+        if tls is None:
+            await self._loop.sock_sendall(self.sock, data)
+        elif data:
+            await self._through(lambda: tls.write(data))
+
+    def sealed(self, data: bytes) -> bytes:
+        """Return the data as TLS records for this connection, without sending it."""
+        assert self.tls is not None
+        self.tls.write(data)
+        return self._out.read()
+
+    async def hear(self, seconds: float = PATIENCE) -> bytes:
+        """Return the next bytes, which are empty once the peer has closed."""
+        tls = self.tls
+        async with asyncio.timeout(seconds):
+            if tls is None:
+                data = await self._receive()
+            else:
+                try:
+                    data = await self._through(lambda: tls.read(1 << 16))
+                except (ssl.SSLError, OSError):
+                    data = b""
+        self.got += data
+        return data
+
+    async def is_left(self, seconds: float = PATIENCE) -> None:
+        """Wait until the peer closes the connection."""
+        while await self.hear(seconds):
+            pass
+        self.sock.close()
+
+
+class Member(Stranger):
+    """A raw client that can complete the handshake; the test controls what follows."""
+
+    reader: FrameReader
+    dialer: Dialer
+
+    async def prepare(
+        self, claim: Claim, secret: bytes = SECRET, mode: Mode = Mode.SECRET
+    ) -> Member:
+        """Start TLS and choose the identity to claim."""
+        nonce, boot = os.urandom(32), os.urandom(8)
+        self.dialer = Dialer(Ourselves(claim, mode, (secret,), boot, nonce))
+        self.reader = FrameReader()
+        return await self.secured()
+
+    async def frames(self) -> list[tuple[int, bytes]]:
+        data = await self.hear()
+        assert data, "it closed"
+        return list(self.reader.feed(data))
+
+    def hello(self, purpose: Purpose = Purpose.LINK) -> bytes:
+        return frame_of(FrameKind.HELLO, self.dialer.hello(purpose, self.certificate))
+
+    async def shake_hands(self, purpose: Purpose = Purpose.LINK) -> None:
+        """Complete the handshake."""
+        await self.say(self.hello(purpose))
+        ((kind, body),) = await self.frames()
+        assert kind == FrameKind.WELCOME, body
+        await self.say(frame_of(FrameKind.PROOF, self.dialer.welcomed(body)))
+        while kind != FrameKind.READY:
+            for kind, body in await self.frames():
+                if kind == FrameKind.PROOF:
+                    self.dialer.proved(body)
+                    self.reader.open_up()
+                    await self.say(frame_of(FrameKind.READY, b""))
+                else:
+                    assert kind == FrameKind.READY, body
+
+    async def send(self, data: bytes) -> None:
+        await self.say(frame_of(FrameKind.RAFT, data))
+
+
+class Wire:
+    """A TCP proxy that can forward, modify, hold and record traffic."""
+
+    def __init__(self, target: str) -> None:
+        self.target = target
+        self.sock = listening()
+        self.address = address_of(self.sock)
+        self.dialled: list[bytearray] = []  # The bytes sent by each dialer.
+        self.answered: list[bytearray] = []
+        self.change: Callable[[bool, bytes], bytes] = lambda there, data: data
+        self._flowing = {True: asyncio.Event(), False: asyncio.Event()}
+        self.release()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def hold(self, *, there: bool = True, back: bool = True) -> None:
+        """Silently stop forwarding in one direction."""
+        for held, way in ((there, True), (back, False)):
+            if held:
+                self._flowing[way].clear()
+
+    def release(self) -> None:
+        """Resume forwarding."""
+        for way in self._flowing.values():
+            way.set()
+
+    async def __aenter__(self) -> Wire:
+        self.sock.setblocking(False)
+        self._start(self._accept())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.sock.close()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _accept(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            near, _ = await loop.sock_accept(self.sock)
+            near.setblocking(False)
+            self._start(self._carry(near))
+
+    async def _carry(self, near: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        host, port = self.target.split(":")
+        with near, socket.socket() as far:
+            far.setblocking(False)
+            await loop.sock_connect(far, (host, int(port)))
+            for log in (self.dialled, self.answered):
+                log.append(bytearray())
+            there = loop.create_task(self._pump(near, far, True, self.dialled[-1]))
+            back = loop.create_task(self._pump(far, near, False, self.answered[-1]))
+            try:
+                await asyncio.wait((there, back), return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                there.cancel()
+                back.cancel()
+                await asyncio.gather(there, back, return_exceptions=True)
+
+    async def _pump(
+        self, source: socket.socket, sink: socket.socket, there: bool, log: bytearray
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        while data := await loop.sock_recv(source, 1 << 16):
+            await self._flowing[there].wait()
+            log += data
+            await loop.sock_sendall(sink, self.change(there, data))
+
+
+class Middle(Wire):
+    """A man in the middle that terminates TLS with its own certificate and reads the traffic."""
+
+    async def _carry(self, near: socket.socket) -> None:
+        own = Security.secret((b"not theirs",)).contexts.server
+        for log in (self.dialled, self.answered):
+            log.append(bytearray())
+        with near, socket.socket() as far, suppress(ssl.SSLError, OSError):
+            far.setblocking(False)
+            host, port = self.target.split(":")
+            await asyncio.get_running_loop().sock_connect(far, (host, int(port)))
+            dialer = await Stranger(near).secured(own, answers=True)
+            answerer = await Stranger(far).secured()
+            there = self._relay(dialer, answerer, True, self.dialled[-1])
+            back = self._relay(answerer, dialer, False, self.answered[-1])
+            await asyncio.gather(there, back)
+
+    async def _relay(self, source: Stranger, sink: Stranger, there: bool, log: bytearray) -> None:
+        while data := await source.hear():
+            log += data
+            await sink.say(self.change(there, data))
+        sink.sock.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,508 @@
+"""Peer connections over loopback: message routing, calls, timeouts and shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import socket
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from cluster.transport.harness import (
+    GROUP,
+    PATIENCE,
+    Instance,
+    Member,
+    Stranger,
+    Wire,
+    claim_of,
+    instances,
+    message,
+    some,
+    until,
+    with_secret,
+)
+from lb.cluster.transport import connection, listener, peers
+from lb.cluster.transport.handshake import Purpose
+from lb.cluster.transport.peers import (
+    CallRefused,
+    Claim,
+    PeerRefused,
+    Peers,
+    PeerTimeout,
+    PeerUnreachable,
+    Plain,
+    Security,
+)
+
+SECURITIES = pytest.mark.parametrize("security", [Security.none, with_secret])
+
+
+@SECURITIES
+async def test_three_members_reach_each_other(security: Callable[[], Security]) -> None:
+    a, b, c = all_of = some(3, security)
+    async with instances(*all_of):
+        for each in all_of:
+            each.meet(*[other for other in all_of if other is not each])
+        await until(lambda: all(each.reaches(*set_without(all_of, each)) for each in all_of))
+        for number in range(200):
+            assert a.peers.send(2, message(1, 2, number))
+            assert a.peers.send(3, message(1, 3, number))
+            assert b.peers.send(1, message(2, 1, number))
+        await until(lambda: len(a.heard) == len(b.heard) == len(c.heard) == 200)
+
+        assert b.heard == [(1, message(1, 2, number)) for number in range(200)]
+        assert a.heard == [(2, message(2, 1, number)) for number in range(200)]
+        assert a.peers.connected[2].name == "b"
+        assert not a.peers.send(9, message(1, 9))
+
+
+def set_without(all_of: list[Instance], one: Instance) -> list[Instance]:
+    return [each for each in all_of if each is not one]
+
+
+@SECURITIES
+async def test_large_messages_and_bursts_are_delivered(security: Callable[[], Security]) -> None:
+    a, b = some(2, security)
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        sizes = [10, 1 << 20, 0, 4_000_000, 3]
+        said = [message(1, 2, size) + b"x" * size for size in sizes]
+        assert all(a.peers.send(2, each) for each in said)
+        await until(lambda: len(b.heard) == len(said))
+
+        assert [data for _, data in b.heard] == said
+
+
+async def test_packets_are_small_enough_for_every_path() -> None:
+    """A tunnel on the path may silently drop larger packets."""
+    [a] = some(1, with_secret)
+    async with instances(a):
+        stranger = await Stranger.to(a.address)
+        largest = stranger.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+        stranger.sock.close()
+        assert 0 < largest <= listener.SEGMENT_BYTES
+
+
+async def test_messages_sent_together_are_delivered_together() -> None:
+    """The first is sent immediately, so it may arrive one loop iteration before the rest."""
+    a, b = some(2, with_secret)
+    turns: list[int] = []
+    turn = 0
+
+    def next_turn() -> None:
+        nonlocal turn
+        turn += 1
+        asyncio.get_running_loop().call_soon(next_turn)
+
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        b.on_heard = lambda frm, data: turns.append(turn)
+        asyncio.get_running_loop().call_soon(next_turn)
+        for number in range(50):
+            a.peers.send(2, message(1, 2, number))
+        await until(lambda: len(turns) == 50)
+
+        assert len(set(turns[1:])) == 1
+
+
+async def test_inbound_connection_is_used_until_the_outbound_one_is_up() -> None:
+    """A returning member has no address for a leader that joined during its absence."""
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: b.reaches(a))
+        assert b.peers.send(1, message(2, 1, 1))
+        await until(lambda: len(a.heard) == 1)
+        b.meet(a)
+        await until(lambda: b.peers.connected[1].last_heard_at and links_of(b) == 2)
+        assert b.peers.send(1, message(2, 1, 2))
+        await until(lambda: len(a.heard) == 2)
+        a.meet()
+        await until(lambda: links_of(b) == 1)
+
+        assert a.reaches(b)  # Over b's connection.
+        assert a.peers.send(2, message(1, 2, 3))
+        await until(lambda: len(b.heard) == 1)
+
+
+def links_of(instance: Instance) -> int:
+    """Return the number of connections in use, which has no public accessor."""
+    return sum(not each.is_closed() for each in instance.peers._all)
+
+
+async def test_bug_in_dialling_is_logged_and_dialling_continues(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        with monkeypatch.context() as patched:
+            patched.setattr(a.peers, "_resolve", None)
+            a.meet(b)
+            await until(lambda: "connecting to b failed; this is a bug" in caplog.text)
+        await until(lambda: a.reaches(b))
+
+
+async def test_a_call_is_answered_by_id_and_by_address() -> None:
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        for to in (2, b.address):
+            said = await a.peers.call(to, "standing", {"x": [1, "ü"]}, PATIENCE)
+            assert said == {"name": "b", "asked_by": "a", "x": [1, "ü"]}
+            with pytest.raises(PeerRefused) as refused:
+                await a.peers.call(to, "join", {}, PATIENCE)
+            assert (refused.value.code, refused.value.message) == ("never", "it does not")
+            assert refused.value.hint == "ask another"
+            with pytest.raises(PeerRefused) as refused:
+                await a.peers.call(to, "dance", {}, PATIENCE)
+            assert refused.value.code == "unknown-method"
+        with pytest.raises(PeerUnreachable) as gone:
+            await a.peers.call(9, "who", {}, PATIENCE)
+        assert not gone.value.sent
+        for nowhere in ("127.0.0.1:1", "no port", "nowhere.invalid:1"):
+            with pytest.raises(PeerUnreachable):
+                await a.peers.call(nowhere, "who", {}, PATIENCE)
+        with pytest.raises(PeerRefused) as refused:
+            await a.peers.call(a.address, "who", {}, PATIENCE)
+        assert refused.value.code == "ourselves"
+
+
+async def test_non_member_may_call_only_two_methods() -> None:
+    (a,) = some(1, with_secret)
+    fresh = Instance(claim_of("new"), with_secret())
+    stray = Instance(claim_of("stray", 7, "beef" * 8), with_secret())
+    async with instances(a, fresh, stray):
+        for asks in (fresh, stray):
+            said = await asks.peers.call(a.address, "who", {}, PATIENCE)
+            assert said["asked_by"] == asks.name
+            with pytest.raises(PeerRefused) as refused:
+                await asks.peers.call(a.address, "standing", {}, PATIENCE)
+            assert refused.value.code == "not-a-member"
+        said = await fresh.peers.call(stray.address, "who", {}, PATIENCE)
+        assert said["name"] == "stray"
+
+
+async def test_call_fails_on_timeout_or_when_its_peer_dies() -> None:
+    a, b = some(2, with_secret)
+    started, released = asyncio.Event(), asyncio.Event()
+
+    async def slow(claim: Claim, params: Plain) -> Plain:
+        started.set()
+        await released.wait()
+        return {}
+
+    b.methods = {"slow": slow}
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        with pytest.raises(PeerTimeout, match="b did not respond to the slow call"):
+            await a.peers.call(2, "slow", {}, 0.05)
+        released.set()  # No caller waits for this response any more.
+        assert await a.peers.call(2, "who", {}, PATIENCE)
+        released.clear()
+        started.clear()
+        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, PATIENCE)) for _ in "123"]
+        await started.wait()
+        await b.peers.close()
+        for call in calls:
+            with pytest.raises(PeerUnreachable) as gone:
+                await call
+            assert gone.value.sent
+
+
+async def test_concurrent_calls_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "RUNNING_MAX", 3)
+    monkeypatch.setattr(connection, "CALLS_MAX", 5)
+    a, b = some(2, with_secret)
+    released = asyncio.Event()
+
+    async def slow(claim: Claim, params: Plain) -> Plain:
+        await released.wait()
+        return {}
+
+    b.methods = {"slow": slow}
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, PATIENCE)) for _ in "12345"]
+        await until(lambda: sum(call.done() for call in calls) == 2)
+        released.set()
+        done = await asyncio.gather(*calls, return_exceptions=True)
+        busy = [each for each in done if isinstance(each, PeerRefused)]
+        assert [each.code for each in busy] == ["busy", "busy"]
+        calls = [asyncio.ensure_future(a.peers.call(2, "slow", {}, PATIENCE)) for _ in "123456"]
+        done = await asyncio.gather(*calls, return_exceptions=True)
+        assert sum(isinstance(each, PeerUnreachable) for each in done) == 1
+
+
+async def test_a_bug_in_a_method_is_logged_and_answered(caplog: pytest.LogCaptureFixture) -> None:
+    a, b = some(2, with_secret)
+
+    async def broken(claim: Claim, params: Plain) -> Plain:
+        return {"x": params["missing"]}
+
+    async def foreseen(claim: Claim, params: Plain) -> Plain:
+        raise PeerTimeout("another did not answer")
+
+    b.methods = {"broken": broken, "foreseen": foreseen}
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        for method, code in (("broken", "bug"), ("foreseen", "failed")):
+            with pytest.raises(PeerRefused) as refused:
+                await a.peers.call(2, method, {}, PATIENCE)
+            assert refused.value.code == code
+        assert a.reaches(b)
+    assert [record.exc_info is not None for record in caplog.records if "bug" in record.msg] == [
+        True
+    ]
+
+
+async def test_oversized_response_is_rejected() -> None:
+    a, b = some(2, with_secret)
+
+    async def large(claim: Claim, params: Plain) -> Plain:
+        return {"x": "y" * params["size"]}
+
+    b.methods = {"large": large}
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        assert len((await a.peers.call(2, "large", {"size": 4 << 20}, PATIENCE))["x"]) == 4 << 20
+        with pytest.raises(PeerRefused) as refused:
+            await a.peers.call(2, "large", {"size": 5 << 20}, PATIENCE)
+        assert refused.value.code == "too-large"
+
+
+@pytest.mark.parametrize(("there", "back"), [(True, True), (True, False), (False, True)])
+async def test_a_dead_link_is_noticed_and_dialled_again(there: bool, back: bool) -> None:
+    """Traffic stops without an error, as with SIGSTOP or an unplugged cable."""
+    a, b = some(2, with_secret)
+    async with instances(a, b), Wire(b.address) as wire:
+        a.meet(b, by={"b": wire.address})
+        await until(lambda: a.reaches(b) and b.reaches(a))
+        started = time.monotonic()
+        wire.hold(there=there, back=back)
+        await until(lambda: not a.reaches(b) and not b.reaches(a))
+        took = time.monotonic() - started
+        assert 1.0 < took < PATIENCE / 2, "two seconds, where there is time for it"
+        wire.release()
+        await until(lambda: a.reaches(b) and b.reaches(a))
+        assert a.peers.send(2, message(1, 2))
+        await until(lambda: b.heard)
+
+
+async def test_local_pause_does_not_time_out_peers() -> None:
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.reaches(b))
+        before = links_of(a), next(iter(a.peers._all))
+        deadline = time.monotonic() + 2.5
+        while time.monotonic() < deadline:
+            pass  # Block the loop, as if the process were stopped.
+        seen = a.peers._looked_at
+        await until(lambda: a.peers._looked_at > seen + 1.0)
+
+        assert (links_of(a), next(iter(a.peers._all))) == before
+
+
+async def test_peer_that_never_reads_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its send queue is limited, and the connection is closed after a timeout."""
+    monkeypatch.setattr(peers, "STUCK_SECONDS", 0.5)
+    monkeypatch.setattr(connection, "QUEUE_BYTES_MAX", 1 << 20)
+    (a,) = some(1, with_secret)
+    async with instances(a):
+        deaf = await (await Member.to(a.address)).prepare(claim_of("b", 2))
+        await deaf.shake_hands()
+        await until(lambda: 2 in a.peers.connected)
+        body = message(1, 2) + b"x" * 100_000
+        sent = 0
+        while a.peers.send(2, body):
+            sent += 1
+            assert sent < 1000
+        (way,) = a.peers._all
+        assert (1 << 20) - len(body) - 100 <= way.waiting <= 1 << 20
+        await until(lambda: 2 not in a.peers.connected)
+        deaf.sock.close()
+
+
+async def test_returning_member_is_dialled_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "RETRY_FIRST", 60.0)
+    monkeypatch.setattr(peers, "RETRY_MAX", 60.0)
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        place = b.address
+        await b.peers.close()
+        a.meet(b)
+        await until(lambda: a.peers._logged)  # The failed connection has been noticed.
+        await b.start()
+        b.meet(a, by={})
+        a.peers.meet({2: ("b", b.address)})
+        assert place != b.address
+        await until(lambda: a.reaches(b) and b.reaches(a))
+        b.meet()
+        await until(lambda: links_of(a) == 1)
+
+
+async def test_inbound_connection_ends_the_dial_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "RETRY_FIRST", 60.0)
+    monkeypatch.setattr(peers, "RETRY_MAX", 60.0)
+    a, b = some(2, with_secret)
+    b.turned_down = "not yet"
+    async with instances(a, b):
+        a.meet(b)
+        await until(lambda: a.peers.refusals)
+        b.turned_down = ""
+        b.meet(a)
+        await until(lambda: a.reaches(b) and not a.peers.refusals)
+
+
+async def test_each_outage_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        async with Wire(b.address) as wire:
+            a.meet(b, by={"b": wire.address})
+            await until(lambda: a.reaches(b))
+        await until(lambda: not a.reaches(b))
+        dials = warned(caplog, "cannot reach b")
+        await until(lambda: warned(caplog, "cannot reach b") > dials)
+        seen = a.peers._looked_at
+        await until(lambda: a.peers._looked_at > seen + 0.7)  # Several attempts.
+
+    assert warned(caplog, "cannot reach b") == 1
+
+
+async def test_log_throttle_expires(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peers, "STOOD", 0.3)
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        for outage in (1, 2):
+            async with Wire(b.address) as wire:
+                a.meet(b, by={"b": wire.address})
+                await until(lambda: a.reaches(b))
+                await until(lambda: not a.peers._logged)
+            await until(lambda n=outage: warned(caplog, "cannot reach b") == n)  # type: ignore[misc]
+
+
+def warned(caplog: pytest.LogCaptureFixture, text: str) -> int:
+    return sum(
+        text in record.getMessage()
+        for record in caplog.records
+        if record.levelno >= logging.WARNING
+    )
+
+
+async def test_connected_members_can_be_dropped_or_rejected_later() -> None:
+    a, b, c = some(3, with_secret)
+    async with instances(a, b, c):
+        a.meet(b, c)
+        b.meet(a)
+        await until(lambda: a.reaches(b, c) and b.reaches(a))
+        a.meet(b)
+        await until(lambda: not a.reaches(c) and not c.reaches(a))
+        a.turned_down = "b was removed from the group"
+        a.meet()
+        await until(lambda: b.peers.refusals and not b.reaches(a))
+        refusal = b.peers.refusals[1]
+        assert (refusal.code, refusal.message) == ("not-admitted", "b was removed from the group")
+
+
+async def test_joining_member_reconnects_with_its_new_identity() -> None:
+    """A connection's identity is fixed, so a new ID needs a new connection."""
+    (a,) = some(1, with_secret)
+    new = Instance(claim_of("new"), with_secret())
+    async with instances(a, new):
+        a.peers.meet({5: ("new", new.address)})
+        await until(lambda: a.peers._links[5].task)
+        new.claim = replace(new.claim, group=GROUP, member=5)
+        await until(lambda: 5 in a.peers.connected)
+        assert a.peers.send(5, message(1, 5))
+        await until(lambda: new.heard)
+        new.claim = replace(new.claim, member=6)
+        await until(lambda: 5 not in a.peers.connected)
+        a.peers.meet({6: ("new", new.address)})
+        await until(lambda: 6 in a.peers.connected)
+
+
+async def test_newer_connection_of_a_member_wins(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The older connection must not be detected by the idle timeout.
+    monkeypatch.setattr(peers, "SILENCE", 2 * PATIENCE)
+    (a,) = some(1, with_secret)
+    async with instances(a):
+        first = await (await Member.to(a.address)).prepare(claim_of("b", 2))
+        await first.shake_hands()
+        await first.send(message(2, 1, 1))
+        await until(lambda: len(a.heard) == 1)
+        second = await (await Member.to(a.address)).prepare(claim_of("b", 2))
+        await second.shake_hands()
+        await second.send(message(2, 1, 2))
+        await until(lambda: len(a.heard) == 2 and links_of(a) == 1)
+        await first.is_left()
+        assert list(a.peers.connected) == [2]
+        third = await (await Member.to(a.address)).prepare(claim_of("b", 2))
+        await third.shake_hands(Purpose.CALLS)  # A connection for calls only.
+        await second.send(message(2, 1, 3))
+        await until(lambda: len(a.heard) == 3)
+        for each in (second, third):
+            each.sock.close()
+
+
+async def test_close_during_activity_leaks_nothing() -> None:
+    """The fixture counts descriptors and tasks afterwards."""
+    a, b, c = some(3, with_secret)
+
+    async def slow(claim: Claim, params: Plain) -> Plain:
+        await asyncio.Event().wait()
+        return {}
+
+    b.methods = {"slow": slow}
+    async with instances(a, b, c), Wire(c.address) as wire:
+        wire.hold()
+        a.meet(b, c, by={"c": wire.address})
+        await until(lambda: a.reaches(b) and wire.dialled)
+        calls: list[Any] = [
+            asyncio.ensure_future(a.peers.call(to, "slow", {}, 60.0))
+            for to in (2, b.address, wire.address)
+        ]
+        await until(lambda: b.peers._running == 2)
+        for each in range(100):
+            a.peers.send(2, message(1, 2, each) + b"x" * 50_000)
+        await a.peers.close()
+        done = await asyncio.gather(*calls, return_exceptions=True)
+        assert all(isinstance(each, PeerUnreachable) for each in done)
+        assert not a.peers.connected
+    gc.collect()
+
+
+def test_call_refused_is_for_methods_and_peer_refused_for_callers() -> None:
+    assert issubclass(PeerRefused, CallRefused)
+
+
+async def test_a_member_is_gone_where_none_of_its_addresses_listens(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def resolve(_: Peers, address: str) -> list[tuple[str, int]]:
+        port = int(address.rpartition(":")[2])
+        return [("127.0.0.2", port), ("127.0.0.1", port)]
+
+    monkeypatch.setattr(Peers, "_resolve", resolve)
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        a.meet(b, by={"b": "b:1"})
+        await until(lambda: 2 in a.gone)
+        a.meet(b)
+        a.gone.clear()
+        await until(lambda: a.reaches(b))
+        assert not a.gone

@@ -1,0 +1,113 @@
+"""Members addressed by host name, with slow DNS or several addresses per name."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Sequence
+from typing import Any, cast
+
+import pytest
+
+from cluster.transport.harness import (
+    PATIENCE,
+    Instance,
+    instances,
+    listening,
+    some,
+    until,
+    with_secret,
+)
+from lb.cluster.pending import settle
+from lb.cluster.transport import peers
+from lb.cluster.transport.connection import PeerUnreachable
+from lb.cluster.transport.resolver import Places
+
+
+class Names:
+    """An event loop with slow name resolution."""
+
+    def __init__(self, seconds: float, hosts: Sequence[str] = ("127.0.0.1",)) -> None:
+        self.asked = 0
+        self._loop = asyncio.get_running_loop()
+        self._seconds = seconds
+        self._hosts = hosts
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loop, name)
+
+    async def getaddrinfo(self, host: str, port: int, **_: object) -> list[Any]:
+        self.asked += 1
+        answered = self._loop.create_future()
+        self._loop.call_later(self._seconds, settle, answered, None)
+        await answered
+        return [(0, 0, 0, "", (each, port)) for each in self._hosts]
+
+    def serve(self, instance: Instance) -> None:
+        instance.peers._places._loop = cast(asyncio.AbstractEventLoop, self)
+
+
+def named(instance: Instance) -> str:
+    return f"lb-b.example:{instance.address.rpartition(':')[2]}"
+
+
+async def test_members_connect_though_lookups_outlast_the_dial_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As when the first of two name servers is down."""
+    monkeypatch.setattr(peers, "DIAL_SECONDS", 1.0)
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        names = Names(1.5)
+        names.serve(a)
+        a.meet(b, by={"b": named(b)})
+        # Slow name resolution must not make a member count as lost.
+        assert (await a.peers.call(named(b), "who", {}, 1.2))["name"] == "b"
+        await until(lambda: a.reaches(b))
+        assert names.asked == 1, "one lookup is for all who ask"
+
+
+async def test_unresponsive_address_leaves_time_for_the_next() -> None:
+    """As when a name also has an IPv6 address that a firewall drops."""
+    a, b = some(2, with_secret)
+    async with instances(a, b):
+        port = int(b.address.rpartition(":")[2])
+        with listening("127.0.0.2", port):
+            Names(0.0, ("127.0.0.2", "127.0.0.1")).serve(a)
+            a.meet(b, by={"b": named(b)})
+            await until(lambda: a.reaches(b))
+
+
+@pytest.mark.parametrize(("code", "nameless"), [("EAI_AGAIN", True), ("EAI_NONAME", False)])
+async def test_member_with_a_failing_lookup_is_not_reported_as_gone(
+    monkeypatch: pytest.MonkeyPatch, code: str, nameless: bool
+) -> None:
+    places, names = Places(), Names(0.0)
+
+    async def fail(*_: object, **__: object) -> None:
+        raise socket.gaierror(getattr(socket, code), "it failed")
+
+    monkeypatch.setattr(names, "getaddrinfo", fail)
+    places._loop = cast(asyncio.AbstractEventLoop, names)
+    with pytest.raises(PeerUnreachable, match="it failed") as why:
+        await places.of("lb-b.example:1")
+    assert why.value.nameless is nameless
+    await places.close()
+
+
+async def test_lookup_outlives_its_caller_and_expires_soon(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    places, names = Places(), Names(0.1)
+    places._loop = cast(asyncio.AbstractEventLoop, names)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.01):
+            await places.of("lb-b.example:1")
+    async with asyncio.timeout(PATIENCE):
+        assert await places.of("lb-b.example:1") == [("127.0.0.1", 1)]
+        assert names.asked == 1
+        monkeypatch.setattr("lb.cluster.transport.resolver.FRESH_SECONDS", 0.0)
+        await places.of("lb-c.example:1")
+        await places.of("lb-c.example:1")
+    assert names.asked == 3
+    await places.close()

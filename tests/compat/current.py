@@ -1,0 +1,174 @@
+"""
+List the current public interface, one item per line: a key, path or name, and its type.
+
+`python -m compat.current` (`make promises`) records the list, and later versions are tested against
+it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+
+import lb.plugin
+import lb.testing
+from lb.admin.problems import KINDS
+from lb.admin.server import document
+from lb.cli.root import Lb
+from lb.cli.root import lb as command
+from lb.config.doc import describe, keys
+from lb.errors import ExitCode
+from lb.telemetry.access_log_format import JSON_FIELDS, TEMPLATE_FIELDS
+from lb.telemetry.metric_names import FAMILIES
+
+# These classes also hold private state of the data path.
+OURS_WITHIN = (lb.plugin.Request, lb.plugin.Response, lb.plugin.Headers)
+# Not guaranteed: the dashboard ships with the daemon that it queries, and demos are throwaway.
+UNPROMISED = ("/", "/v1/traffic", "/v1/overview", "/v1/session", "Traffic", "Overview", "Session")
+UNPROMISED_COMMAND = " demo"
+RECORD = Path(__file__).with_name("recorded.txt")
+
+
+def promises() -> dict[str, str]:
+    """Return the current guarantees by name."""
+    sorts = (_config, _api, _logs, _metrics, _commands, _exit_codes, _plugins, _testing)
+    return dict(sorted(promise for sort in sorts for promise in sort()))
+
+
+def recorded() -> dict[str, str]:
+    """Return the recorded guarantees by name."""
+    lines = RECORD.read_text().splitlines()
+    return dict(line.split(" = ", 1) for line in lines if line and not line.startswith("#"))
+
+
+def write() -> None:
+    """Record the current guarantees."""
+    head = "# The stable interfaces of 1.0. `make promises` writes this file; test_compatibility.py checks it.\n"
+    RECORD.write_text(head + "".join(f"{name} = {shape}\n" for name, shape in promises().items()))
+
+
+def _config() -> Iterator[tuple[str, str]]:
+    for key in keys():
+        # Defaults and limits may be tuned, so they are not guaranteed.
+        [*kinds] = re.findall(r"^ *type: (.*?)(?:, \d+ to \d+)?$", describe(key), re.MULTILINE)
+        kind = kinds[0] if kinds else "a table"
+        if "one of " in kind:  # More values may be added.
+            for word in re.findall(r'"([^"]*)"', kind):
+                yield f"config {key} {word}", "may be written"
+            kind = "a word"
+        yield f"config {key}", kind
+
+
+def _api() -> Iterator[tuple[str, str]]:
+    api = document()
+    for path, methods in api["paths"].items():
+        if path in UNPROMISED:
+            continue
+        for method, operation in methods.items():
+            if method == "parameters":
+                continue
+            yield f"api {method.upper()} {path}", "is there"
+            for each in operation.get("parameters", ()):
+                yield f"api {method.upper()} {path} {each['name']}", f"in {each['in']}"
+    for name, schema in api["components"]["schemas"].items():
+        if name in UNPROMISED:
+            continue
+        for field, shape in schema.get("properties", {}).items():
+            yield f"api {name}.{field}", _shape(shape)
+    for code, kind in KINDS.items():
+        yield f"api problem {code}", str(kind.status)
+
+
+def _shape(schema: Any) -> str:
+    if not isinstance(schema, dict):
+        return "anything"
+    if "$ref" in schema:
+        return str(schema["$ref"]).rpartition("/")[2]
+    kind = schema.get("type", "anything")
+    if kind == "array":
+        return f"list of {_shape(schema.get('items'))}"
+    return " or ".join(sorted(kind)) if isinstance(kind, list) else str(kind)
+
+
+def _logs() -> Iterator[tuple[str, str]]:
+    yield from ((f"access log {field}", "in JSON") for field in JSON_FIELDS)
+    yield from ((f"access log {{{field}}}", "in templates") for field in TEMPLATE_FIELDS)
+
+
+def _metrics() -> Iterator[tuple[str, str]]:
+    for name, family in FAMILIES.items():
+        yield f"metric {name}", f"{family.kind.value}: {' '.join(family.labels) or 'no labels'}"
+
+
+def _commands() -> Iterator[tuple[str, str]]:
+    def walk(found: click.Command, path: str) -> Iterator[tuple[str, str]]:
+        if path == UNPROMISED_COMMAND:
+            return
+        if isinstance(found, click.Group):
+            context = click.Context(found)
+            for name in found.list_commands(context):
+                inner = found.get_command(context, name)
+                assert inner is not None
+                yield from walk(inner, f"{path} {name}")
+            return
+        context = click.Context(found)
+        words = [each for each in found.params if isinstance(each, click.Argument)]
+        yield f"command{path}", " ".join(each.make_metavar(context) for each in words) or "is there"
+        for each in found.params:
+            if isinstance(each, click.Option) and not each.hidden:
+                yield from ((f"command{path} {name}", "an option") for name in each.opts)
+
+    yield from walk(command, "")
+    # A running version calls these in the next version during an upgrade.
+    for name in Lb.HIDDEN:
+        hidden = command.get_command(click.Context(command), name)
+        assert hidden is not None
+        yield from walk(hidden, f" {name}")
+
+
+def _exit_codes() -> Iterator[tuple[str, str]]:
+    yield from ((f"exit {code:d}", code.name.lower().replace("_", " ")) for code in ExitCode)
+
+
+def _plugins() -> Iterator[tuple[str, str]]:
+    for name in lb.plugin.__all__:
+        value = getattr(lb.plugin, name)
+        if not inspect.isclass(value):
+            yield f"plugin {name}", str(inspect.signature(value)) if callable(value) else str(value)
+            continue
+        yield f"plugin {name}", "a class"
+        for attribute, member in vars(value).items():
+            shown = callable(member) or isinstance(member, property)
+            if attribute.startswith("_") or (value in OURS_WITHIN and not shown):
+                continue
+            shape = "an attribute"
+            if inspect.isfunction(member):
+                shape = str(inspect.signature(member))
+            yield f"plugin {name}.{attribute}", shape
+
+
+def _testing() -> Iterator[tuple[str, str]]:
+    for name in lb.testing.__all__:
+        value = getattr(lb.testing, name)
+        if dataclasses.is_dataclass(value):  # Users only read these, so fields may be added.
+            yield f"testing {name}", "a class"
+            for field in dataclasses.fields(value):
+                yield f"testing {name}.{field.name}", str(field.type)
+        else:
+            yield f"testing {name}", str(inspect.signature(value))
+    bench = lb.testing.FakeContext()
+    for attribute in dir(bench):
+        if not attribute.startswith("_"):
+            member = getattr(lb.testing.FakeContext, attribute, None)
+            shape = str(inspect.signature(member)) if inspect.isfunction(member) else "an attribute"
+            yield f"testing FakeContext.{attribute}", shape
+
+
+if __name__ == "__main__":
+    write()

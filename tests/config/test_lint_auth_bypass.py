@@ -1,0 +1,67 @@
+"""Warnings about guards that can be bypassed, where nginx would also cover `/admin.php`."""
+
+from __future__ import annotations
+
+import pytest
+
+from config.harness import SMALLEST, Folder
+
+IP = 'plugins = [{ use = "ip_filter", allow = "10.0.0.0/8" }]'
+REST = "[route.rest]\npath = '/'\nupstream = 'app'"
+OTHER = "[upstream.other]\nbackends = ['127.0.0.1:9']\n"
+
+
+@pytest.mark.parametrize(
+    ("guarded", "rest", "says"),
+    [
+        ("path = '/admin'", REST, 'add "~^/admin" to its path'),
+        ("path = ['/x/', '/v1.0/admin']", REST, 'add "~^/v1[.]0/admin" to its path'),
+        ("path = '/admin'", "", "the listener forwards that"),
+        ("path = '/a/admin'", REST.replace("'/'", "'/a/'"), "protect route.rest too"),
+        ("path = '/admin'\nhost = '*.example'", REST, "route.rest forwards that"),
+        ("path = '/admin'", f'{REST}\nplugins = ["request_id"]', "route.rest forwards that"),
+        ("path = '/admin'", REST.replace("'app'", "{ app = '50%', other = '50%' }"), "route.rest"),
+    ],
+)
+def test_bypassable_guard_causes_a_warning(
+    folder: Folder, guarded: str, rest: str, says: str
+) -> None:
+    config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
+    other = OTHER if "other" in rest else ""
+
+    [warning] = folder.load(SMALLEST + other + config).warnings
+
+    assert warning.startswith("route.admin: ip_filter protects ")
+    assert 'unlike in nginx, not "' in warning
+    assert '/admin.php": ' in warning
+    assert says in warning
+
+
+@pytest.mark.parametrize(
+    ("guarded", "rest"),
+    [
+        ("path = '/admin/'", REST),
+        ("path = '=/admin'", REST),
+        ("path = '/wp-login.php'", REST),
+        ("path = ['/admin', '~^/admin']", REST),
+        ("path = '/admin'", REST.replace("'app'", "'other'")),
+        ("path = '/admin'", f"{REST}\n{IP}"),
+        ("path = '/admin'", REST.replace("'/'", "'~[.]php$'")),
+        ("path = '/admin'", REST.replace("'/'", "'/admin.php'")),
+        ("path = '/admin'\nhost = 'a.example'", "[route.rest]\nrespond.status = 404"),
+        ("path = '/'", REST.replace("'/'", "'/open'")),
+        ("", REST.replace("'/'", "'/open'")),
+    ],
+)
+def test_safe_configs_cause_no_warning(folder: Folder, guarded: str, rest: str) -> None:
+    config = f"[route.admin]\n{guarded}\nupstream = 'app'\n{IP}\n{rest}\n"
+    warnings = folder.load(SMALLEST + OTHER + config).warnings
+    assert not [each for each in warnings if "nginx" in each]
+
+
+def test_listener_and_global_guards_cover_every_route(folder: Folder) -> None:
+    config = f"[route.admin]\npath = '/admin'\nupstream = 'app'\n{IP}\n{REST}\n"
+    own = SMALLEST.replace('upstream = "app"', f'upstream = "app"\n{IP}')
+    assert folder.load(own + config).warnings == ()
+    shared = f"[plugins]\n{IP.replace('plugins', 'use')}\n"
+    assert folder.load(SMALLEST + config + shared).warnings == ()

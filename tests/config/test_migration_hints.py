@@ -1,0 +1,103 @@
+"""For settings from nginx, HAProxy and Traefik, the error names the Accord equivalent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from config.harness import Folder
+from lb.balance import POLICIES
+from lb.config.migration_hints import BALANCE, KEYS, TABLES
+from lb.config.schema import Config, Section
+from lb.config.section import keys_of, section_in
+
+LISTENER = '[listener.web]\naddress = ":80"\n'
+
+
+def sections(section: type[Section]) -> Iterator[type[Section]]:
+    yield section
+    for field in section.model_fields.values():
+        inner = section_in(field.annotation)
+        if inner is not None:
+            yield from sections(inner)
+
+
+@pytest.mark.parametrize(
+    ("text", "hint"),
+    [
+        (f'{LISTENER}server_name = "a.example"', "[route.NAME] with host"),
+        ('[route.a]\nserver_name = "a.example"', "write host"),
+        ('[upstream.app]\nservers = ["10.0.0.1:80"]', "write backends"),
+        ("[upstream.app]\nmax_fails = 3", "write outlier = { errors = 5 }"),
+        ('[upstream.app]\nmin_active = "50%"', '"active_min"'),
+        ('[upstream.app]\noutlier = { max_ejected = "50%" }', '"ejected_max"'),
+        ('[upstream.app]\nsend_proxy = "v2"', 'write proxy_protocol = "v1", or "v2"'),
+        (f'{LISTENER}limits = {{ header_bytes = "8KiB" }}', "write header_size"),
+        ('[admin]\ntls = { cert = "a", key = "a", client_ca = "a" }', "set client_ca in [admin]"),
+        ('[frontend.a]\nbind = ":80"', "write [listener.NAME]"),
+        (
+            '[route.a]\npath = "/static/*"',
+            'write "/static/": a path matches as a prefix without "*"',
+        ),
+        ('[route.a]\npath = "/a/*/b"', r'write "~^/a/[^/]*/b$", which is a regular'),
+        ('[route.a]\npath = "~* \\\\.php$"', r'write "~(?i)\\.php$"'),
+        ('[route.a]\npath = "~ ^/x"', 'write "~^/x"'),
+        ('[route.a]\npath = "^~ /x/"', 'write "/x/"'),
+        ('[route.a]\npath = "= /x"', 'write "=/x"'),
+        ('[route.a]\nhost = "app.*"', "wildcard is allowed only at the start"),
+        ('[route.a]\nhost = "a.example b.example"', 'write ["a.example", "b.example"]'),
+        ('[route.a]\nupstream = "http://10.0.0.1:80"', 'backends = ["10.0.0.1:80"]'),
+        ("[route.a]\nrespond = 404", "write respond = { status = 404 }"),
+        (
+            '[route.a]\nrespond = { status = 301, location = "https://$host$request_uri" }',
+            'to = "https://{host}{path}?{query}"',
+        ),
+        ("[route.a]\nplugins = ['compress']", "such as { status = 404 }"),
+        ("[route.a]\nproxy_set_header = { A = 'b' }", 'use = "headers"'),
+        ("[upstream.app]\nkeepalive = 32", "write keepalive = { idle_max = 32 }"),
+        ("[upstream.app]\ntimeouts = { server = '50s' }", 'response_header = "50s"'),
+        (f'{LISTENER}[upstream.app]\nbalance = "least_conn"', 'write "least_requests"'),
+        (f'{LISTENER}[upstream.app]\nbalance = "least_tme"', 'did you mean "least_requests"?'),
+    ],
+)
+def test_setting_from_another_proxy_gets_a_hint(folder: Folder, text: str, hint: str) -> None:
+    assert any(hint in problem.hint for problem in folder.errors(text))
+
+
+@pytest.mark.parametrize(
+    ("address", "hint"),
+    [
+        ("https://a.example", "https://a.example:443"),
+        ("HTTPS://10.0.0.4", "https://10.0.0.4:443"),
+        ("https://10.0.0.4/app", "https://10.0.0.4:443"),
+        ("https://[::1]/", "https://[::1]:443"),
+        ("http://a.example/app", "a.example:80"),
+        ("http://10.0.0.4:81", "10.0.0.4:81"),
+    ],
+)
+def test_a_hint_keeps_the_scheme_and_is_right(folder: Folder, address: str, hint: str) -> None:
+    [problem] = folder.errors(f'{LISTENER}[upstream.app]\nbackends = "{address}"')
+
+    assert problem.hint.partition(";")[0] == f'write "{hint}"'
+    folder.load(f'{LISTENER}[upstream.app]\nbackends = "{hint}"')
+
+
+def test_no_hint_is_for_a_valid_key() -> None:
+    """A hint for a valid key, or for a section that does not exist, would never be shown."""
+    keys: dict[str, Any] = {each.noun: keys_of(each) for each in sections(Config)}
+
+    assert KEYS.keys() | TABLES.keys() <= keys.keys()
+    assert [(noun, key) for noun, row in KEYS.items() for key in row if key in keys[noun]] == []
+    assert not BALANCE.keys() & set(POLICIES)
+
+
+@pytest.mark.parametrize("location", ["/new", "https://a.example/?$filter=x&y=$top", "/a$b"])
+def test_location_is_sent_verbatim(folder: Folder, location: str) -> None:
+    text = f'{LISTENER}[route.a]\nrespond = {{ status = 308, location = "{location}" }}'
+
+    answer = folder.load(text).config.route["a"].respond
+
+    assert answer is not None
+    assert answer.location == location

@@ -1,0 +1,183 @@
+"""Config excerpts show the mistake and harmless values, but no secrets."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from config.harness import Folder
+from lb.config.diff import diff
+from lb.config.doc import show
+from lb.config.load import load
+from lb.config.redact import blanked, unmasked
+from lb.config.secrets import revealed
+
+MARK = "do-not-show-this-0123"
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ('a = "b"', 'a = "*"'),
+        ("a.'b c' = 'd'", "a.'b c' = '*'"),
+        ('[a."b.c"]\n[[d]]  # e', '[a."b.c"]\n[[d]]  # *'),
+        ("a = true\nb = 80\nc = 12345678", "a = true\nb = 80\nc = ********"),
+        ('a = { b = "c", d = ["e", "f"], g = 1 }', 'a = { b = "*", d = ["*", "*"], g = 1 }'),
+        ('a = [\n  "b",  # c\n  "d",\n]\ne = "f"', 'a = [\n  "*",  # *\n  "*",\n]\ne = "*"'),
+        ('a = """b\nc = "d"\n"""\ne = 1', 'a = """*\n* * ***\n"""\ne = 1'),
+        ('a = "${NAME}"\nb = "${NAME:-c}d"', 'a = "${NAME}"\nb = "***********"'),
+        # Invalid TOML: the rest of the line could contain anything.
+        ("a = b.c = d", "a = *** * *"),
+        ("a = b,c=d", "a = *****"),
+        ('a = "b"c"', 'a = "*"**'),
+        ('a = "b', "a = **"),
+        ('a = "b"\nc d', 'a = "*"\n* *'),
+        ("a: b", "a: *"),
+        ('a = ["b"\nc = "d"', 'a = ["*"\nc = "*"'),
+        ('a = ["b"\n[c]\nd = 1', 'a = ["*"\n[c]\nd = 1'),
+        ('a = """b\nc', 'a = """*\n*'),
+        ("a = {b = c\nd = 1", "a = {b = *\nd = 1"),
+    ],
+)
+def test_keys_are_kept_and_values_are_masked(text: str, shown: str) -> None:
+    assert blanked(text) == shown
+
+
+OIDC = f'use = "oidc", issuer = "https://a.example", client_id = "x", cookie_secret = "{"x" * 32}"'
+LINES = {
+    "a plugin's secret": f'{{ {OIDC}, client_secret = "{MARK}", zzz = 1 }}',
+    "the second of two": f'{{ use = "sticky", secret = ["{"x" * 32}", "{MARK}"], zzz = 1 }}',
+    "a hash": f'{{ use = "basic_auth", users = {{ a = "$2b$04${MARK}" }}, zzz = 1 }}',
+    "a hash that is none": f'{{ use = "basic_auth", users = {{ a = "{MARK}" }} }}',
+    "a secret that is too short": f'{{ use = "sticky", secret = "{MARK[:9]}" }}',
+    "a secret of two lines": f'{{ use = "sticky", secret = "{MARK}\\n{MARK}" }}',
+    "a number": '{ use = "sticky", secret = 12345678901234567890 }',
+    "an added header": f'{{ use = "headers", request = {{ set = {{ A = "{MARK}" }} }}, zzz = 1 }}',
+    "a wrong header": f'{{ use = "headers", request = {{ set = {{ A = "{MARK}\\u0007" }} }} }}',
+    "a password in a URL": f'{{ use = "forward_auth", url = "http://a:{MARK}@b/" }}',
+    "a key in a URL": f'{{ use = "forward_auth", url = "ftp://b/?x=1&api_key={MARK}" }}',
+    "a key for a file": f'[]\ntls.cert = """-----BEGIN KEY-----\n{MARK}"""',
+    "a password of a backend": f'[]\n[upstream.b]\nbackends = ["http://a:{MARK}@b:1"]',
+    "a comment": f'{{ use = "nothing" }}  # It was {MARK}',
+    "no quotes": f'{{ use = "sticky", secret = {MARK} }}',
+    "a quote too much": f'{{ use = "sticky", secret = "{MARK}"" }}',
+    "a quote too few": f'{{ use = "sticky", secret = "{MARK} }}',
+    "a variable that is none": f'{{ use = "sticky", secret = "a${{{MARK}" }}',
+    "a default": f'{{ use = "sticky", secret = "${{NOPE}}${{X:-{MARK}}}" }}',
+}
+
+
+@pytest.mark.parametrize("line", LINES.values(), ids=LINES)
+def test_no_error_shows_a_secret(folder: Folder, line: str) -> None:
+    text = f'[upstream.app]\nbackends = []\n[listener.web]\naddress = ":1"\nplugins = {line}\n'
+    said = "\n".join(map(str, folder.errors(text)))
+
+    assert said
+    for piece in (MARK[:9], "1234567"):
+        assert piece not in said
+
+
+def test_mistake_is_shown_without_any_secret(folder: Folder) -> None:
+    (problem,) = folder.errors('[listener.web]\naddress = "8080"\ntls_min = "1.3"\n[upstream.a]\n')
+
+    assert problem.source_line == 'address = "8080"'
+
+
+@pytest.mark.parametrize(
+    ("table", "line"),
+    [
+        ("route.a", 'plugins = ["request_id", { use = "rate_limit", rate = "100/s", zzz = 1 }]'),
+        ("route.a", 'respond = { status = 308, location = "https://a.example/", zzz = 1 }'),
+        ("upstream.b", 'backends = ["a:1", { address = "b:1", name = "b", zzz = 1 }]'),
+        ("upstream.b", 'health = { path = "/up", interval = "2s", zzz = 1 }'),
+        ("admin", 'tokens = { name = "ops", token = "<secret>", role = "read", zzz = 1 }'),
+        ("admin", 'tokens = [{ name = "ops", tokn = "<secret>", role = "read" }]'),
+        ("admin", 'tokens = { name = "a", token_file = "<secret>", role = "read", zzz = 1 }'),
+        ("admin", 'tokens = { name = { a = "<secret>" }, role = "read" }'),
+        ("zzz", 'address = "<secret>${UNSET}"'),
+        ("route.a", 'header = { x-key = "<secret>", "a b" = "<secret>" }'),
+        ("route.a", 'plugins = { use = "zzz", secret = "<secret>" }  # <secret>'),
+        ("upstream.b", 'health = { path = "/up?token=<secret>", zzz = 1 }'),
+        ("route.a", 'respond = { status = 308, location = "https://a:<secret>@b/", zzz = 1 }'),
+        ("upstream.b", 'health = { host = "<secret>", port = 1 } <secret>'),
+    ],
+)
+def test_only_possible_secrets_are_masked(folder: Folder, table: str, line: str) -> None:
+    target = 'upstream = "app"' if table == "route.a" and "respond" not in line else ""
+    text = f"[{table}]\n{line.replace('<secret>', MARK)}\n{target}\n[upstream.app]\n"
+    quoted = {each.source_line for each in folder.errors(text) if each.line == 2}
+
+    assert quoted == {line.replace("<secret>", "*" * len(MARK))}
+
+
+@pytest.mark.parametrize(
+    "url", ["https://{}@b/", "a:{}@b:1", "https://a:{} x@b/", r"https://a:{}\u0040b/"]
+)
+def test_unusual_credentials_stay_masked(url: str) -> None:
+    assert unmasked(("acme", "directory"), f'"{url.format(MARK)}"') is None
+
+
+def test_shown_config_masks_added_headers_and_passwords(tmp_path: Path) -> None:
+    def written(mark: str) -> str:
+        return (
+            f'[acme]\ndirectory = "https://a:{mark}@b.example/"\n'
+            f'[upstream.app]\nbackends = []\nhealth.path = "/up?token={mark}"\n'
+            '[listener.web]\naddress = ":1"\nupstream = "app"\n'
+            f'[route.a]\nheader = {{ x-origin = "{mark}", x-canary = "1" }}\nupstream = "app"\n'
+            "[plugins]\n"
+            f'use = [{{ use = "headers", request = {{ set = {{ A = "{mark}" }} }},'
+            ' response = { set = { B = "seen" } } }]\n'
+        )
+
+    file = tmp_path / "lb.toml"
+    file.write_text(written(MARK))
+    one = load(str(file), {}).config
+    file.write_text(written(f"{MARK}-2"))
+    other = load(str(file), {}).config
+
+    text = show(one)
+    assert MARK not in text
+    assert "https://a:***@b.example/" in text
+    assert "seen" in text
+    assert 'x-canary = "1"' in text
+    changes = "\n".join(diff(one, other).changed)
+    assert re.findall(r"^\S+", changes, re.MULTILINE) == [
+        "acme.directory",
+        "plugins.use",
+        "route.a.header.x-origin",
+        "upstream.app.health.path",
+    ]
+    assert MARK not in changes
+
+
+def test_a_secret_is_not_formatted_by_accident(tmp_path: Path) -> None:
+    file = tmp_path / "lb.toml"
+    file.write_text(
+        f'[node]\nname = "a"\n[acme]\nsecret = "{MARK}"\n[cluster]\nlisten = ":1"\n'
+        'members = { a = "127.0.0.1:1" }\n'
+        f'secret = ["{MARK}-1", "{MARK}-2"]\nstore_password = "{MARK}"\n'
+        f'[admin]\ntokens = {{ name = "a", token = "{MARK}", role = "admin" }}\n'
+        '[listener.web]\naddress = ":2"\nupstream = "a"\n[upstream.a]\nbackends = []\n'
+    )
+    config = load(str(file), {}).config
+    assert config.cluster is not None
+    several = (config.acme.secret, config.cluster.secret, config.cluster.store_password)
+    for each in (*several, *config.cluster.secret, config.admin.tokens[0].token, config):
+        for said in (f"{each}", "%s %r" % (each, each), str(each), repr([each])):  # noqa: UP031
+            assert MARK not in said
+            assert "sha256" not in said
+    assert revealed(config.acme.secret) == MARK
+    assert config.cluster.secret[1].encode() == f"{MARK}-2".encode()
+
+
+def test_secret_given_instead_of_its_file_name_is_not_echoed(folder: Folder) -> None:
+    own = f'[admin]\ntokens = {{ name = "a", token_file = "{MARK}", role = "admin" }}\n'
+    (problem,) = folder.errors(
+        f'{own}[listener.web]\naddress = ":1"\nupstream = "a"\n[upstream.a]\n'
+    )
+
+    assert "looks like a secret" in problem.message
+    assert "use token instead" in problem.hint
+    assert MARK not in str(problem)

@@ -1,0 +1,52 @@
+"""Static file routes: valid key combinations, and files that are never served."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from lb.config.load import ConfigErrors, load
+from lb.ipc.worker_config import plan
+
+ROUTE = '[listener.web]\naddress = ":8080"\n[route.site]\nfiles = "site"\n'
+
+
+def loaded(folder: Path, text: str):  # type: ignore[no-untyped-def]
+    """Load a config next to a site directory."""
+    (folder / "site").mkdir(exist_ok=True)
+    (folder / "lb.toml").write_text(text)
+    return load(str(folder / "lb.toml"), {})
+
+
+def test_state_and_output_files_are_private(tmp_path: Path) -> None:
+    text = '[log]\noutput = "lb.log"\n[access_log]\noutput = "logs/access.log"\n' + ROUTE
+    found = plan(loaded(tmp_path, text).config, "a", "lb")
+    assert {"lb.toml", "lb.log", "logs/access.log"} <= {
+        each.removeprefix(f"{tmp_path}/") for each in found.private
+    }
+    assert f"{tmp_path}/lb-data/" in found.private
+    assert found.routes[0].files is not None
+    assert found.routes[0].files.folder == f"{tmp_path}/site"
+
+
+@pytest.mark.parametrize(
+    ("more", "said"),
+    [
+        ('fallback = "/a.html"\nupstream = "app"', "both fallback and upstream"),
+        ("respond = { status = 404 }", "both files and respond"),
+        ('fallback = "/.env"', "not the path of a file"),
+        ('fallback = "/404"', "not the path of a file"),
+        ('types = { "tar.gz" = "a/b" }', "not a valid file extension"),
+        ('types = { x = "binary" }', "is not a MIME type"),
+        ('cache_control = "max-age=\\u00fc"', "ASCII"),
+    ],
+)
+def test_incompatible_keys_are_rejected(tmp_path: Path, more: str, said: str) -> None:
+    with pytest.raises(ConfigErrors, match=said):
+        loaded(tmp_path, f'{ROUTE}{more}\n[upstream.app]\nbackends = ["127.0.0.1:1"]\n')
+
+
+def test_missing_directory_causes_a_warning(tmp_path: Path) -> None:
+    warnings = loaded(tmp_path, ROUTE.replace('"site"', '"dist"')).warnings
+    assert any("route.site.files" in each and "no such file" in each for each in warnings)

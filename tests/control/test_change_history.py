@@ -1,0 +1,245 @@
+"""The change history: readable, kept across restarts, and undone with one request."""
+
+from __future__ import annotations
+
+import io
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lb.cluster.state_machine import Applied
+from lb.control import change_history as changes
+from lb.control.change_history import CHANGES_FILE, ChangeHistory, WatchedFacts, differences
+from lb.model import State
+from lb.registry import (
+    BlockClient,
+    By,
+    Command,
+    Fields,
+    PatchBackend,
+    PatchUpstream,
+    PutBackend,
+    Registry,
+    RemoveBackend,
+    SetSplit,
+    UpstreamEntry,
+    apply,
+)
+
+OPS = By(token="ops", member="a", note="new kernel")
+AT = 1_800_000_000.0
+KEY = "10.0.0.1:80"
+PATH = f"/v1/upstreams/app/backends/{KEY}"
+
+
+class Group:
+    """A registry and a history that subscribes to it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.now = AT
+        self.registry = Registry(id="g", upstreams={"app": UpstreamEntry(0, {})})
+        self.history = ChangeHistory(folder, self.registry, lambda: self.now)
+
+    def do(self, command: Command, **more: Any) -> None:
+        self.registry, reply = apply(self.registry, command)
+        assert reply.refusal is None, reply.refusal
+        applied = Applied(1, 1, self.registry, changed=True, command=command, reply=reply, **more)
+        self.history.take([applied])
+
+    def told(self, since: float = 0.0) -> list[dict[str, Any]]:
+        return self.history.newest(since, 100)
+
+
+@pytest.fixture
+def group(tmp_path: Path) -> Group:
+    return Group(tmp_path)
+
+
+def add(key: str = KEY, at: float = AT) -> PutBackend:
+    return PutBackend(upstream="app", key=key, fields=Fields(weight=3), by=OPS, at=at)
+
+
+def test_change_is_recorded_with_its_author_and_undo_request(group: Group) -> None:
+    group.do(add())
+    group.do(
+        PatchBackend(
+            upstream="app", key=KEY, by=OPS, at=AT, force=True, fields=Fields(state=State.DRAINING)
+        )
+    )
+    group.do(SetSplit(route="r", shares=(("app", 0.9), ("new", 0.1)), by=OPS, at=AT))
+    group.do(BlockClient(client="192.0.2.1", lasts=60.0, by=OPS, at=AT))
+    group.do(RemoveBackend(upstream="app", key=KEY, by=OPS, at=AT, force=True))
+
+    texts = [each["text"] for each in group.told()]
+    assert texts[0] == f"app: {KEY} added"
+    assert texts[1] == f"app: {KEY} now has state draining"
+    assert texts[2] == "traffic split of route r set to 90% to app, 10% to new"
+    assert group.told()[0]["by"]["token"] == "ops"
+    undo = [each["undo"] for each in group.told()]
+    assert undo[:2] == [None, None], "what came later about the same backend would be lost"
+    assert undo[2] == ["DELETE", "/v1/splits/r", None]
+    assert undo[3] == ["DELETE", "/v1/clients/192.0.2.1/block", None]
+    assert undo[4][:2] == ["PUT", PATH]
+    assert undo[4][2]["weight"] == 3
+
+
+def test_undo_restores_the_previous_value(group: Group) -> None:
+    group.do(add())
+    group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=Fields(weight=7)))
+
+    assert group.told()[-1]["undo"] == ["PATCH", PATH, {"weight": 3}]
+
+
+def test_reload_is_recorded_and_only_the_last_can_be_undone(group: Group) -> None:
+    group.history.reloaded(["route.api removed"], OPS, undo=False)
+    group.history.reloaded([], OPS, undo=False)
+    group.history.reloaded(["route.b added"], OPS, undo=False)
+
+    first, second = group.told()
+    assert first["text"] == "reloaded: route.api removed"
+    assert (first["undo"], second["undo"][0]) == (None, "POST")
+
+
+def test_undone_reload_cannot_be_undone_again(group: Group) -> None:
+    """A second undo would restore the wrong config."""
+    group.history.reloaded(["route.api removed"], OPS, undo=False)
+    group.history.reloaded(["route.api added"], OPS, undo=True)
+
+    assert [each["undo"] for each in group.told()] == [None, None]
+
+
+def test_later_change_without_an_undo_disables_earlier_undos(group: Group) -> None:
+    """An API change to a backend is followed by a config change or a bulk change."""
+    other = "10.0.0.2:80"
+    group.do(add())
+    group.do(add(other))
+    edits = ((KEY, Fields(weight=1)), (other, Fields(weight=2)))
+    group.do(PatchUpstream(upstream="app", edits=edits, by=OPS, at=AT))
+    assert [each["undo"] for each in group.told()] == [None, None, None]
+
+    group.do(PatchBackend(upstream="app", key=KEY, by=OPS, at=AT, fields=Fields(weight=7)))
+    assert group.told()[-1]["undo"] is not None
+    by = replace(OPS, source="file")
+    group.do(PatchBackend(upstream="app", key=KEY, by=by, at=AT, fields=Fields(weight=9)))
+    assert group.told()[-2]["undo"] is None
+    assert "touched" not in group.told()[-1]
+
+
+def test_changes_can_be_filtered_by_kind(group: Group) -> None:
+    group.history.note("rollout", "rollout 7 is committed", at=AT)
+    for number in range(9):
+        group.history.note("note", f"number {number}", at=AT)
+
+    assert [each["kind"] for each in group.history.newest(0.0, 2, "rollout")] == ["rollout"]
+
+
+def test_missed_changes_do_not_hide_recorded_ones(group: Group) -> None:
+    group.history.note("start", "started", at=AT - 60)
+    group.do(add(at=AT - 7200))
+    group.do(add("10.0.0.2:80", at=AT - 30))
+
+    assert [each["text"] for each in group.told(AT - 3600)] == ["started", "app: 10.0.0.2:80 added"]
+
+
+def test_history_survives_a_restart_and_drops_month_old_changes(
+    group: Group, tmp_path: Path
+) -> None:
+    group.do(add(at=AT - 40 * 86_400))
+    group.do(add("10.0.0.2:80"))
+    group.history.write()
+    with open(tmp_path / CHANGES_FILE, "a") as file:
+        file.write('{"no": "time"}\n{"cut off}\n{"cut off')
+
+    after = ChangeHistory(tmp_path, group.registry, lambda: AT)
+    after.read()
+
+    assert [each["text"] for each in after.newest(0.0, 9)] == ["app: 10.0.0.2:80 added"]
+    assert after.newest(AT + 1, 9) == []
+
+
+@pytest.mark.parametrize("torn", ['{"at":1,"text":"cut o', "7", '{"at":1}'])
+def test_line_truncated_by_a_full_disk_does_not_affect_others(
+    group: Group, tmp_path: Path, torn: str
+) -> None:
+    """Earlier versions appended the next record to the same line."""
+    (tmp_path / CHANGES_FILE).write_text(f'{torn}{{"at":{AT},"text":"next","undo":null}}\n{torn}')
+    after = ChangeHistory(tmp_path, group.registry, lambda: AT)
+    after.read()
+    after.note("note", "first")
+    after.write()
+    again = ChangeHistory(tmp_path, group.registry, lambda: AT)
+    again.read()
+    again.note("note", "second")
+
+    assert [each["text"] for each in again.newest(0.0, 9)] == ["first", "second"]
+
+
+def test_failed_write_leaves_the_next_line_intact(
+    group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Full(io.BytesIO):
+        def write(self, data: Any) -> int:
+            (tmp_path / CHANGES_FILE).write_bytes(data[:20])
+            return 20
+
+    group.history.note("note", "lost")
+    monkeypatch.setattr(changes, "open", lambda *_, **__: Full(), raising=False)
+    group.history.write()
+    monkeypatch.undo()
+    group.history.note("note", "kept")
+    group.history.write()
+
+    after = ChangeHistory(tmp_path, group.registry, lambda: AT)
+    after.read()
+    assert [each["text"] for each in after.newest(0.0, 9)] == ["kept"]
+
+
+def test_line_added_during_a_write_is_written_next(group: Group, tmp_path: Path) -> None:
+    """A thread writes while the event loop may already hold the list."""
+    unwritten = group.history._unwritten
+    group.history.note("note", "first")
+    group.history.write()
+    unwritten.append(f'{{"at":{AT},"text":"second","undo":null}}\n'.encode())
+    group.history.write()
+
+    assert (tmp_path / CHANGES_FILE).read_text().count("\n") == 2
+
+
+def test_file_size_is_limited(
+    group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "KEPT_BYTES_MAX", 2_000)
+    for number in range(100):
+        group.history.note("note", f"number {number}")
+        group.history.write()
+
+    assert (tmp_path / CHANGES_FILE).stat().st_size <= 4_000 + 200
+    assert group.told()[-1]["text"] == "number 99"
+    lines = (tmp_path / CHANGES_FILE).read_bytes().splitlines()
+    assert json.loads(lines[-1])["text"] == "number 99"
+
+
+def test_log_replay_does_not_duplicate_changes(group: Group) -> None:
+    group.do(add(), replayed=True)
+    assert group.told() == []
+
+
+def test_changes_in_instance_state_are_recorded() -> None:
+    before = WatchedFacts("a", "", {"a.example": 1.0}, {})
+    now = replace_in(before, leader="b", unready="stopping", certificates={"a.example": 2.0})
+    assert [text for _, text in differences(before, now)] == [
+        "the cluster leader is now b; the previous leader was a",
+        "not ready: stopping",
+        "loaded a new certificate for a.example",
+    ]
+    forced = replace_in(before, forced={"app": {KEY: "down"}})
+    [(kind, text)] = differences(before, forced)
+    assert (kind, text) == ("forced", f"app: {KEY} is forced down on this instance only")
+    assert "no longer forced" in dict(differences(forced, before))["forced"]
+
+
+def replace_in(picture: WatchedFacts, **more: Any) -> WatchedFacts:
+    return picture._replace(**more)

@@ -1,0 +1,286 @@
+"""The controller parses configs in one child process, which is replaced if it dies."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import signal
+import socket
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from config.harness import SMALLEST, Folder
+from e2e.harness import alive, until
+from lb.config.load import ConfigErrors, load
+from lb.control import parser_client as module
+from lb.control.parser_client import Parser, ParserProcess
+from lb.control.parser_process import ForkedParser, ask, forked
+from lb.errors import OperatorError, OurError
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.chdir(tmp_path)
+    return Folder(tmp_path)
+
+
+@asynccontextmanager
+async def parsing(
+    path: str = "lb.toml", first: ParserProcess | None = None
+) -> AsyncIterator[Parser]:
+    made = Parser(path, first)
+    try:
+        yield made
+    finally:
+        made.close()
+
+
+def parse_once() -> Any:
+    async def once() -> Any:
+        async with parsing() as parser:
+            return await parser.parse()
+
+    return asyncio.run(once())
+
+
+def pid_of(parser: Parser) -> int:
+    assert parser._process is not None
+    return parser._process.pid
+
+
+def kill(pid: int) -> None:
+    os.kill(pid, signal.SIGKILL)
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
+
+def test_result_equals_that_of_load(folder: Folder) -> None:
+    folder.write(SMALLEST + "[upstream.b]\nhealth = { path = '/h', interval = '250ms' }\n")
+    assert parse_once() == load("lb.toml", os.environ)
+
+
+def test_identical_config_returns_the_same_object(folder: Folder) -> None:
+    async def thrice() -> None:
+        async with parsing() as parser:
+            folder.write(SMALLEST)
+            first = await parser.parse()
+            folder.write("# A comment.\n" + SMALLEST)
+            second = await parser.parse()
+            folder.write(SMALLEST + "[upstream.b]\n")
+            third = await parser.parse()
+        assert second.config is first.config
+        assert second.digest != first.digest
+        assert "b" in third.config.upstream
+
+    asyncio.run(thrice())
+
+
+def test_errors_are_returned_intact(folder: Folder) -> None:
+    folder.write("x = 1\n" * 1 + "[listener.a]\n" + "".join(f"k{n} = 1\n" for n in range(200)))
+    with pytest.raises(ConfigErrors) as there:
+        load("lb.toml", {})
+    with pytest.raises(ConfigErrors) as here:
+        parse_once()
+
+    assert here.value.problems == there.value.problems
+    assert here.value.count == there.value.count
+    assert str(here.value) == str(there.value)
+
+
+async def test_one_process_parses_all_configs(folder: Folder) -> None:
+    async with parsing() as parser:
+        folder.write(SMALLEST)
+        await parser.parse()
+        first = pid_of(parser)
+        before, same = await asyncio.gather(parser.parse(), parser.parse())
+        assert before == same
+        folder.write("oops")
+        with pytest.raises(ConfigErrors):
+            await parser.parse()
+        folder.write(SMALLEST.replace("app", "web"))
+        assert set((await parser.parse()).config.upstream) == {"web"}
+        assert pid_of(parser) == first
+
+
+async def test_killed_parser_is_replaced(folder: Folder) -> None:
+    folder.write(SMALLEST)
+    async with parsing() as parser:
+        await parser.parse()
+        first = pid_of(parser)
+        kill(first)
+        await parser.parse()
+        assert pid_of(parser) != first
+
+
+async def test_parser_killed_while_parsing_fails_once(folder: Folder) -> None:
+    folder.write(SMALLEST)
+    async with parsing() as parser:
+        await parser.parse()
+        os.kill(pid_of(parser), signal.SIGSTOP)
+        task = asyncio.ensure_future(parser.parse())
+        await asyncio.sleep(0)
+        os.kill(pid_of(parser), signal.SIGKILL)
+        with pytest.raises(OurError, match="died: no error output"):
+            await task
+        await parser.parse()
+
+
+def test_parser_startup_failure_is_reported(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder.write(SMALLEST)
+    folder.write("raise SystemExit('no lb here')", "lb/__init__.py")
+    monkeypatch.setenv("PYTHONPATH", str(folder.path))
+
+    with pytest.raises(OurError, match="no lb here"):
+        parse_once()
+
+
+def test_plugin_that_exits_the_parser_is_reported(folder: Folder) -> None:
+    code = "from lb.plugin import Plugin\nimport os\nprint('bye', flush=True)\nos._exit(1)\n"
+    (folder.path / "plugins").mkdir()
+    folder.write(code + "class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
+    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
+
+    with pytest.raises(OurError, match="died: bye"):
+        parse_once()
+
+
+def test_error_includes_the_end_of_the_parser_output(folder: Folder) -> None:
+    code = "print('x' * 100_000, flush=True)\nprint('bye', flush=True)\nimport os\nos._exit(1)\n"
+    (folder.path / "plugins").mkdir()
+    folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
+    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
+
+    with pytest.raises(OurError, match="xxx\nbye"):
+        parse_once()
+
+
+def test_blocking_plugin_code_ends_with_its_parser(folder: Folder) -> None:
+    code = "import os, signal\nprint(os.getpid(), file=open('pid', 'w'), flush=True)\n"
+    code += "assert not os.read(0, 1)\nsignal.pause()\n"
+    (folder.path / "plugins").mkdir()
+    folder.write(f"{code}class A(Plugin):\n    name = 'a'\n", "plugins/a.py")
+    folder.write(SMALLEST + "[plugins]\ndirs = 'plugins'\nuse = 'a'\n")
+    first = forked_and_asked()
+    try:
+        written = folder.path / "pid"
+        pid = int(until(lambda: written.exists() and written.read_text(), "its process id"))
+    finally:
+        first.kill()
+        first.wait()
+        first.stdin.close()
+        first.stdout.close()
+    until(lambda: not alive(pid), "its end")
+
+
+def test_parser_spawn_failure_is_reported(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder.write(SMALLEST)
+    monkeypatch.setattr(sys, "executable", "/no/python")
+
+    with pytest.raises(OperatorError, match="cannot start the config parser process: No such file"):
+        parse_once()
+
+
+def test_parser_from_another_build_is_rejected(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder.write(SMALLEST)
+    monkeypatch.setattr(module, "BUILD", "another")
+
+    with pytest.raises(OperatorError, match="differs from the running version"):
+        parse_once()
+
+
+def test_hanging_parser_times_out(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder.write("import signal; signal.pause()", "lb/__init__.py")
+    monkeypatch.setenv("PYTHONPATH", str(folder.path))
+    monkeypatch.setattr(module, "PARSE_SECONDS_MAX", 0.2)
+
+    with pytest.raises(OperatorError, match="timed out after"):
+        parse_once()
+
+
+async def test_parser_runs_at_a_lower_priority(folder: Folder) -> None:
+    folder.write(SMALLEST)
+    ours = os.getpriority(os.PRIO_PROCESS, 0)
+    async with parsing() as parser:
+        await parser.parse()
+        theirs = os.getpriority(os.PRIO_PROCESS, pid_of(parser))
+        assert theirs == min(ours + module.NICER, 19)
+
+
+async def test_event_loop_runs_during_parsing(folder: Folder) -> None:
+    folder.write("import signal; signal.pause()", "lb/__init__.py")
+    async with parsing() as parser:
+        task = asyncio.ensure_future(parser.parse())
+        await asyncio.sleep(0)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert parser._process is None
+
+
+def forked_and_asked(path: str = "lb.toml") -> ForkedParser:
+    """Start a parser as the controller does; see lb.control.__main__."""
+    first = forked()
+    ask(first.stdin, path)
+    return first
+
+
+async def test_first_parser_is_a_fork_that_parses_in_advance(folder: Folder) -> None:
+    folder.write(SMALLEST)
+    first = forked_and_asked()
+    assert select.select([first.stdout], [], [], 10)[0]  # It has read the file by now.
+    folder.write(SMALLEST.replace("app", "web"))
+    async with parsing(first=first) as parser:
+        assert set((await parser.parse(at_start=True)).config.upstream) == {"app"}
+        assert set((await parser.parse()).config.upstream) == {"web"}
+        assert pid_of(parser) == first.pid
+
+
+async def test_advance_result_is_skipped_when_a_fresh_one_is_needed(
+    folder: Folder,
+) -> None:
+    folder.write("oops")
+    first = forked_and_asked()
+    assert select.select([first.stdout], [], [], 10)[0]
+    folder.write(SMALLEST)
+    async with parsing(first=first) as parser:
+        assert set((await parser.parse()).config.upstream) == {"app"}
+        assert set((await parser.parse(at_start=True)).config.upstream) == {"app"}
+
+
+async def test_dead_fork_is_replaced_by_a_new_process(folder: Folder) -> None:
+    folder.write(SMALLEST)
+    first = forked_and_asked()
+    async with parsing(first=first) as parser:
+        await parser.parse(at_start=True)
+        kill(first.pid)
+        assert set((await parser.parse()).config.upstream) == {"app"}
+        assert pid_of(parser) != first.pid
+
+
+def test_fork_inherits_no_descriptors_and_exits_with_its_parent(folder: Folder) -> None:
+    ours, theirs = socket.socketpair()
+    first = forked_and_asked()
+    try:
+        assert select.select([first.stdout], [], [], 10)[0]
+        assert Path(f"/proc/{first.pid}/comm").read_text() == "lb-parser\n"
+        assert len(os.listdir(f"/proc/{first.pid}/fd")) == 5  # Requests, responses and stdio.
+        theirs.close()
+        assert ours.recv(1) == b""  # No other process holds the other end.
+        first.stdin.close()
+        first.wait()
+    finally:
+        first.kill()
+        first.stdout.close()
+        ours.close()

@@ -1,0 +1,62 @@
+"""A live split ends when the config file changes its route, and not before."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from admin_harness import MemoryStore
+
+from config.harness import Folder
+from lb.control.split_reset import end_overtaken, written_at
+from lb.registry import By, SetSplit
+
+FILE = """
+[listener.web]
+address = ":8080"
+[route.r]
+upstream = {upstream}
+[upstream.old]
+backends = ["127.0.0.1:1"]
+[upstream.new]
+backends = ["127.0.0.1:2"]
+"""
+OLD, NEW = FILE.format(upstream='"old"'), FILE.format(upstream='{ old = "99%", new = "1%" }')
+BY = By(token="ops")
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
+    monkeypatch.chdir(tmp_path)
+    return Folder(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "written", "stays", "says"),
+    [
+        (OLD, NEW, 200.0, False, "route r uses the config file again"),
+        (OLD, OLD.replace(":1", ":3"), 200.0, True, ""),
+        (OLD, NEW, 50.0, True, "`lb split reset r` to use the file"),
+        (NEW, OLD.replace("route.r", "route.s"), 200.0, False, "uses the config file again"),
+    ],
+)
+async def test_reload_ends_a_split_only_if_its_route_changed(
+    folder: Folder, before: str, after: str, written: float, stays: bool, says: str
+) -> None:
+    store = MemoryStore()
+    split = SetSplit(route="r", shares=(("new", 1.0),), by=BY, at=100.0)
+    assert (await store.propose(split)).refusal is None
+
+    running = folder.load(before).config
+    told = await end_overtaken(store, running, folder.load(after), written, BY, 300.0)
+
+    assert ("r" in store.registry.splits) is stays
+    assert says in " ".join(told)
+    assert bool(told) is bool(says)
+
+
+def test_modification_time_ignores_missing_files(tmp_path: Path) -> None:
+    (tmp_path / "a").touch()
+    os.utime(tmp_path / "a", (7.0, 7.0))
+    assert written_at([str(tmp_path / "a"), str(tmp_path / "gone")]) == 7.0

@@ -1,0 +1,37 @@
+"""Resolved addresses survive a restart, and unreadable saved data is ignored."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from discovery.test_resolver import Changes, Names
+from lb.discovery import resolver as resolving
+from lb.discovery.address_cache import NAMES_FILE, KeptNames
+from lb.discovery.dns import LookupFailedError
+from lb.discovery.resolver import Resolver
+
+
+def test_saved_addresses_are_read_after_a_restart(tmp_path: Path) -> None:
+    assert KeptNames(tmp_path).read() == {}
+    KeptNames(tmp_path).write({"app": ["10.0.0.1"]})
+    assert KeptNames(tmp_path).read() == {"app": ["10.0.0.1"]}
+
+    (tmp_path / NAMES_FILE).write_bytes(b"{")
+    assert KeptNames(tmp_path).read() == {}
+
+
+async def test_never_resolved_name_delays_startup_temporarily(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    names = Names(known=["10.0.0.1"])
+    names.failures["silent"] = LookupFailedError(0, "no answer")
+    resolver = Resolver(Changes(), names)
+    resolver.watch(["known:80", "silent:80", "wrong:80"])
+    assert await resolver.first_answers(30)
+
+    assert resolver.unanswered() == "silent", "of a name that is wrong nobody will ever say more"
+    monkeypatch.setattr(resolving, "FIRST_S", 0.0)
+    assert resolver.unanswered() == ""
+    await resolver.close()

@@ -1,0 +1,86 @@
+"""Limits on backend addresses registered through the API, which the proxy will connect to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from dns_server import DnsServer
+
+from e2e.conftest import Make
+from e2e.harness import Backend, Daemon, until
+
+AGENT, NEAR, DEPLOY = (
+    {"Authorization": f"Bearer {who}-0123456789abcdef"} for who in ("agent", "near", "deploy")
+)
+TOKENS = "".join(
+    f'[[admin.tokens]]\nname = "{name}"\ntoken = "{name}-0123456789abcdef"\n{terms}\n'
+    for name, terms in {
+        "deploy": 'role = "admin"',
+        "agent": 'role = "register"\nupstreams = "app"',
+        "near": 'role = "register"\nupstreams = "app"\nnetworks = "127.0.0.2"',
+    }.items()
+)
+CONFIG = """
+[listener.web]
+address = "127.0.0.1:{port}"
+[upstream.app]
+backends = []
+health = { type = "tcp", interval = "100ms" }
+"""
+
+
+@pytest.fixture
+def dns() -> Iterator[DnsServer]:
+    with DnsServer(ttl=1) as server:
+        yield server
+
+
+def put(one: Daemon, address: str, who: dict[str, str]) -> int:
+    body = {"ttl": "60s"}
+    path = f"/v1/upstreams/app/backends/{address}"
+    return one.admin(path, "PUT", body=body, fields=who).status
+
+
+def test_registered_addresses_cannot_reach_forbidden_targets(
+    dns: DnsServer, daemon: Make, backends: list[Backend]
+) -> None:
+    [first, _] = backends
+    dns.records = {("app.test.", "A"): ["127.0.0.1"]}
+    one = daemon(CONFIG, node=f'resolver = ["{dns.address}"]').start()
+    one.write(TOKENS + CONFIG)
+    assert one.admin("/v1/config/reload", "POST", body={}).status == 200
+
+    named = f"app.test:{first.port}"
+    for address in (first.address, f"[::ffff:127.0.0.1]:{first.port}", named):
+        assert put(one, address, AGENT) in (200, 201)
+        assert put(one, address, NEAR) in (200, 201)
+    asked = dns.asked.total()
+    until(lambda: dns.asked.total() >= asked + 2, "the name is resolved")
+    assert one.ask().status == 503
+    assert first.connections == 0, "not even by a check"
+    shown = one.admin(f"/v1/upstreams/app/backends/{named}", fields=DEPLOY).json()
+    assert f"127.0.0.1:{first.port} is outside" in shown["reason"]
+
+    # A writer may register local addresses, such as a sidecar, but not an admin API.
+    for address in (f"127.0.0.1:{one.admin_port}", f"app.test:{one.admin_port}"):
+        assert put(one, address, DEPLOY) in (200, 201)
+        assert one.ask("/livez").status == 503
+        shown = one.admin(f"/v1/upstreams/app/backends/{address}", fields=DEPLOY).json()
+        assert "admin" in shown["reason"]
+    assert put(one, named, DEPLOY) == 200
+    until(lambda: one.ask().text == first.name, "it is served")
+
+
+def test_admin_api_behind_a_listener_requires_a_token(daemon: Make) -> None:
+    """A config file may proxy to the admin API, so remote requests then appear to be local."""
+    one = daemon(CONFIG).start()
+    one.write(CONFIG.replace("backends = []", f'backends = ["127.0.0.1:{one.admin_port}"]'))
+    assert one.admin("/v1/config/reload", "POST", body={}).status == 200
+    host = f"127.0.0.1:{one.admin_port}"
+
+    until(lambda: one.ask("/", fields={"Host": host}).status == 200, "the dashboard's page")
+    for fields in ({}, {"Connection": "close, via, x-forwarded-for, x-forwarded-proto"}):
+        answer = one.ask("/v1/status", fields={"Host": host, **fields})
+        assert answer.status == 401, answer.text
+    assert one.admin("/v1/status").status == 200

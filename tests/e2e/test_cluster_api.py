@@ -1,0 +1,189 @@
+"""Cluster-wide admin API views report unreachable members instead of waiting for them."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+from collections.abc import Callable, Iterator
+from time import monotonic
+from typing import Any
+
+import pytest
+
+from chaos.clients import read_frame
+from e2e.cluster_harness import Group, Instance, running
+from e2e.conftest import config_of
+from e2e.harness import PATIENCE, TOKEN, Answer, Backend, until
+
+BACKEND = "10.9.8.1:80"
+SPARE = '\n[upstream.spare]\nbackends = ["127.0.0.1:9"]\n'
+QUORUM_SECONDS_MAX = 15.0  # The documented limit is 5; this allows for a slow, busy machine.
+
+
+@pytest.fixture
+def three(tmp_path: Any, backends: list[Backend]) -> Iterator[Group]:
+    config = config_of(backends, listener='upstream = "app"') + SPARE
+    with running(Group(tmp_path, config, token=TOKEN)) as made:
+        made.everywhere(has_decided, "what the files say is in the registry")
+        yield made
+
+
+def has_decided(instance: Instance) -> bool:
+    """Whether all config file proposals are done, so that no unexpected revisions follow."""
+    shown = instance.admin("/v1/upstreams").json()["upstreams"]
+    return all(each["revision"] for each in shown)
+
+
+@contextlib.contextmanager
+def events(instance: Instance, query: str = "") -> Iterator[http.client.HTTPResponse]:
+    """Open a stream of an instance's events."""
+    connection = http.client.HTTPConnection("127.0.0.1", instance.admin_port, timeout=PATIENCE)
+    with contextlib.closing(connection):
+        connection.request("GET", f"/v1/events{query}", headers=instance.credentials)
+        with contextlib.closing(connection.getresponse()) as response:
+            yield response
+
+
+def next_of(stream: http.client.HTTPResponse, *kinds: str) -> dict[str, Any]:
+    """Read until an event of one of these kinds arrives, and return its data."""
+    while (frame := read_frame(stream.readline)) is not None:
+        if frame.get("event", "message") in kinds:
+            return dict(json.loads(frame["data"]))
+    raise EOFError
+
+
+@pytest.mark.long
+def test_cluster_views_as_members_stop_one_by_one(three: Group) -> None:
+    survivor = three.followers()[0]
+    lost = [each for each in three if each is not survivor]
+    all_are_up(three, survivor)
+
+    follower = next(each for each in lost if each is not three.leader())
+    follower.end()
+    one_is_down(survivor, follower)
+
+    with events(survivor) as stream:
+        begun = next_of(stream, "created")
+        next(each for each in lost if each is not follower).end()
+        no_quorum(survivor)
+        end = next_of(stream, "closed")
+    assert (end["reason"], end["resume"]) == ("no-leader", begun["revision"] + 1)
+    with events(survivor) as refused:
+        assert refused.status == 503
+
+
+def all_are_up(three: Group, asked: Instance) -> None:
+    """Check that no member lags, all have the same config, and any one may stop."""
+    written = asked.put(BACKEND, query="?wait=all", state="disabled").json()
+    assert (written["routed"], written["behind"], written["unreachable"]) == (True, [], [])
+
+    def known() -> bool:
+        shown = asked.standing()["members"]
+        return len({each["config_hash"] for each in shown}) == 1 and shown[0]["version"] != ""
+
+    until(known, lambda: f"one config: {asked.standing()}")
+    for each in three:
+        plain = each.admin("/v1/cluster/ok-to-stop").json()
+        assert plain["ok"], plain
+    refused = asked.admin("/v1/upstreams/spare", "DELETE")
+    assert refused.json()["code"] == "upstream-in-use"
+    for name in three.instances:
+        assert name in refused.json()["detail"]
+    told = asked.admin("/v1/overview?view=cluster").json()["members"]
+    assert {name: each["ready"] for name, each in told.items()} == dict.fromkeys(told, True)
+    assert told.keys() == set(three.instances)
+    tells_of_anothers_requests(three, asked)
+
+
+def tells_of_anothers_requests(three: Group, asked: Instance) -> None:
+    """Check that any member can explain a request that another member handled."""
+    other = next(each for each in three if each is not asked)
+    assert other.ask("/somewhere").status == 200
+    line = until(lambda: other.out.read_text().splitlines()[-1:], "it is in the log")[0]
+    told = asked.admin(f"/v1/requests/{json.loads(line)['id']}").json()
+    assert (told["path"], told["node"]) == ("/somewhere", other.name)
+
+
+def one_is_down(asked: Instance, gone: Instance) -> None:
+    """Check that the down member is reported, and that quorum operations still work."""
+
+    def missed() -> bool:
+        members = {each["name"]: each for each in asked.standing()["members"]}
+        return not members[gone.name]["live"]
+
+    until(missed, lambda: f"{gone.name} missed: {asked.standing()}")
+    until(lambda: asked.status()["quorum"], "a quorum of two")
+    assert not asked.admin("/v1/cluster/ok-to-stop").json()["ok"]
+
+    written = asked.put(BACKEND, query="?wait=all", state="disabled", weight=2).json()
+    assert (written["behind"], written["unreachable"]) == ([], [gone.name])
+    view = asked.admin("/v1/upstreams/app?view=cluster").json()["members"]
+    assert "error" in view[gone.name]
+    assert sum("error" in each for each in view.values()) == 1
+    assert asked.admin("/v1/upstreams/app?consistent=true").status == 200
+
+
+def no_quorum(asked: Instance) -> None:
+    """Check that quorum operations fail promptly with a reason, and that others still work."""
+    until(lambda: not asked.status()["quorum"], "no quorum any more")
+    tries: tuple[Callable[[], Answer], ...] = (
+        lambda: asked.put(BACKEND, state="disabled", weight=3),
+        lambda: asked.admin("/v1/upstreams/app?consistent=true", timeout=PATIENCE),
+    )
+    for attempt in tries:
+        began = monotonic()
+        answer = attempt()
+        assert (answer.status, answer.json()["code"]) == (503, "no-quorum")
+        assert answer.headers["Retry-After"]
+        assert monotonic() - began < QUORUM_SECONDS_MAX
+    backup = asked.admin("/v1/cluster/backup")
+    assert backup.status == 200
+    keys = {each["address"] for each in backup.json()["upstreams"]["app"]["backends"]}
+    assert BACKEND in keys
+    assert asked.ask().status == 200, "traffic goes on"
+
+
+def test_backup_is_restored_and_events_start_with_the_current_controller(three: Group) -> None:
+    first, other = three["a"], three["b"]
+    kept = first.admin("/v1/cluster/backup").json()
+    first.put(BACKEND, state="disabled")
+    before = first.status()["revision"]
+
+    restored = other.admin("/v1/cluster/restore?wait=all", "POST", body=kept).json()
+
+    back = restored["revision"]
+    assert back > before + 1_000_000
+    assert BACKEND not in first.backends()
+    with events(first, f"?from={back}") as stream:
+        event = next_of(stream, "message")
+    assert (event["kind"], event["revision"]) == ("restore", back)
+    assert {change["what"] for change in event["changes"]} == {"removed"}
+
+    first.stop()
+    first.launch()
+    first.ready()
+    until(
+        lambda: first.status()["revision"] == back,
+        lambda: f"revision {back}, not {first.status()}\n{three.log()}",
+    )
+    with events(first, f"?from={back}") as answer:
+        problem = json.loads(answer.read())
+    assert (answer.status, problem["code"]) == (410, "compacted")
+    assert problem["compact_revision"] == problem["current_revision"] == back
+    with events(first, f"?from={back + 1}") as stream:
+        assert next_of(stream, "created")["from"] == back + 1
+
+
+def test_members_report_problems_of_other_members(three: Group) -> None:
+    troubled, *others = three
+    troubled.write("nonsense = 1")
+    assert troubled.admin("/v1/config/reload", "POST").status == 422
+    told = f"{troubled.name}: the last reload failed: "
+
+    def known() -> bool:
+        shown = [each.admin("/v1/status").json()["elsewhere"] for each in others]
+        return all(any(line.startswith(told) for line in each) for each in shown)
+
+    until(known, lambda: f"it is told\n{three.log()}")
+    assert not any(told in each for each in troubled.admin("/v1/status").json()["elsewhere"])

@@ -1,0 +1,91 @@
+"""Clusters stored in etcd: bootstrap, loss of etcd, and a restart of both."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from click.testing import CliRunner
+from store_servers import Etcd
+
+from e2e.cluster_harness import Group, Instance
+from e2e.conftest import config_of
+from e2e.harness import TOKEN, Backend, until
+from lb.cli.root import lb
+
+
+def test_two_instances_on_an_etcd(tmp_path: Path) -> None:
+    server = Etcd(tmp_path)
+    backends = [Backend(name) for name in ("one", "two")]
+    pair = [Instance(tmp_path / name, name) for name in "ab"]
+    a, b = pair
+    config = (
+        '[listener.web]\naddress = "127.0.0.1:{port}"\n'
+        f'[upstream.app]\nbackends = ["{backends[0].address}"]\n'
+    )
+    try:
+        server.start()
+        for each in pair:
+            each.configure(config, {}, more=f'store = "{server.url}"')
+            each.launch()
+        for each in pair:
+            each.ready()
+        until(lambda: len(a.standing()["members"]) == 2, "both are members")
+        until(lambda: a.put(backends[1].address).status == 201, "it is written to")
+        for each in pair:
+            until(lambda each=each: each.routes() == {"one", "two"}, "both route by it")  # type: ignore[misc]
+
+        server.kill()
+        assert b.routes() == {"one", "two"}
+        until(lambda: b.status()["state"] == "no-quorum", "it says so")
+        assert b.put(backends[1].address, weight=3).status == 503
+        b.stop()
+        b.launch()
+        b.ready()
+        assert b.routes() == {"one", "two"}  # Served from the last good registry.
+
+        server.start()
+        until(lambda: b.put(backends[1].address, weight=3).status == 200, "it is written to")
+        until(lambda: a.backends()[backends[1].address]["weight"] == 3, "the other hears of it")
+    finally:
+        for each in pair:
+            each.end()
+        for backend in backends:
+            backend.close()
+        server.kill()
+
+
+def test_running_cluster_migrates_to_etcd_without_affecting_workers(tmp_path: Path) -> None:
+    server, backend = Etcd(tmp_path), Backend("one")
+    group = Group(tmp_path, config_of([backend]), "ab", token=TOKEN)
+    a = group["a"]
+    try:
+        server.start()
+        group.start()
+        workers = [each.workers() for each in group]
+        before = a.put("10.9.9.9:80", state="disabled").json()["revision"]
+        words = [
+            "store",
+            "migrate",
+            "--admin",
+            f"http://127.0.0.1:{a.admin_port}",
+            "--to",
+            server.url,
+        ]
+        moved = CliRunner().invoke(lb, words, env={"LB_TOKEN": TOKEN})
+        assert moved.exit_code == 0, moved.output
+        assert "lb reload" in moved.output
+        assert a.put("10.9.9.9:80", weight=2).json()["code"] == "store-migrated"
+        assert "has moved to" in a.admin("/v1/cluster").json()["detail"]
+        for each in group:
+            each.configure(group.config, group.members, more=f'store = "{server.url}"')
+            reloaded = each.admin("/v1/config/reload", "POST").json()
+            assert reloaded["needs_restart"] == []
+        for each in group:
+            until(lambda each=each: each.put("10.9.9.9:80", weight=2).status == 200, "it goes on")  # type: ignore[misc]
+        assert a.put("10.9.9.9:80", weight=3).json()["revision"] > before + 1_000_000
+        assert [each.workers() for each in group] == workers
+        assert a.routes() == {"one"}
+    finally:
+        group.end()
+        backend.close()
+        server.kill()

@@ -1,0 +1,300 @@
+"""
+Faults in a three-member cluster: slow or full disks, clock jumps, a removed `[cluster]`.
+
+Traffic continues throughout, and no acknowledged write is lost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from e2e.cluster_harness import Group, Instance, running
+from e2e.conftest import MakeGroup, config_of
+from e2e.harness import PATIENCE, Backend, Load, copy_of_package, loaded, until
+
+UNUSED = "127.0.0.1:9"
+DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
+BULKY = [f"10.9.9.{number}:80" for number in range(60)]  # Their labels total half a megabyte.
+BULKS_MAX = 60  # Enough such writes to fill a segment.
+SLOW_S = 0.3  # Duration of one sync on a slow disk.
+HOUR = 3600
+CLOCK = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount and trace"),
+]
+
+
+@pytest.fixture(scope="module")
+def lasting(tmp_path_factory: pytest.TempPathFactory, farm: list[Backend]) -> Iterator[Group]:
+    """A cluster in which each member has its own disk and wall clock."""
+    made = Group(tmp_path_factory.mktemp("three"), config_of(farm))
+    clock = next(CLOCK, None)
+    with contextlib.ExitStack() as stack:
+        for each in made:
+            each.data_dir.mkdir(mode=0o700)
+            size = f"size={DISK_MIB}m,mode=700"
+            subprocess.run(
+                ["mount", "-t", "tmpfs", "-o", size, "tmpfs", str(each.data_dir)], check=True
+            )
+            stack.callback(subprocess.run, ["umount", "-l", str(each.data_dir)], check=True)
+            if clock is not None:
+                set_clock(each, 0)
+                each.environ |= {
+                    "LD_PRELOAD": str(clock),
+                    "FAKETIME_TIMESTAMP_FILE": str(clock_file(each)),
+                    "FAKETIME_CACHE_DURATION": "1",
+                    "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+                }
+        yield stack.enter_context(running(made))
+
+
+@pytest.fixture
+def three(lasting: Group) -> Group:
+    return lasting.whole()
+
+
+@contextlib.contextmanager
+def in_use(group: Group) -> Iterator[list[Load]]:
+    """Keep all instances under light load, and check that no request fails."""
+    with contextlib.ExitStack() as stack:
+        under = [stack.enter_context(loaded(each.port, clients=2)) for each in group]
+        yield under
+        for load in under:
+            load.more(10)
+    assert [load.failures for load in under] == [[], [], []]
+
+
+def write(instance: Instance, key: str = UNUSED, **said: int) -> int:
+    """Write to a backend that receives no traffic, and return the status."""
+    return instance.put(key, state="disabled", timeout=8.0, **said).status  # type: ignore[arg-type]
+
+
+# --- Disks ----------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def slow_disk(*instances: Instance) -> Iterator[None]:
+    """Delay every sync call of these instances' controllers."""
+    tracer = shutil.which("strace")
+    if tracer is None:
+        pytest.skip("strace is not installed: it comes with `make test`")
+    delay = f"inject=fsync,fdatasync:delay_exit={int(SLOW_S * 1e6)}"
+    fixed = [tracer, "-f", "-e", "trace=fsync,fdatasync", "-e", delay, "-o", "/dev/null"]
+    tracers = [
+        subprocess.Popen([*fixed, "-p", str(each.controller())], stderr=subprocess.PIPE, text=True)
+        for each in instances
+    ]
+    try:
+        for each in tracers:
+            assert each.stderr is not None
+            assert "attached" in each.stderr.readline()
+        yield
+    finally:
+        for each in tracers:
+            each.send_signal(signal.SIGINT)  # The tracer detaches on SIGINT.
+            each.communicate(timeout=PATIENCE)
+
+
+def test_slow_disks_delay_writes_only_if_a_quorum_is_slow(three: Group) -> None:
+    """Two fast members suffice. If all are slow, only writes are affected."""
+    leader = three.leader()
+    term = leader.status()["term"]
+    with in_use(three):
+        with slow_disk(three.followers()[0]):
+            took = []
+            for weight in range(1, 10):
+                began = time.monotonic()
+                assert write(leader, weight=weight) in (200, 201)
+                took.append(time.monotonic() - began)
+            assert statistics.median(took) < SLOW_S, f"nobody waits for the slow one: {took}"
+        with slow_disk(*three):
+            for each in three:
+                began = time.monotonic()
+                assert write(each, weight=10 + ord(each.name)) == 200
+                assert time.monotonic() - began > SLOW_S
+                assert each.backends()[UNUSED]["weight"] == 10 + ord(each.name)
+    assert three.leader().status()["term"] == term, "no election for it"
+
+
+def fill(instance: Instance) -> Path:
+    """Fill a member's disk."""
+    path = instance.data_dir / "filler"
+    with open(path, "wb") as file, contextlib.suppress(OSError):
+        while True:
+            file.write(b"x" * (1 << 16))
+            file.flush()
+    return path
+
+
+def write_much(instance: Instance) -> int:
+    """Write half a megabyte of incompressible data, and return the status."""
+    edits = {
+        key: {"labels": {f"label-{n}": os.urandom(125).hex() for n in range(32)}} for key in BULKY
+    }
+    path = "/v1/upstreams/app"
+    return instance.admin(path, "PATCH", body={"backends": edits}, timeout=15.0).status
+
+
+def test_full_disks_move_leadership_and_then_reject_writes(three: Group) -> None:
+    """A leader with a full disk transfers leadership. If all disks are full, writes fail."""
+    for key in BULKY:
+        assert write(three["a"], key) in (200, 201)
+    controllers = [each.controller() for each in three]
+    first = three.leader()
+    writes = iter(range(BULKS_MAX))
+    fillers = []
+    with in_use(three):
+        fillers.append(fill(first))
+        # A write may need a retry during the leadership transfer.
+        while three.leader() is first and next(writes) is not None:
+            assert write_much(first) in (200, 503)
+        full = f"{first.name}: the disk of node.data_dir is nearly full"
+        three.everywhere(lambda each: full in each.standing()["detail"], "whose disk it is")
+        until(lambda: write(first, weight=1) in (200, 201), lambda: f"goes on\n{three.log()}")
+        fillers += [fill(each) for each in three if each is not first]
+        refused = False
+        while not refused and next(writes) is not None:
+            asked = three.leader()
+            status = write_much(asked)
+            assert status in (200, 503)
+            refused = status == 503 and asked.put(UNUSED, state="disabled", weight=2).status == 503
+        said = three.leader().put(UNUSED, state="disabled", weight=2)
+        assert said.status == 503
+        assert "disk" in said.text
+        for each in three:
+            assert each.admin("/v1/upstreams/app").status == 200
+            assert each.admin("/readyz").status == 200
+        for filler in fillers:
+            filler.unlink()
+        until(lambda: write(three["b"], weight=3) in (200, 201), "there is room again")
+    three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 3, "what was written last")
+    assert [each.controller() for each in three] == controllers, "nobody died of it"
+
+
+# --- Clocks ---------------------------------------------------------------------------------------
+
+
+def clock_file(instance: Instance) -> Path:
+    return instance.folder / "clock"
+
+
+def set_clock(instance: Instance, offset: int) -> None:
+    """Step an instance's wall clock, leaving its monotonic clock unchanged."""
+    new = instance.folder / "clock.new"
+    new.write_text(f"{offset:+d}\n")
+    new.replace(clock_file(instance))
+
+
+def stamp(instance: Instance) -> float:
+    """Make a write, and return its timestamp from the leader's clock."""
+    weight = int(time.monotonic() * 10) % 900 + 1
+    assert write(instance, weight=weight) == 200
+    return float(instance.backends()[UNUSED]["changed"]["at"])
+
+
+def test_wall_clock_jumps_do_not_affect_timers(three: Group) -> None:
+    """Leases, elections and health checks use the monotonic clock."""
+    if "LD_PRELOAD" not in three["a"].environ:
+        pytest.skip("faketime is not installed: it comes with `make test`")
+    assert write(three["a"]) in (200, 201)
+    leader = three.leader()
+    term = leader.status()["term"]
+    lease = three["b"].put("10.9.8.1:80", state="disabled", ttl="15s")
+    assert lease.status == 201, lease.text
+    leased = time.monotonic()
+    with in_use(three):
+        for offset in (HOUR, -HOUR, 0):
+            set_clock(leader, offset)
+            until(lambda offset=offset: abs(stamp(leader) - time.time() - offset) < 60, "it shows")  # type: ignore[misc]
+            assert "10.9.8.1:80" in leader.backends()
+        for each in three.followers():
+            set_clock(each, HOUR)
+        assert write(three.followers()[0], weight=999) == 200
+        three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 999, "it is there")
+        assert three.leader() is leader
+        assert leader.status()["term"] == term
+        assert time.monotonic() - leased > 15.0 or "10.9.8.1:80" in leader.backends()
+        until(lambda: "10.9.8.1:80" not in leader.backends(), "the lease ends all the same", 40.0)
+        assert time.monotonic() - leased > 14.0
+        asked = three.followers()[0]
+        until(lambda: stamp(asked) - time.time() > HOUR - 60, "it shows")
+        path = f"/v1/upstreams/app/backends/{UNUSED}?for=2s"
+        assert asked.admin(path, "PATCH", body={"weight": 1000}).status == 200
+        assert asked.backends()[UNUSED]["until"] - time.time() > HOUR - 60
+        until(lambda: asked.backends()[UNUSED]["weight"] < 1000, "a while ends all the same")
+    for each in three:
+        set_clock(each, 0)
+
+
+# --- Files ----------------------------------------------------------------------------------------
+
+
+def test_removing_the_cluster_section_takes_effect_at_restart(three: Group) -> None:
+    """After the restart, the instance serves its last known state and commits nothing."""
+    victim = three.followers()[0]
+    others = [each for each in three if each is not victim]
+    whole = victim.config
+    group, listener = whole.index("[cluster]"), whole.index("[listener.")
+    assert write(victim, weight=4) in (200, 201)
+    with in_use(three):
+        victim.write(whole[:group] + whole[listener:])
+        said = victim.admin("/v1/config/reload", "POST")
+        assert said.status == 200, said.text
+        assert "cluster" in said.text, "it is told that this waits for a restart"
+        assert write(victim, weight=5) == 200, "a member as before"
+    assert victim.stop() == 0
+    victim.start()
+    with in_use(three):
+        assert victim.backends()[UNUSED]["weight"] == 5
+        answer = victim.put(UNUSED, state="disabled", weight=6)
+        assert answer.status == 503, answer.text
+        assert write(others[0], weight=7) == 200, "two of three are enough"
+        assert victim.backends()[UNUSED]["weight"] == 5
+    assert victim.stop() == 0
+    victim.write(whole)
+    victim.start()
+    three.formed()
+    three.everywhere(lambda each: each.backends()[UNUSED]["weight"] == 7, "it knows what it missed")
+
+
+# --- Versions -------------------------------------------------------------------------------------
+
+HANDSHAKE = Path("lb/cluster/transport/handshake.py")
+SPOKEN = "PROTOCOL: Final = (1, 1)"
+
+
+def test_mixed_builds_work_unless_their_protocols_are_incompatible(
+    group: MakeGroup, farm: list[Backend], tmp_path: Path
+) -> None:
+    """Different builds replicate. A member with an unsupported protocol gets an error."""
+    package = copy_of_package(tmp_path)
+    handshake = package / HANDSHAKE
+    text = handshake.read_text()
+    handshake.write_text(text + "# Another build.\n")
+    three = group(config_of(farm))
+    other = three["c"]
+    other.environ["PYTHONPATH"] = str(package)
+    three.start()
+    assert write(other) == 201
+    three.everywhere(lambda each: UNUSED in each.backends(), "written by the newer, known to all")
+    assert other.stop() == 0
+    assert SPOKEN in text
+    handshake.write_text(text.replace(SPOKEN, "PROTOCOL: Final = (2, 2)"))
+    other.start()
+    until(lambda: "supports peer protocol 2" in other.log(), lambda: f"it is told\n{three.log()}")
+    with in_use(three):
+        assert write(three["a"], weight=7) == 200
+        assert other.put(UNUSED, state="disabled", weight=8).status == 503
+        assert other.backends()[UNUSED]["weight"] == 1

@@ -1,0 +1,67 @@
+"""Upgrades from, and mixed clusters with, each program recorded in `tests/versions`."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from e2e.cluster_harness import Instance
+from e2e.conftest import Make, MakeGroup, config_of
+from e2e.harness import ROOT, Backend, loaded, until
+from e2e.programs import lb
+from versions.record import archives, unpacked
+
+# The oldest version differs most from this one; `make soak` tests the others.
+pytestmark = pytest.mark.parametrize(
+    "version",
+    [
+        pytest.param(path, id=path.name[:-7], marks=[pytest.mark.long] if number else [])
+        for number, path in enumerate(archives())
+    ],
+)
+
+
+def test_upgrade_from_a_recorded_version_and_back_loses_no_request(
+    daemon: Make, backends: list[Backend], tmp_path: Path, version: Path
+) -> None:
+    program = unpacked(version, tmp_path / "left") / "program"
+    one = daemon(
+        config_of(backends), node='drain_timeout = "1s"', environ={"PYTHONPATH": str(program)}
+    )
+    one.start()
+    before = one.admin("/v1/status").json()["version"]
+    assert before == version.name.removesuffix(".tar.xz")
+    shutil.copytree(program / "lb", tmp_path / "then")
+    with loaded(one.port, fresh=True) as load:
+        for source in (ROOT / "lb", tmp_path / "then"):
+            shutil.rmtree(program / "lb")
+            shutil.copytree(source, program / "lb")
+            until(lambda: lb(one, "upgrade").status == 0, "clients of the one before have left")
+            one.upgraded()
+            load.more(50)
+    assert load.failures == []
+    assert one.admin("/v1/status").json()["version"] == before
+
+
+def test_recorded_version_runs_in_a_mixed_cluster(
+    group: MakeGroup, plain: str, tmp_path: Path, version: Path
+) -> None:
+    """The recorded version acts as both follower and leader."""
+    three = group(plain)
+    program = unpacked(version, tmp_path / "left") / "program"
+    three["b"].environ = {"PYTHONPATH": str(program)}
+    three.start()
+
+    def known(number: int) -> Callable[[Instance], bool]:
+        return lambda each: f"10.9.9.{number}:80" in each.backends()
+
+    for number, leader in enumerate("bca"):
+        until(lambda: three["a"].standing()["quorum"], "a quorum")
+        moved = three["a"].admin("/v1/cluster/transfer-leader", "POST", body={"to": leader})
+        assert moved.status == 200, moved.text
+        for name in "abc":
+            assert three[name].put(f"10.9.9.{number}:80", weight=number + 1).status in (200, 201)
+        three.everywhere(known(number), "known to all")

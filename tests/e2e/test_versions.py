@@ -1,0 +1,58 @@
+"""Disk formats are stable: this version reads data written by released versions."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from e2e.conftest import Make
+from e2e.harness import TOKEN
+from e2e.programs import lb
+from versions.record import data_archives, seen_by, unpacked
+
+# The oldest version differs most from this one; `make soak` tests the others.
+pytestmark = pytest.mark.parametrize(
+    "version",
+    [
+        pytest.param(path, id=path.name[:-7], marks=[pytest.mark.long] if number else [])
+        for number, path in enumerate(data_archives())
+    ],
+)
+
+
+def read(path: Path) -> object:
+    return __import__("json").loads(path.read_text())
+
+
+def test_old_data_directory_and_config_are_loaded(
+    daemon: Make, tmp_path: Path, version: Path
+) -> None:
+    left = unpacked(version, tmp_path / "left")
+    one = daemon((left / "lb.toml").read_text(), name="a")
+    shutil.move(left / "data", one.data_dir)
+
+    one.start()
+
+    assert seen_by(one) == read(left / "seen.json")
+    assert one.admin("/v1/upstreams/app/backends/10.0.0.9:80", "PUT", body={}).status == 201
+    one.send(signal.SIGTERM)
+    assert one.wait() == 0
+    assert "Traceback" not in one.log()
+
+
+def test_old_backup_is_restored(daemon: Make, tmp_path: Path, version: Path) -> None:
+    left = unpacked(version, tmp_path / "left")
+    one = daemon((left / "lb.toml").read_text(), name="a", token=TOKEN).start()
+
+    said = lb(one, "cluster", "restore", str(left / "backup"), "--yes")
+
+    assert said.status == 0, said.err
+    seen, then = seen_by(one), read(left / "seen.json")
+    assert isinstance(then, dict)
+    for each in (seen, then):
+        # Lock holders are identified by fencing tokens, which only increase.
+        each["/v1/locks"] = None
+    assert seen == then

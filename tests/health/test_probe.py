@@ -1,0 +1,323 @@
+"""A single health probe over real sockets: results and failure reasons."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import resource
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trustme
+
+from lb.config.schema import Health as Check
+from lb.health import http2_probe
+from lb.health.probe import REASON_MAX, ProbeClient, ProbeResult, Subject
+from lb.health.prober import Prober
+from lb.model import Health
+
+
+def check_of(**fields: Any) -> Check:
+    return Check.model_validate({"path": "/", "interval": "10ms", "timeout": "1s", **fields})
+
+
+class Backend:
+    """A server that sends fixed bytes on each connection and records the requests."""
+
+    def __init__(self, answer: bytes) -> None:
+        self.answer = answer
+        self.heads: list[bytes] = []
+        self.address = ""
+        self._connections: set[asyncio.StreamWriter] = set()
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._connections.add(writer)
+        try:
+            self.heads.append(await reader.readuntil(b"\r\n\r\n"))
+            writer.write(self.answer)
+            await writer.drain()
+            if self.answer:
+                writer.close()
+        except (asyncio.IncompleteReadError, ConnectionError):
+            writer.close()
+
+    @asynccontextmanager
+    async def listening(
+        self, path: str = "", tls: ssl.SSLContext | None = None
+    ) -> AsyncIterator[Backend]:
+        if path:
+            server = await asyncio.start_unix_server(self.serve, path)
+            self.address = f"unix:{path}"
+        else:
+            server = await asyncio.start_server(self.serve, "127.0.0.1", 0, ssl=tls)
+            self.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        try:
+            yield self
+        finally:
+            server.close()
+            for writer in self._connections:
+                writer.close()
+            await server.wait_closed()
+
+
+# The text that nginx sends.
+PLAIN = b"<center>The plain HTTP request was sent to HTTPS port</center>"
+
+
+def reply(status: int, body: bytes = b"", *more: bytes) -> bytes:
+    head = [b"HTTP/1.1 %d X" % status, b"Content-Length: %d" % len(body), *more, b"", body]
+    return b"\r\n".join(head)
+
+
+async def test_connect_timeout_and_response_timeout_are_distinguished() -> None:
+    """A full accept queue drops packets, as a firewall does."""
+    async with Backend(b"").listening() as busy:
+        with socket.create_server(("127.0.0.1", 0), backlog=0) as full, ExitStack() as stack:
+            where = full.getsockname()
+            for _ in range(3):
+                one = stack.enter_context(socket.socket())
+                one.setblocking(False)
+                one.connect_ex(where)
+            addresses = {
+                busy.address: "no response within",
+                f"127.0.0.1:{where[1]}": "no connection",
+            }
+            client, news = ProbeClient(), asyncio.Event()
+            prober = Prober(client.ask, news.set, lambda: 0.0, random.Random(7))
+            check = check_of(timeout="200ms", fall=1)
+            prober.update([Subject("app", each, "a", check) for each in addresses])
+            for address, reason in addresses.items():
+                while (known := prober.check("app", address)) is None or known.last_check is None:
+                    news.clear()
+                    await asyncio.wait_for(news.wait(), 30)
+                assert known.last_check["reason"].startswith(reason)
+            await prober.close()
+            await client.close()
+
+
+@pytest.mark.parametrize("kind", ["http", "tcp"])
+async def test_local_resource_shortage_is_not_a_backend_failure(kind: str) -> None:
+    """Regression: port exhaustion at peak traffic marked healthy backends as unhealthy."""
+    async with Backend(reply(200)).listening() as backend:
+        before = await ask(backend, type=kind)
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        client = ProbeClient()
+        free = os.dup(0)
+        os.close(free)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (free, limits[1]))
+        try:
+            lacking = await client.ask(Subject("app", backend.address, "a", check_of(type=kind)))
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+            await client.close()
+
+    assert (before.ok, before.lacking) == (True, False)
+    assert lacking == ProbeResult(False, "too many open files", lacking=True)
+
+
+async def ask(backend: Backend, host: str = "app.example:80", **fields: Any) -> ProbeResult:
+    asker = ProbeClient()
+    try:
+        return await asker.ask(Subject("app", backend.address, host, check_of(**fields)))
+    finally:
+        await asker.close()
+
+
+@pytest.mark.parametrize(
+    ("answer", "fields", "ok", "reason"),
+    [
+        (reply(200), {}, True, "status 200"),
+        (reply(302, b"", b"Location: /in?to=7"), {}, True, "status 302, to /in"),
+        (reply(200, b"", b"Link: " + b"</a.js>," * 4_000), {}, True, "status 200"),
+        (reply(302), {"expect": "200-299"}, False, "status 302, expected 200-299"),
+        (reply(503), {}, False, "status 503, expected 200-399"),
+        (reply(503), {"expect": "200,503"}, True, "status 503"),
+        (reply(200, b"all is well"), {"body": "is well"}, True, "status 200"),
+        (
+            reply(200, b"ill"),
+            {"body": "well"},
+            False,
+            "status 200, but the body does not contain 'well'",
+        ),
+        (reply(200, b"x" * 70_000 + b"well"), {"body": "well"}, False, "the body does not contain"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", {}, False, "invalid response"),
+        (b"\x15\x03\x01\x00\x02\x02\x46\r\n\r\n", {}, False, "prefix its address with https://"),
+        (
+            reply(400),
+            {},
+            False,
+            "; the Host header was app.example:80: if the backend expects another, set",
+        ),
+        (reply(400), {"host": "a"}, False, "status 400, expected 200-399"),
+        (
+            reply(400, PLAIN),
+            {},
+            False,
+            "the backend requires TLS: prefix its address with https://",
+        ),
+        (
+            b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwe",
+            {"body": "well"},
+            False,
+            "invalid response",
+        ),
+    ],
+)
+async def test_response_is_classified(
+    answer: bytes, fields: dict[str, Any], ok: bool, reason: str
+) -> None:
+    async with Backend(answer).listening() as backend:
+        found = await ask(backend, **fields)
+        assert (found.ok, reason in found.reason) == (ok, True), found
+
+
+@pytest.mark.parametrize(
+    ("location", "expect", "asked", "ok"),
+    [
+        (b"https://app.example/up?a=1", "200-399", 2, False),
+        (b"https://app.example/up?a=1", "301", 1, True),
+        (b"https://app.example/login", "200-399", 1, True),
+        (b"/up?a=1", "200-399", 1, True),
+    ],
+)
+async def test_https_redirect_is_retried_with_x_forwarded_proto(
+    location: bytes, expect: str, asked: int, ok: bool
+) -> None:
+    """Django and Rails redirect all plain requests, so they used to pass every check."""
+
+    class Framework(Backend):
+        async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self.answer = reply(503 if self.heads else 301, b"", b"Location: " + location)
+            await super().serve(reader, writer)
+
+    async with Framework(b"").listening() as backend:
+        assert (await ask(backend, path="/up?a=1", expect=expect)).ok is ok
+        assert [b"\r\nX-Forwarded-Proto: https\r\n" in each for each in backend.heads] == [
+            False,
+            True,
+        ][:asked]
+
+
+async def test_probe_sends_the_expected_request() -> None:
+    async with Backend(reply(200)).listening() as backend:
+        await ask(backend, path="/up?a=%2F&b")
+        lines = backend.heads[0].split(b"\r\n")
+        assert lines[0] == b"GET /up?a=%2F&b HTTP/1.1"
+        assert b"Connection: close" in lines
+        agent = next(line for line in lines if line.startswith(b"User-Agent:"))
+        assert agent.startswith(b"User-Agent: accord-lb/")
+        assert agent.endswith(b" health")
+
+
+@pytest.mark.parametrize(
+    ("host", "check", "sent"),
+    [
+        ("10.0.0.1:8080", None, b"Host: 10.0.0.1:8080"),
+        ("app.example", "other.example", b"Host: other.example"),
+    ],
+)
+async def test_probe_sends_the_expected_host(host: str, check: str | None, sent: bytes) -> None:
+    async with Backend(reply(200)).listening() as backend:
+        asker = ProbeClient()
+        await asker.ask(Subject("app", backend.address, host, check_of(host=check)))
+        await asker.close()
+        assert sent in backend.heads[0].split(b"\r\n")
+
+
+@pytest.mark.parametrize(
+    ("host", "name", "hint"),
+    [
+        (
+            "a.example:443",
+            "10.0.0.1",
+            "; the TLS server name was 10.0.0.1, but the Host header was a.example:443: set the",
+        ),
+        (
+            "a.example",
+            "a.example",
+            "; the Host header was a.example: if the backend expects another, set health.host",
+        ),
+    ],
+)
+async def test_misdirected_request_reports_the_host_used(host: str, name: str, hint: str) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trustme.CA().issue_cert("a.example", "10.0.0.1").configure_cert(context)
+    anybody = ssl.create_default_context()
+    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    async with Backend(reply(421)).listening(tls=context) as backend:
+        asker = ProbeClient()
+        found = await asker.ask(
+            Subject("app", f"https://{backend.address}", host, check_of(), anybody, name)
+        )
+        await asker.close()
+        assert hint in found.reason
+
+
+async def test_probe_can_use_another_port() -> None:
+    async with Backend(reply(200)).listening() as backend:
+        port = int(backend.address.rpartition(":")[2])
+        backend.address = "127.0.0.1:1"
+        assert (await ask(backend, port=port)).ok
+        assert (await ask(backend, type="tcp", port=port)).ok
+
+
+async def test_probe_fails_if_nothing_listens() -> None:
+    async with Backend(reply(200)).listening() as backend:
+        pass
+    assert await ask(backend) == ProbeResult(False, "connection refused")
+    assert await ask(backend, type="tcp") == ProbeResult(False, "connection refused")
+
+
+async def test_tcp_probe_only_connects() -> None:
+    async with Backend(reply(500)).listening() as backend:
+        assert await ask(backend, type="tcp") == ProbeResult(True, "connected")
+        assert backend.heads == []
+
+
+async def test_unix_sockets_are_probed(tmp_path: Path) -> None:
+    path = str(tmp_path / "app.sock")
+    async with Backend(reply(200)).listening(path) as backend:
+        assert (await ask(backend, host="localhost")).ok
+        assert (await ask(backend, type="tcp")).ok
+    backend.address = f"unix:{tmp_path}/none.sock"
+    assert await ask(backend) == ProbeResult(False, "no such socket")
+    assert await ask(backend, type="tcp") == ProbeResult(False, "no such socket")
+
+
+async def test_hanging_backend_times_out_and_is_disconnected() -> None:
+    async with Backend(b"").listening() as backend:
+        asker = ProbeClient()
+        told = asyncio.Event()
+        prober = Prober(asker.ask, told.set, lambda: 1_000.0, random.Random(7))
+        prober.update([Subject("app", backend.address, "a", check_of(timeout="50ms"))])
+        told.clear()
+        await told.wait()
+        assert prober.verdicts["app"][backend.address] is Health.STARTING
+        await prober.close()
+        await asker.close()
+
+
+async def test_long_grpc_message_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
+    said = {":status": "200", "grpc-status": "14", "grpc-message": "x" * 9_000}
+
+    async def answer(*_: object) -> http2_probe.ProbeResponse:
+        return http2_probe.ProbeResponse(said)
+
+    monkeypatch.setattr(http2_probe, "ask", answer)
+    async with Backend(b"").listening() as backend:
+        found = await ask(backend, type="grpc", path=None)
+        assert found.reason.startswith("grpc-status 14: xxx")
+        assert len(found.reason) <= REASON_MAX
+
+
+@pytest.mark.parametrize(("size", "length"), [(5, b"\x05"), (200, b"\xc8\x01"), (300, b"\xac\x02")])
+def test_service_name_may_have_any_length(size: int, length: bytes) -> None:
+    message = b"\x0a" + length + b"s" * size
+    question = http2_probe.grpc_question("s" * size)
+    assert question == b"\0" + len(message).to_bytes(4, "big") + message

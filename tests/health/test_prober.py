@@ -1,0 +1,607 @@
+"""The prober: health transitions, concurrency limits, timeouts and retained state."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+import pytest
+
+from lb.config.schema import Config
+from lb.config.schema import Health as Check
+from lb.health import prober as probers
+from lb.health.probe import ProbeResult, Subject
+from lb.health.probe_timeout import Limit
+from lb.health.prober import Check as Known
+from lb.health.prober import Prober, Subjects
+from lb.ipc.config_snapshot import Sources
+from lb.ipc.endpoints import Resolved
+from lb.ipc.worker_config import NO_CERTIFICATES, Certificates
+from lb.model import Health
+from lb.registry import BackendEntry, By, Changed, Registry, UpstreamEntry
+
+GOOD = ProbeResult(True, "status 200")
+BAD = ProbeResult(False, "connection refused")
+
+
+def check_of(**fields: Any) -> Check:
+    fields = {"path": "/", "interval": "10ms", "timeout": "1s", **fields}
+    return Check.model_validate(fields)
+
+
+def subject(address: str = "10.0.0.1:80", upstream: str = "app", **fields: Any) -> Subject:
+    return Subject(upstream, address, address, check_of(**fields))
+
+
+def sources(
+    config: Config, registry: Registry, resolved: Resolved, *, renewed: bool = False
+) -> Sources:
+    certificates = Certificates() if renewed else NO_CERTIFICATES
+    return Sources(config, registry, resolved=resolved, certificates=certificates)
+
+
+class Script:
+    """Returns scripted results by address, and records the probes."""
+
+    def __init__(self, answer: ProbeResult = GOOD) -> None:
+        self.answers: dict[str, ProbeResult | BaseException] = {}
+        self.default = answer
+        self.asked: list[str] = []
+        self.running: dict[str, int] = {}
+        self.most = 0  # The peak number of concurrent probes of one address.
+        self.most_of_all = 0
+        self.hold: asyncio.Event | None = None
+
+    async def ask(self, subject: Subject) -> ProbeResult:
+        address = subject.address
+        self.asked.append(address)
+        self.running[address] = self.running.get(address, 0) + 1
+        self.most = max(self.most, self.running[address])
+        self.most_of_all = max(self.most_of_all, sum(self.running.values()))
+        try:
+            if self.hold is not None:
+                await self.hold.wait()
+            answer = self.answers.get(address, self.default)
+            if isinstance(answer, BaseException):
+                raise answer
+            return answer
+        finally:
+            self.running[address] -= 1
+
+
+class Scene:
+    """A prober with scripted results, and a way to wait for a health status."""
+
+    def __init__(self, script: Script) -> None:
+        self.script = script
+        self.changes = 0
+        self._changed = asyncio.Event()
+        self.prober = Prober(script.ask, self._note, lambda: 1_000.0, random.Random(7))
+
+    def _note(self) -> None:
+        self.changes += 1
+        self._changed.set()
+
+    def state(self, address: str = "10.0.0.1:80", upstream: str = "app") -> Health | None:
+        return self.prober.verdicts.get(upstream, {}).get(address)
+
+    def known(self) -> Known:
+        check = self.prober.check("app", "10.0.0.1:80")
+        assert check is not None
+        return check
+
+    async def until(self, wanted: Callable[[], bool]) -> None:
+        while not wanted():
+            self._changed.clear()
+            await self._changed.wait()
+
+
+@asynccontextmanager
+async def scene_of(script: Script | None = None) -> AsyncIterator[Scene]:
+    scene = Scene(script or Script())
+    try:
+        yield scene
+    finally:
+        await scene.prober.close()
+
+
+# Health status
+
+
+async def test_first_probe_is_sent_immediately_and_decides() -> None:
+    async with scene_of(Script(BAD)) as scene:
+        scene.script.answers["10.0.0.2:80"] = GOOD
+        scene.prober.update([subject(interval="1h"), subject("10.0.0.2:80", interval="1h")])
+        assert scene.state() is Health.CHECKING
+        assert scene.prober.undecided() == 2
+        await scene.until(lambda: scene.state() is Health.STARTING)
+        await scene.until(lambda: scene.state("10.0.0.2:80") is Health.HEALTHY)
+        assert scene.prober.undecided() == 0
+        seen = scene.known()
+        assert seen.verdict is Health.UNHEALTHY
+        assert seen.last_check is not None
+        assert seen.last_check["reason"] == "connection refused"
+        assert (seen.last_check["ok"], seen.last_check["at"]) == (False, 1_000.0)
+
+
+async def test_undecided_count_is_thread_safe_while_endpoints_are_added() -> None:
+    async with scene_of() as scene:
+        first, second = subject(interval="1h"), subject("10.0.0.2:80", interval="1h")
+
+        class Meanwhile:
+            state = verdict = Health.CHECKING
+
+            @property
+            def decided(self) -> bool:
+                scene.prober.update([first, second])
+                return False
+
+        scene.prober.update([first])
+        [watch] = scene.prober._watches.values()
+        checkup, watch.checkup = watch.checkup, cast(Any, Meanwhile())
+        assert scene.prober.undecided() == 1
+        watch.checkup = checkup
+
+
+async def test_many_healthy_transitions_are_logged_as_a_count(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(probers, "TOLD_WITHIN", 3600)
+    caplog.set_level("INFO")
+    ill = subject("10.1.0.1:80", interval="1h")
+    async with scene_of() as scene:
+        scene.script.answers[ill.address] = BAD
+        many = [subject(f"10.0.0.{number}:80", interval="1h") for number in range(200)]
+        scene.prober.update([*many, ill])
+        await scene.until(lambda: scene.prober.undecided() == 0)
+        scene.prober._tell_rest()  # The prober calls this itself when the interval ends.
+
+    assert sum("is healthy: status 200" in each for each in caplog.messages) == probers.TOLD_MAX
+    assert f"{200 - probers.TOLD_MAX} more backends are healthy" in caplog.messages
+    assert f"app/{ill.address} is unhealthy: connection refused" in caplog.messages
+
+
+async def test_status_changes_after_fall_or_rise_probes() -> None:
+    async with scene_of() as scene:
+        scene.prober.update([subject(rise=2, fall=3)])
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        before = len(scene.script.asked)
+        scene.script.default = BAD
+        await scene.until(lambda: scene.state() is Health.UNHEALTHY)
+        assert len(scene.script.asked) - before >= 3
+        before = len(scene.script.asked)
+        scene.script.default = GOOD
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        assert len(scene.script.asked) - before >= 2
+        seen = scene.known()
+        assert seen.failed >= 3
+        assert seen.passed >= 3
+
+
+async def test_local_resource_shortage_changes_no_status(caplog: pytest.LogCaptureFixture) -> None:
+    lacking = ProbeResult(False, "too many open files", lacking=True)
+    answers, over = iter([GOOD, *[lacking] * 5]), asyncio.Event()
+
+    async def ask(_: Subject) -> ProbeResult:
+        if (answer := next(answers, None)) is None:
+            over.set()
+            await asyncio.get_running_loop().create_future()
+        assert answer is not None
+        return answer
+
+    prober = Prober(ask, lambda: None, lambda: 1_000.0, random.Random(7))
+    prober.update([subject(fall=1)])
+    await over.wait()
+    known = prober.check("app", "10.0.0.1:80")
+    await prober.close()
+    assert known is not None
+    assert (known.verdict, known.passed, known.failed) == (Health.HEALTHY, 1, 0)
+    assert (
+        sum("cannot run health checks from this instance" in each for each in caplog.messages) == 1
+    )
+
+
+async def test_unchanged_status_sends_no_notification() -> None:
+    async with scene_of() as scene:
+        scene.prober.update([subject()])
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        changes, verdicts = scene.changes, scene.prober.verdicts
+        scene.script.answers["10.0.0.2:80"] = BAD
+        scene.prober.update([subject(), subject("10.0.0.2:80", upstream="api")])
+        await scene.until(lambda: scene.state("10.0.0.2:80", "api") is Health.STARTING)
+        assert scene.changes == changes + 2
+        assert scene.prober.verdicts is not verdicts
+
+
+# Limits
+
+
+async def test_one_probe_at_a_time_per_address_across_upstreams() -> None:
+    async with scene_of() as scene:
+        for turn in range(20):
+            subjects = [subject(upstream=name, path=f"/{turn}") for name in ("a", "b", "c")]
+            scene.prober.update(subjects)
+            await scene.until(
+                lambda: all(
+                    scene.state(upstream=name) is Health.HEALTHY for name in ("a", "b", "c")
+                )
+            )
+        assert scene.script.most == 1
+
+
+async def test_unresponsive_address_fails_in_all_upstreams_together() -> None:
+    """Regression: twenty upstreams on one dead server queued their checks for minutes."""
+    waiting, all_ask = 0, asyncio.Event()
+
+    async def ask(_: Subject) -> ProbeResult:
+        nonlocal waiting
+        waiting += 1
+        if waiting == 20:
+            all_ask.set()
+        return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]
+
+    prober = Prober(ask, lambda: None, lambda: 1_000.0, random.Random(7))
+    prober.update([subject(upstream=f"site{n}", timeout="1h") for n in range(20)])
+    await asyncio.wait_for(all_ask.wait(), 60)
+    await prober.close()
+
+
+async def test_total_concurrent_probes_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(probers, "PROBES_MAX", 3)
+    async with scene_of() as scene:
+        addresses = [f"10.0.0.{index}:80" for index in range(20)]
+        scene.prober.update([subject(address) for address in addresses])
+        await scene.until(
+            lambda: all(scene.state(address) is Health.HEALTHY for address in addresses)
+        )
+        assert scene.script.most_of_all <= 3
+
+
+async def test_bug_is_reported_and_probing_continues(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(probers, "AFTER_A_BUG", 0.01)
+    reported: list[dict[str, Any]] = []
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(lambda _, context: reported.append(context))
+    async with scene_of() as scene:
+        scene.script.answers["10.0.0.1:80"] = KeyError("oops")
+        scene.script.hold = asyncio.Event()
+        scene.prober.update([subject()])
+        loop.call_soon(scene.script.hold.set)
+        loop.call_later(0.05, scene.script.answers.clear)
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+    assert "app/10.0.0.1:80" in reported[0]["message"]
+    assert isinstance(reported[0]["exception"].__cause__, KeyError)
+
+
+async def test_check_that_starts_redirecting_is_logged_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    ways = iter(["status 200", "status 302, to /login", "status 302, to /login/7"])
+    over = asyncio.Event()
+
+    async def ask(_: Subject) -> ProbeResult:
+        way = next(ways, None)
+        if way is None:
+            over.set()
+            await asyncio.get_running_loop().create_future()
+        return ProbeResult(True, str(way))
+
+    prober = Prober(ask, lambda: None, lambda: 1_000.0, random.Random(7))
+    prober.update([subject()])
+    await over.wait()
+    await prober.close()
+    [said] = [
+        each.getMessage() for each in caplog.records if "the response changed" in each.message
+    ]
+    assert "app/10.0.0.1:80 still passes its health check" in said
+    assert "status 302, to /login;" in said
+
+
+# Event loop stalls
+
+
+async def test_slow_probe_fails() -> None:
+    async with scene_of() as scene:
+        scene.script.hold = asyncio.Event()
+        scene.prober.update([subject(timeout="50ms")])
+        await scene.until(lambda: scene.state() is Health.STARTING)
+        last = scene.known().last_check
+        assert last is not None
+        assert last["reason"] == "no response within 0.05s"
+        assert scene.script.most == 1
+
+
+@pytest.mark.parametrize("within", ["200ms", "50ms"])
+async def test_timeout_during_a_loop_stall_is_not_a_failure(within: str) -> None:
+    async with scene_of() as scene:
+        loop = asyncio.get_running_loop()
+        hold = scene.script.hold = asyncio.Event()
+        scene.prober.update([subject(timeout=within, fall=1)])
+
+        loop.call_later(0.02, be_away, 1.0, hold.set)
+        await scene.until(lambda: scene.state() is not Health.CHECKING)
+        assert scene.state() is Health.HEALTHY
+
+
+def block(seconds: float) -> None:
+    """Block the loop like a starved process, so that no timer or socket is handled."""
+    until = time.monotonic() + seconds
+    while time.monotonic() < until:
+        sum(range(1000))
+
+
+def be_away(seconds: float, act: Callable[[], None]) -> None:
+    """Act after the stall, like a response that was waiting and takes a few iterations to read."""
+    block(seconds)
+    in_turns(3, act)
+
+
+def in_turns(count: int, act: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_soon(*((in_turns, count - 1, act) if count else (act,)))
+
+
+async def test_timeout_pauses_during_a_loop_stall() -> None:
+    loop = asyncio.get_running_loop()
+    real = loop.time()
+    async with Limit(loop, 0.8) as limit:
+        block(1.0)
+        await _after(0.25)
+    assert loop.time() - real > 1.2
+    assert 0.2 < limit.spent < 0.8
+
+
+async def test_timeout_that_expires_during_a_stall_is_briefly_extended() -> None:
+    loop = asyncio.get_running_loop()
+    async with Limit(loop, 0.4):
+        read = asyncio.Event()
+        loop.call_later(0.37, be_away, 1.0, read.set)
+        await read.wait()
+
+
+async def _after(seconds: float) -> None:
+    loop = asyncio.get_running_loop()
+    future = loop.create_future()
+    loop.call_later(seconds, future.set_result, None)
+    await future
+
+
+async def test_timeout_is_enforced() -> None:
+    loop = asyncio.get_running_loop()
+    with pytest.raises(TimeoutError):
+        async with Limit(loop, 0.05):
+            await loop.create_future()
+    async with Limit(loop, 0.05):
+        pass
+
+
+async def test_timeout_expires_even_if_the_loop_is_always_late() -> None:
+    loop = asyncio.get_running_loop()
+
+    def be_late() -> None:
+        block(0.03)
+        loop.call_soon(be_late)
+
+    loop.call_soon(be_late)
+    with pytest.raises(TimeoutError):
+        async with Limit(loop, 0.05):
+            await loop.create_future()
+
+
+# Retained state
+
+
+async def test_status_survives_a_reload_that_keeps_its_check() -> None:
+    async with scene_of() as scene:
+        scene.prober.update([subject(fall=3)])
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        verdicts = scene.prober.verdicts
+        scene.script.hold = asyncio.Event()
+        scene.prober.update([subject(fall=5, interval="1h", timeout="1h")])
+        assert scene.prober.verdicts is verdicts
+        assert scene.known().last_check is not None
+
+
+@pytest.mark.parametrize(
+    "fields", [{"path": "/other"}, {"port": 81}, {"type": "tcp"}, {"expect": "200"}, {"body": "x"}]
+)
+async def test_changed_check_resets_the_status(fields: dict[str, Any]) -> None:
+    async with scene_of() as scene:
+        scene.prober.update([subject()])
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        scene.script.hold = asyncio.Event()
+        scene.prober.update([subject(**fields)])
+        assert scene.state() is Health.CHECKING
+        assert scene.known().last_check is None
+
+
+async def test_removed_endpoints_are_forgotten() -> None:
+    async with scene_of() as scene:
+        scene.prober.update([subject(), subject("10.0.0.2:80")])
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        scene.prober.update([subject("10.0.0.2:80")])
+        assert scene.state() is None
+        assert scene.prober.check("app", "10.0.0.1:80") is None
+        assert scene.prober.check("app", "10.0.0.2:80") is not None
+        scene.prober.update([])
+        assert scene.prober.verdicts == {}
+        scene.script.hold = asyncio.Event()
+        scene.prober.update([subject()])
+        assert scene.state() is Health.CHECKING
+
+
+async def test_status_survives_a_controller_restart() -> None:
+    async with scene_of(Script(BAD)) as scene:
+        scene.prober.update([subject(), subject("10.0.0.2:80")])
+        await scene.until(lambda: scene.state() is Health.STARTING)
+        await scene.until(lambda: scene.state("10.0.0.2:80") is Health.STARTING)
+        plain = scene.prober.to_plain()
+    async with scene_of() as after:
+        after.script.hold = asyncio.Event()
+        after.prober.restore(plain)
+        after.prober.update([subject(), subject("10.0.0.2:80", path="/other")])
+        assert after.state() is Health.STARTING
+        assert after.state("10.0.0.2:80") is Health.CHECKING
+        last = after.known().last_check
+        assert last is not None
+        assert last["reason"] == "connection refused"
+
+
+async def test_status_is_restored_for_an_endpoint_that_appears_later() -> None:
+    async with scene_of(Script(BAD)) as scene:
+        scene.prober.update([subject()])
+        await scene.until(lambda: scene.state() is Health.STARTING)
+        plain = scene.prober.to_plain()
+    async with scene_of() as after:
+        after.script.hold = asyncio.Event()
+        after.prober.restore(plain)
+        after.prober.update([])  # Its name is not resolved yet.
+        after.prober.update([subject()])
+        assert after.state() is Health.STARTING
+
+
+# Probe targets
+
+
+def test_targets_are_the_endpoints_of_checked_upstreams() -> None:
+    config = Config.model_validate(
+        {
+            "upstream": {
+                "app": {"health": {"path": "/up"}, "backends": ["a.example:80", "unix:/a"]},
+                "tcp": {"health": {"type": "tcp"}, "backends": ["10.0.0.1:80"]},
+                "not": {"health": {"interval": "1s"}, "backends": ["10.0.0.1:80"]},
+                "none": {"backends": ["10.0.0.1:80"]},
+            }
+        }
+    )
+    changed = Changed(By(), 1, 0.0)
+    registry = Registry(
+        "r", 1, {"tcp": UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})}
+    )
+    found = Subjects().of(
+        sources(config, registry, {"a.example:80": ("10.0.0.1:80", "10.0.0.2:80")})
+    )
+    assert [(each.upstream, each.address, each.host) for each in found] == [
+        ("app", "10.0.0.1:80", "a.example"),
+        ("app", "10.0.0.2:80", "a.example"),
+        ("app", "unix:/a", "localhost"),
+        ("tcp", "10.0.0.9:80", "10.0.0.9"),
+    ]
+
+
+def test_write_rebuilds_only_the_targets_of_its_upstream() -> None:
+    said = {"health": {"path": "/up"}, "backends": ["10.0.0.1:80"]}
+    config = Config.model_validate({"upstream": {"one": said, "two": said}})
+    subjects, changed = Subjects(), Changed(By(), 1, 0.0)
+    resolved: dict[str, tuple[str, ...]] = {}
+    before = subjects.of(sources(config, Registry("r", 1, {}), resolved))
+    written = UpstreamEntry(1, {"10.0.0.9:80": BackendEntry("10.0.0.9:80", changed)})
+
+    after = subjects.of(sources(config, Registry("r", 2, {"two": written}), resolved))
+    renewed = subjects.of(
+        sources(config, Registry("r", 2, {"two": written}), resolved, renewed=True)
+    )
+
+    assert [each.address for each in after] == ["10.0.0.1:80", "10.0.0.9:80"]
+    assert after[0] is before[0]
+    assert renewed == after
+    assert renewed[0] is not after[0]
+
+
+def test_two_names_of_one_address_are_checked_separately() -> None:
+    config = Config.model_validate(
+        {
+            "upstream": {
+                "app": {
+                    "health": {"path": "/up"},
+                    "backends": ["old.example:80", "new.example:80", "srv://_web._tcp.b.example"],
+                },
+                "set": {
+                    "health": {"path": "/"},
+                    "backends": ["10.0.0.1:80"],
+                    "host_header": "c.example",
+                },
+            }
+        }
+    )
+    shared = ("10.0.0.1:80",)
+    resolved = {
+        "old.example:80": shared,
+        "new.example:80": shared,
+        "srv://_web._tcp.b.example": ("10.0.0.1:81",),
+    }
+    found = Subjects().of(sources(config, Registry("r", 1, {}), resolved))
+    assert [(each.endpoint, each.host) for each in found] == [
+        ("10.0.0.1:80 (old.example)", "old.example"),
+        ("10.0.0.1:80 (new.example)", "new.example"),
+        ("10.0.0.1:81 (b.example)", "b.example:81"),
+        ("10.0.0.1:80", "c.example"),
+    ]
+
+
+def test_check_can_disable_tls_for_an_https_backend() -> None:
+    context = ssl.create_default_context()
+    plain = {"https": {}, "plain": {"tls": False}}
+    upstreams = {
+        name: {
+            "health": {"path": "/up", "port": 8081, **said},
+            "backends": ["https://10.0.0.1:443"],
+        }
+        for name, said in plain.items()
+    }
+    config = Config.model_validate({"upstream": upstreams})
+
+    found = Subjects(lambda *_: context).of(sources(config, Registry("r", 1, {}), {}))
+
+    assert {each.upstream: each.tls for each in found} == {"https": context, "plain": None}
+
+
+@pytest.mark.parametrize(
+    ("host", "check", "name"),
+    [
+        ("preserve", {}, "10.0.0.1"),
+        ("preserve", {"host": "a.example"}, "a.example"),
+        ("b.example:8443", {}, "b.example"),
+        ("backend", {"host": "[::1]"}, "10.0.0.1"),
+    ],
+)
+def test_sni_matches_the_checked_host(host: str, check: dict[str, str], name: str) -> None:
+    said = {
+        "health": {"path": "/up", **check},
+        "backends": ["https://10.0.0.1:443"],
+        "host_header": host,
+        "tls": {"server_name": "host"},
+    }
+    config = Config.model_validate({"upstream": {"app": said}})
+    subjects = Subjects(lambda *_: ssl.create_default_context())
+    [found] = subjects.of(sources(config, Registry("r", 1, {}), {}))
+    assert found.name == name
+
+
+async def test_an_endpoint_is_starting_until_it_has_been_healthy_in_service() -> None:
+    async with scene_of(Script(BAD)) as scene:
+        scene.prober.update([subject()])
+        await scene.until(lambda: scene.state() is Health.STARTING)
+        assert scene.known().verdict is Health.UNHEALTHY, "operators see no difference"
+        scene.script.default = GOOD
+        await scene.until(lambda: scene.state() is Health.HEALTHY)
+        scene.script.default = BAD
+        scene.prober.update([subject(path="/changed")])
+        await scene.until(lambda: scene.state() not in (Health.HEALTHY, Health.CHECKING))
+        assert scene.state() is Health.UNHEALTHY
+        plain = scene.prober.to_plain()
+    async with scene_of(Script(BAD)) as after:
+        after.prober.restore(plain)
+        after.prober.update([subject(path="/changed")])
+        assert after.state() is Health.UNHEALTHY
+        # The backend is disabled for a deployment, and enabled before the new release has started.
+        after.prober.update([replace(subject(path="/changed"), in_service=False)])
+        after.prober.update([subject(path="/changed")])
+        assert after.state() is Health.STARTING

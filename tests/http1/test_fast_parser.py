@@ -1,0 +1,228 @@
+"""The fast-path header parser must agree with the full parser."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Sequence
+from itertools import count
+from time import monotonic
+
+import pytest
+
+from lb.errors import BackendError, ClientError
+from lb.http.conditional import Conditions
+from lb.http.header_policy import FAMILIES, NAMES
+from lb.http.message import (
+    REQUEST_FIELDS,
+    RESPONSE_FIELDS,
+    RequestFields,
+    RequestHead,
+    ResponseFields,
+    ResponseHead,
+    bit_of,
+)
+from lb.http1.fast_parser import read_plain, read_plain_response
+from lb.http1.parser import (
+    CONDITIONS,
+    WITH_RULES,
+    WITH_RULES_IN_RESPONSES,
+    read_request_head,
+    read_response_head,
+)
+from wire.inputs import INPUTS
+
+LINE_MAX, FIELDS_MAX = 200, 12
+# Attributes that only one parser sets, that neither sets, or that the fast path abbreviates.
+OURS = {"conditions", "memo", "memo_key", "names", "plain"}
+ASKED = ("if_match", "if_modified", "if_none_match", "if_range", "if_unmodified", "range")
+USUAL = (
+    b"GET /catalogue/chairs?page=7 HTTP/1.1\r\nHost: shop.example.com\r\nConnection: keep-alive\r\n"
+    b"User-Agent: Mozilla/5.0 (X11; Linux x86_64)\r\nAccept: text/html,*/*;q=0.8\r\n"
+    b'Cookie: theme=dark; session=0011\r\nIf-None-Match: "7"\r\n\r\n'
+)
+# These pieces are spliced at random, because the parsers are most likely to disagree on input that
+# almost fits the fast path.
+WORDS = (
+    b'GET POST HEAD PUT get M-SEARCH CONNECT PRI / /a * ?q=%41 # | " HTTP/1.1 HTTP/1.0 HTTP/1.10'
+    rb" /. // /%41 /a;b /a\b"
+    b" : , ; = Host host a.example [::1] a:80 a: a:999999 a_b Connection keep-alive close upgrade"
+    b" x-a Content-Length 5 05 +5 5,5 9999999999999999999 Transfer-Encoding chunked Authorization"
+    b" Basic NTLM Negotiate TE Expect 100-continue Max-Forwards Via X-Forwarded-For X_Forwarded_For"
+    b" X-A Accept Cookie a=b If-Match if-range RANGE If-Modified-Since If-Unmodified-Since If-None"
+)
+ODD = (b" ", b"  ", b"\t", b"\x7f", b"\x80", b"\0", b"\x0b", b"\r\n", b"\r", b"\n", b"\r\n ", b": ")
+PIECES = (*WORDS.split(), *ODD)
+
+
+def facts(head: RequestHead) -> dict[str, object]:
+    """Return all parsed values of a request."""
+    names = set(REQUEST_FIELDS) - OURS
+    said = {name: getattr(head.fields, name) for name in names}
+    asked = Conditions(head.fields.conditions)
+    said |= {name: getattr(asked, name) for name in ASKED}
+    names = {"octets", "method", "target", "minor", "normal"}
+    return said | {name: getattr(head, name) for name in names}
+
+
+def knows_names(fields: RequestFields | ResponseFields) -> bool:
+    """Return whether every forwarded header has its name bit set, regardless of case."""
+    names = [line.partition(b":")[0] for line in fields.kept.split(b"\r\n")[1:]]
+    return all(
+        fields.names & bit_of(name[0], len(name)) for each in names for name in (each, each.lower())
+    )
+
+
+def compare(octets: bytes) -> bool:
+    """Compare both parsers on a request; return whether the fast path accepted it."""
+    plain = read_plain(octets, None, LINE_MAX, FIELDS_MAX)
+    if plain is None:
+        return False
+    try:
+        judged = read_request_head(octets, None, LINE_MAX, FIELDS_MAX)
+    except ClientError as error:
+        pytest.fail(f"{octets!r} is no request: {error}")
+    assert facts(plain) == facts(judged), octets
+    assert knows_names(plain.fields), octets
+    return True
+
+
+def mutated(rng: random.Random, octets: bytes = USUAL, pieces: Sequence[bytes] = PIECES) -> bytes:
+    """Return typical headers with random mutations."""
+    for _ in range(rng.randrange(1, 4)):
+        start = rng.randrange(len(octets) - 4)
+        end = min(len(octets) - 4, start + rng.choice((0, 0, 1, 1, 2, 9)))
+        piece = rng.choice(pieces) if rng.random() < 0.8 else bytes([rng.randrange(256)])
+        octets = octets[:start] + piece + octets[end:]
+    if rng.random() < 0.5:
+        line = b"\r\n" + rng.choice(pieces) + b": " + rng.choice(pieces)
+        at = octets.find(b"\r\n", rng.randrange(len(octets) - 4))
+        octets = octets[:at] + line + octets[at:]
+    return octets[: octets.find(b"\r\n\r\n") + 4]
+
+
+def test_typical_requests_use_the_fast_path() -> None:
+    assert compare(USUAL)
+    assert compare(b"POST /a HTTP/1.1\r\nhost: a:80\r\nContent-Length: 5\r\n\r\n")
+    assert compare(USUAL.replace(b"keep-alive", b"close"))
+
+
+def test_special_headers_are_recognized_in_any_case() -> None:
+    of_families = [family + b"a" * more for family in FAMILIES for more in (0, 1, 7, 30, 70)]
+    for name in (*WITH_RULES, *WITH_RULES_IN_RESPONSES, *NAMES, *CONDITIONS, *of_families):
+        for spelt in (name, name.upper(), name.title()):
+            line = b"\r\n%b: 5\r\n\r\n" % spelt
+            compare(USUAL[:-4] + line)
+            compare_answers(ANSWER[:-4] + line)
+
+
+def test_bytes_after_the_headers_are_ignored() -> None:
+    for rest in (b"x", b"\r\n", b"GET / HTTP/1.1\r\n\r\n"):
+        request = read_plain(USUAL + rest, None, LINE_MAX, FIELDS_MAX)
+        response = read_plain_response(ANSWER + rest, None)
+        assert request is not None
+        assert response is not None
+        assert (request.octets, response.octets) == (USUAL, ANSWER)
+        again = read_plain(
+            USUAL.replace(b"page=7", b"page=8") + rest, request, LINE_MAX, FIELDS_MAX
+        )
+        assert again is not None
+        assert again.fields is request.fields
+        assert again.octets == USUAL.replace(b"page=7", b"page=8")
+
+
+def test_incomplete_headers_are_not_parsed() -> None:
+    request, response = (
+        read_plain(USUAL, None, LINE_MAX, FIELDS_MAX),
+        read_plain_response(ANSWER, None),
+    )
+    for size in range(len(USUAL)):
+        assert read_plain(USUAL[:size], None, LINE_MAX, FIELDS_MAX) is None
+        assert read_plain(USUAL[:size], request, LINE_MAX, FIELDS_MAX) is None
+    for size in range(len(ANSWER)):
+        assert read_plain_response(ANSWER[:size], None) is None
+        assert read_plain_response(ANSWER[:size], response) is None
+
+
+def test_parsers_agree_on_ambiguous_requests() -> None:
+    for octets in INPUTS.values():
+        end = octets.find(b"\r\n\r\n")
+        if end >= 0:
+            compare(octets[: end + 4])
+
+
+def test_headers_of_the_previous_request_are_reused() -> None:
+    before = read_plain(USUAL, None, LINE_MAX, FIELDS_MAX)
+    after = read_plain(USUAL.replace(b"chairs", b"tables"), before, LINE_MAX, FIELDS_MAX)
+
+    assert before is not None
+    assert after is not None
+    assert after.fields is before.fields
+    assert after.target == b"/catalogue/tables?page=7"
+
+
+def test_parsers_agree_on_mutated_requests() -> None:
+    """WIRE_SECONDS and WIRE_SEED work as they do for the wire fuzzers."""
+    rng = random.Random(int(os.environ.get("WIRE_SEED", "7")))
+    until = monotonic() + float(os.environ.get("WIRE_SECONDS", "0"))
+    plain = 0
+    for number in count(1):
+        plain += compare(mutated(rng))
+        if number >= 3000 and monotonic() >= until:
+            break
+
+    assert plain > number / 10, "most changes leave no plain head, but many do"
+
+
+ANSWER = (
+    b"HTTP/1.1 200 OK\r\nServer: gunicorn\r\nDate: Thu, 24 Dec 2026 15:14:19 GMT\r\n"
+    b"Connection: keep-alive\r\nContent-Type: text/html; charset=utf-8\r\nContent-Length: 1024\r\n"
+    b'ETag: "7265f4d2"\r\nKeep-Alive: timeout=5\r\nSet-Cookie: a=b\r\nSet-Cookie: c=d\r\n\r\n'
+)
+ANSWER_WORDS = (
+    b"HTTP/1.1 HTTP/1.0 HTTP/1.10 200 204 304 099 199 1000 20 OK : , ; = Date Keep-Alive timeout=7"
+    b" Timeout=9 timeout=9999999 Connection keep-alive close upgrade x-a Content-Length 5 05 +5 5,5"
+    b" 9999999999999999999 Transfer-Encoding chunked Chunked gzip Trailer Upgrade h2c grpc-status"
+    b" Alt-Svc Proxy-Authenticate X_A X-A Set-Cookie a=b"
+)
+ANSWER_PIECES = (*ANSWER_WORDS.split(), *ODD)
+
+
+def compare_answers(octets: bytes) -> bool:
+    """Compare both parsers on a response; return whether the fast path accepted it."""
+    plain = read_plain_response(octets, None)
+    if plain is None:
+        return False
+    try:
+        judged = read_response_head(octets, None)
+    except BackendError as error:
+        pytest.fail(f"{octets!r} is no response: {error}")
+    assert facts_of_answer(plain) == facts_of_answer(judged), octets
+    assert knows_names(plain.fields), octets
+    return True
+
+
+def facts_of_answer(head: ResponseHead) -> dict[str, object]:
+    """Return all parsed values of a response."""
+    said = {name: getattr(head.fields, name) for name in RESPONSE_FIELDS if name not in OURS}
+    names = {"octets", "minor", "status", "text", "verdict"}
+    return said | {name: getattr(head, name) for name in names}
+
+
+def test_typical_responses_use_the_fast_path() -> None:
+    assert compare_answers(ANSWER)
+    assert compare_answers(b"HTTP/1.1 304 Not Modified\r\n\r\n")
+    chunked = ANSWER.replace(b"Content-Length: 1024", b"transfer-encoding: chunked")
+    assert compare_answers(chunked)
+
+
+def test_parsers_agree_on_mutated_responses() -> None:
+    rng = random.Random(int(os.environ.get("WIRE_SEED", "7")))
+    until = monotonic() + float(os.environ.get("WIRE_SECONDS", "0"))
+    plain = 0
+    for number in count(1):
+        plain += compare_answers(mutated(rng, ANSWER, ANSWER_PIECES))
+        if number >= 3000 and monotonic() >= until:
+            break
+
+    assert plain > number / 10, "most changes leave no plain head, but many do"

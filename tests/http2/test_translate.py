@@ -1,0 +1,47 @@
+"""HTTP/2 headers either map to exactly one HTTP/1.1 message or are rejected."""
+
+from __future__ import annotations
+
+import pytest
+
+from lb.errors import BackendError, ClientError
+from lb.http2.translate import read_request, read_response
+
+LENGTHS = b" 5", b"5 ", b"\t5", b"5, 5", b"+5", b"5\r\nx: y", b"", b"0" * 30 + b"5"
+
+
+def ask(method: bytes = b"POST", path: bytes = b"/", *more: tuple[bytes, bytes]) -> None:
+    pseudo = (b":method", method), (b":scheme", b"https"), (b":authority", b"a"), (b":path", path)
+    read_request([*pseudo, *more], None, 8192, 100, whole=False)
+
+
+def test_valid_headers_are_accepted() -> None:
+    ask(b"POST", b"/a?b", (b"content-length", b"5"), (b"x-a", b"1"))
+
+
+@pytest.mark.parametrize("length", LENGTHS)
+def test_content_length_must_be_a_plain_number(length: bytes) -> None:
+    """Otherwise the body length would go unchecked, and its rest could become another request."""
+    with pytest.raises(ClientError):
+        ask(b"POST", b"/", (b"content-length", length))
+    with pytest.raises(BackendError):
+        read_response(
+            [(b":status", b"200"), (b"content-length", length)], None, b"GET", whole=False
+        )
+
+
+LINES = b" HTTP/1.1\r\nhost: y\r\n\r\n", b" HTTP/1.1\r\nupgrade: x\r\ny: ", b"\nx", b"\rx"
+
+
+@pytest.mark.parametrize("more", LINES)
+def test_line_breaks_in_pseudo_headers_are_rejected(more: bytes) -> None:
+    for method, path in ((b"GET", b"/a" + more), (b"GET" + more, b"/")):
+        with pytest.raises(ClientError):
+            ask(method, path)
+    with pytest.raises(BackendError):
+        read_response([(b":status", b"200" + more)], None, b"GET", whole=True)
+
+
+def test_space_in_the_path_is_rejected() -> None:
+    with pytest.raises(ClientError):
+        ask(b"GET", b"/a b")

@@ -1,0 +1,281 @@
+"""Cacheability, freshness and variants: RFC 9111, with stricter rules."""
+
+from __future__ import annotations
+
+import pytest
+
+from lb.http.cache_policy import (
+    TAGS_MAX,
+    Limits,
+    Question,
+    Terms,
+    changed_by,
+    conditions,
+    judge,
+    kept_lines,
+    question_in,
+    renewed,
+    tags_of,
+    variant,
+    vary_of,
+)
+
+NOW = 1_798_102_800.0  # Thu, 24 Dec 2026 09:00:00 GMT
+DATE = "Date: Thu, 24 Dec 2026 09:00:00 GMT"
+UNSAID = "the response has no freshness lifetime, such as max-age or Expires"
+EACH_ITS_OWN = "Vary lists a header that differs for each client"
+OVER = "the response has a freshness lifetime of zero"
+
+
+def lines(*fields: str) -> bytes:
+    return "".join(f"\r\n{field}" for field in fields).encode()
+
+
+def kept(*fields: str, status: int = 200, told: bool = False, limits: Limits = Limits()) -> object:  # noqa: B008
+    return judge(status, lines(*fields), limits, told=told, now=NOW)
+
+
+@pytest.mark.parametrize(
+    ("fields", "seconds"),
+    [
+        (["Cache-Control: max-age=60"], 60),
+        (["cache-control: Max-Age=060, foo"], 60),
+        (['Cache-Control: max-age="60"'], 60),
+        (["Cache-Control: max-age=1, s-maxage=60"], 60),
+        (["Cache-Control: max-age=60", "Cache-Control: max-age=1"], 60),
+        (['Cache-Control: x="max-age=1, no-store", max-age=60'], 60),
+        (["Cache-Control: max-age=99999999999999999999"], 2**31),
+        (["Cache-Control: max-age=60", "Expires: 0"], 60),
+        (["Expires: Thu, 24 Dec 2026 09:01:00 GMT", DATE], 60),
+        (["Expires: Thu, 24 Dec 2026 09:01:00 GMT"], 60),
+        (["Expires: Thu, 24 Dec 2026 09:01:00 GMT", "Date: today"], 60),
+        # The backend's clock is an hour slow, which does not affect the response's age.
+        (["Expires: Thu, 24 Dec 2026 08:01:00 GMT", "Date: Thu, 24 Dec 2026 08:00:00 GMT"], 60),
+        (["CDN-Cache-Control: max-age=60", "Cache-Control: no-store"], 60),
+        # The malformed header is ignored.
+        (["CDN-Cache-Control: max-age=60;x=1, foo=(", "Cache-Control: max-age=5"], 5),
+    ],
+)
+def test_freshness_lifetime_comes_from_response_headers(fields: list[str], seconds: int) -> None:
+    terms = kept(*fields)
+
+    assert isinstance(terms, Terms)
+    assert terms.lifetime == seconds
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ([], UNSAID),
+        (["Last-Modified: Thu, 24 Dec 2020 09:00:00 GMT"], UNSAID),
+        (["Cache-Control: public"], UNSAID),
+        (["Cache-Control: max-age=60, no-store"], "Cache-Control: no-store"),
+        (["Cache-Control: max-age=60", "Cache-Control: PRIVATE"], "Cache-Control: private"),
+        (['Cache-Control: private="x-user", max-age=60'], "Cache-Control: private"),
+        (["Cache-Control: no-cache, max-age=60"], "Cache-Control: no-cache"),
+        (["CDN-Cache-Control: private", "Cache-Control: max-age=60"], "CDN-Cache-Control: private"),
+        (["Cache-Control: public, max-age=60", "Set-Cookie: a=b"], "Set-Cookie"),
+        (["Cache-Control: max-age=60", "Vary: Accept", "Vary: Foo, *"], "Vary: *"),
+        (["Cache-Control: public, max-age=60", "Vary: Accept, X-Real-IP"], EACH_ITS_OWN),
+        (["Cache-Control: max-age=0"], OVER),
+        (["Cache-Control: max-age=-60"], OVER),
+        (["Cache-Control: max-age='60'"], OVER),
+        (["Cache-Control: max-age=60, s-maxage=0"], OVER),
+        (["Cache-Control: max-age=60", "Age: 60"], OVER),
+        (["Expires: 0", DATE], OVER),
+        (["Expires: Thu, 24 Dec 2026 09:01:00 UTC"], OVER),
+        (['CDN-Cache-Control: max-age="60"', "Cache-Control: max-age=60"], OVER),
+    ],
+)  # fmt: skip
+def test_uncacheable_response_has_a_reason(fields: list[str], reason: str) -> None:
+    assert kept(*fields) == reason
+
+
+@pytest.mark.parametrize("status", [206, 304, 400, 401, 403, 429, 500, 502, 503, 504, 299])
+def test_errors_and_partial_responses_are_never_cached(status: int) -> None:
+    assert kept("Cache-Control: public, max-age=60", status=status) == f"status {status}"
+
+
+@pytest.mark.parametrize("status", [404, 410])
+def test_not_found_response_is_cached_only_with_explicit_freshness(status: int) -> None:
+    assert isinstance(kept("Cache-Control: max-age=60", status=status), Terms)
+    assert isinstance(kept(status=status, limits=Limits(lifetime=1.0)), str)
+
+
+def test_authenticated_response_is_cached_only_if_shareable() -> None:
+    assert isinstance(kept("Cache-Control: max-age=60", told=True), str)
+    assert isinstance(kept("Cache-Control: max-age=60, must-revalidate", told=True), str)
+    for word in ("public, max-age=60", "s-maxage=60"):
+        terms = kept(f"Cache-Control: {word}", told=True)
+        assert isinstance(terms, Terms)
+        assert terms.for_all
+
+
+@pytest.mark.parametrize(
+    ("value", "age"),
+    [("7", 7), ("7, 0", 7), ("0, 7", 0), ("abc", 0), ("-7", 0), ("7.0", 0)],
+)
+def test_initial_age_is_counted(value: str, age: int) -> None:
+    terms = kept("Cache-Control: max-age=60", f"Age: {value}")
+
+    assert isinstance(terms, Terms)
+    assert terms.age == age
+
+
+def test_route_lifetime_applies_without_explicit_freshness() -> None:
+    moment = Limits(lifetime=1.0, stale=60.0)
+
+    assert kept(limits=moment) == Terms(1.0, 0.0, False, 60.0, 60.0)
+    assert isinstance(kept(limits=moment, told=True), str)
+    assert isinstance(kept("Set-Cookie: a=b", limits=moment), str)
+    assert isinstance(kept("Pragma: no-cache", limits=moment), str)
+    assert isinstance(kept("Cache-Control: must-revalidate", limits=moment), str)
+    assert isinstance(kept(status=302, limits=moment), str)
+
+
+@pytest.mark.parametrize(
+    ("said", "while_asked", "if_failed"),
+    [
+        ("max-age=1", 60, 60),
+        ("max-age=1, stale-while-revalidate=90, stale-if-error=5", 90, 60),
+        ("max-age=1, must-revalidate, stale-if-error=90", 0, 0),
+        ("max-age=1, proxy-revalidate", 0, 0),
+        ("s-maxage=1", 0, 0),
+        ("s-maxage=1, stale-while-revalidate=90", 90, 0),  # Next.js sends this.
+    ],
+)
+def test_stale_while_revalidate_and_stale_if_error_windows(
+    said: str, while_asked: float, if_failed: float
+) -> None:
+    terms = kept(f"Cache-Control: {said}", limits=Limits(stale=60.0))
+
+    assert isinstance(terms, Terms)
+    assert (terms.while_asked, terms.if_failed) == (while_asked, if_failed)
+
+
+def asked(*fields: str) -> Question | None:
+    forwarded = lines("Accept: */*", *fields)
+    return question_in(lines("Host: a") + forwarded + b"\r\n", forwarded)
+
+
+@pytest.mark.parametrize(
+    "field",
+    ["X-Original-URL: /admin", "x-rewrite-url: /admin", "X-HTTP-Method-Override: PUT",
+     "X-Method-Override: PUT", 'If-Match: "1"', "If-Unmodified-Since: now",
+     "X.HTTP.Method.Override: HEAD", "x_method_override: PUT"],
+)  # fmt: skip
+def test_request_that_only_a_backend_can_evaluate_bypasses_the_cache(field: str) -> None:
+    assert asked() == Question()
+    assert asked(field) is None
+
+
+def test_conditional_and_range_requests_select_from_the_cache() -> None:
+    assert asked('If-None-Match: "1"') == Question(selects=True)
+    assert asked("Range: bytes=0-1") == Question(selects=True)
+
+
+@pytest.mark.parametrize(
+    ("field", "told"),
+    [
+        ("Cookie: a=b", True),
+        ("authorization: Bearer x", True),
+        ("X-Api-Key: x", True),
+        ("apikey: x", True),
+        ("api_key: x", True),
+        ("X.Api.Key: x", True),
+        ("PRIVATE-TOKEN: x", True),
+        ("Accept: text/html", False),
+        ("User-Agent: Cookie Monster: token", False),
+    ],
+)
+def test_credentials_are_recognized_in_various_headers(field: str, told: bool) -> None:
+    assert asked(field) == Question(told=told)
+
+
+def test_variants_are_compared_as_they_are_forwarded() -> None:
+    names = vary_of(lines("Vary: Accept-Encoding, foo", "vary: Foo,"))
+    assert names == (b"accept-encoding", b"foo")
+
+    def said(*fields: str) -> tuple[bytes, ...]:
+        assert names is not None
+        return variant(names, lines(*fields) + b"\r\n")
+
+    same = said("Accept-Encoding: gzip, br", "Foo: 1, 2")
+    assert same == said("foo:1, 2 ", "Other: 1", "ACCEPT-ENCODING: gzip, br")
+    assert same != said("Accept-Encoding: gzip, br, zstd;q=0", "Foo: 1, 2")
+    assert same != said("Accept-Encoding: gzip, br", "Foo: 1", "Foo: 2")
+    assert same != said("Accept-Encoding: gzip, br", "Foo: 1,2")
+    assert same != said("Accept.Encoding: gzip, br", "Foo: 1, 2")
+    assert said("Accept.Encoding: gzip") != said()
+    assert said("Foo: ") != said()
+
+
+def test_cache_tags_are_parsed_and_private_tag_headers_removed() -> None:
+    answer = lines(
+        'Cache-Groups: "shop", "a b"',
+        "Cache-Tag: p-17, on sale",
+        "Surrogate-Key: one two",
+        "Cache-Tags: /books/1,/books",
+        "xkey: x1 x2",
+        "X-Magento-Tags: cat_p_1,FPC",
+        "Age: 5",
+        "Content-Type: text/html",
+    )
+
+    assert tags_of(answer) == {
+        *(
+            "shop",
+            "a b",
+            "p-17",
+            "on sale",
+            "on",
+            "sale",
+            "one",
+            "two",
+            "/books/1",
+            "/books",
+            "x1",
+            "x2",
+        ),
+        *("cat_p_1", "FPC"),
+    }
+    assert kept_lines(answer) == lines('Cache-Groups: "shop", "a b"', "Content-Type: text/html")
+    many = "Surrogate-Key: " + " ".join(map(str, range(TAGS_MAX + 1)))
+    assert kept("Cache-Control: max-age=60", many) == f"more than {TAGS_MAX} tags"
+
+
+def test_an_unterminated_cache_group_is_read_once() -> None:
+    assert tags_of(lines('Cache-Groups: "a", "b\\"c')) == {"a", 'b\\"c'}
+
+
+def test_304_updates_stored_headers_except_those_of_the_body() -> None:
+    old = lines("ETag: 1", "X-Old: 1", "Cache-Control: max-age=1", "Content-Type: text/css")
+    new = lines("ETag: 1", "cache-control: max-age=9", "X-New: 1", "Content-Type: text/html")
+
+    assert renewed(old, new) == lines(
+        "X-Old: 1", "Content-Type: text/css", "ETag: 1", "cache-control: max-age=9", "X-New: 1"
+    )
+
+
+def test_revalidation_uses_the_stored_validators() -> None:
+    answer = lines('ETag: W/"1"', "Last-Modified: then", "ETag: 2")
+
+    assert conditions(answer) == lines('If-None-Match: W/"1"', "If-Modified-Since: then")
+    assert conditions(lines("Date: now")) == b""
+
+
+@pytest.mark.parametrize(
+    ("location", "changed"),
+    [
+        ("/b?c#d", [b"/a", b"/b?c"]),
+        ("b", [b"/a", b"/b"]),
+        ("http://Shop.example/b", [b"/a", b"/b"]),
+        ("http://shop.example", [b"/", b"/a"]),
+        ("https://other.example/b", [b"/a"]),
+        ("/größe", [b"/a", b"/gr%C3%B6%C3%9Fe"]),  # Many backends send the path unencoded.
+        ("//[", [b"/a"]),
+        ("http://[::zz]/", [b"/a"]),
+    ],
+)
+def test_write_invalidates_its_target_and_location(location: str, changed: list[bytes]) -> None:
+    assert changed_by(b"shop.example", b"/a", lines(f"Location: {location}")) == changed

@@ -1,0 +1,423 @@
+"""Worker config snapshots (editions): composition, reuse of parts, encoding and loading."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import orjson
+import pytest
+
+from lb.config.schema import Config
+from lb.errors import OurError
+from lb.ipc import config_snapshot as editions
+from lb.ipc import endpoints
+from lb.ipc.config_snapshot import (
+    Assembly,
+    Composer,
+    Edition,
+    FormatError,
+    Sources,
+    _encode_verdicts,
+    decode_verdicts,
+    pack,
+    unpack,
+)
+from lb.model import Endpoint, Health, Respond, State, WorkerConfig, authority_of
+from lb.registry import BackendEntry, By, Changed, Registry, UpstreamEntry
+
+VERDICTS = b'{"app":{"10.0.0.1:80":"healthy","10.0.0.2:80":"checking"}}'
+
+
+def upstream_part(name: str, index: int, *rows: str) -> bytes:
+    endpoints = ",".join(f'["{row}","{row}",1,"active",false]' for row in rows)
+    return f'{{"upstream":"{name}","index":{index},"endpoints":[{endpoints}]}}'.encode()
+
+
+def whole(number: int = 1) -> Edition:
+    plans = (
+        b'{"node":"n","via":"lb-00000000","generation":1,"listeners":[],"routes":[],'
+        b'"upstreams":[],"access_log":{"output":"off","format":"json","redact":[]}}'
+    )
+    return Edition(
+        number,
+        7,
+        {
+            "config": plans,
+            "upstream/app/0": upstream_part("app", 0, "10.0.0.1:80", "10.0.0.2:80"),
+            "upstream/api/0": upstream_part("api", 0, "10.0.0.3:80"),
+            "verdicts": VERDICTS,
+            "control/health": b"{}",
+        },
+    )
+
+
+# Encoding
+
+
+def test_edition_round_trips() -> None:
+    assert unpack(pack(whole())) == whole()
+
+
+@pytest.mark.parametrize("cut", [0, 5, 9, 40, -1])
+def test_truncated_edition_is_refused(cut: int) -> None:
+    with pytest.raises(FormatError, match=r"truncated|corrupt"):
+        unpack(pack(whole())[:cut])
+
+
+def test_an_edition_of_an_unknown_format_is_refused() -> None:
+    packed = bytearray(pack(whole()))
+    packed[5] = 99
+    with pytest.raises(FormatError, match="format 99"):
+        unpack(bytes(packed))
+
+
+def test_invalid_edition_is_refused() -> None:
+    with pytest.raises(FormatError, match="not a config snapshot"):
+        unpack(b"GET / HTTP/1.1\r\n\r\n")
+
+
+# Loading in a worker
+
+
+def test_full_edition_loads_all_parts() -> None:
+    change = Assembly().load(whole(number=3))
+    assert change.number == 3
+    assert isinstance(change.plans, WorkerConfig)
+    assert change.upstreams is not None
+    assert [each.address for each in change.upstreams["app"]] == ["10.0.0.1:80", "10.0.0.2:80"]
+    assert change.upstreams["api"] == (Endpoint("10.0.0.3:80", "10.0.0.3:80"),)
+    assert change.upstreams["api"][0].state is State.ACTIVE
+    assert change.verdicts == {
+        "app": {"10.0.0.1:80": Health.HEALTHY, "10.0.0.2:80": Health.CHECKING}
+    }
+
+
+def test_commit_reports_only_changed_parts() -> None:
+    assembly = Assembly()
+    assembly.load(whole())
+    assembly.put("verdicts", b'{"app":{"10.0.0.1:80":"unhealthy"}}')
+    change = assembly.commit(2)
+    assert change.plans is None
+    assert change.upstreams is None
+    assert change.verdicts == {"app": {"10.0.0.1:80": Health.UNHEALTHY}}
+    assert assembly.commit(3).verdicts is None
+
+
+def test_an_upstream_that_did_not_change_stays_the_same_object() -> None:
+    assembly = Assembly()
+    before = assembly.load(whole()).upstreams
+    assembly.put("upstream/app/1", upstream_part("app", 1, "10.0.0.9:80"))
+    after = assembly.commit(2).upstreams
+    assert before is not None
+    assert after is not None
+    assert after["api"] is before["api"]
+    assert [each.key for each in after["app"]] == ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.9:80"]
+
+
+def test_dropped_parts_are_removed() -> None:
+    assembly = Assembly()
+    assembly.load(whole())
+    assembly.drop("upstream/api/0")
+    change = assembly.commit(2)
+    assert change.upstreams is not None
+    assert set(change.upstreams) == {"app"}
+    assert "upstream/api/0" not in assembly.digests
+
+
+def test_loading_drops_parts_missing_from_the_edition() -> None:
+    assembly = Assembly()
+    assembly.put("upstream/old/0", upstream_part("old", 0, "10.0.0.1:80"))
+    change = assembly.load(whole())
+    assert change.upstreams is not None
+    assert "old" not in change.upstreams
+
+
+def test_control_parts_are_not_for_workers() -> None:
+    assembly = Assembly()
+    assembly.load(whole())
+    assert set(assembly.digests) == set(whole().for_workers())
+
+
+def test_unknown_additions_from_a_newer_version_are_ignored() -> None:
+    """After an upgrade is rolled back, the older version starts with the newer one's snapshot."""
+    parts = dict(whole().parts)
+    parts["config"] = parts["config"].replace(b'{"node"', b'{"news":[1],"node"')
+    change = Assembly().load(Edition(1, 7, parts | {"news": b'{"a":1}'}))
+    assert change == Assembly().load(whole())
+
+
+def test_commit_of_an_incomplete_edition_is_an_internal_error() -> None:
+    assembly = Assembly()
+    assembly.put("verdicts", b"{}")
+    with pytest.raises(OurError, match="before it was complete"):
+        assembly.commit(1)
+
+
+# Addresses and weights
+
+
+@pytest.mark.parametrize(
+    ("address", "answer"),
+    [
+        ("10.0.0.1:80", False),
+        ("[::1]:80", False),
+        ("unix:/run/app.sock", False),
+        ("localhost:80", True),
+        ("app.example.com:80", True),
+        ("10.example:80", True),
+        ("1.2.3.example4:80", True),
+    ],
+)
+def test_host_names_are_distinguished_from_other_addresses(address: str, answer: bool) -> None:
+    assert endpoints.is_name(address) is answer
+
+
+@pytest.mark.parametrize(
+    ("address", "host", "said"),
+    [
+        ("10.0.0.1:80", "", "10.0.0.1"),
+        ("10.0.0.1:443", "", "10.0.0.1:443"),
+        ("10.0.0.1:80", "a.example", "a.example"),
+        ("10.0.0.1:8080", "a.example", "a.example:8080"),
+        ("https://10.0.0.1:443", "a.example", "a.example"),
+        ("https://[::1]:8443", "", "[::1]:8443"),
+        ("[::1]:80", "", "[::1]"),
+        ("[fe80::1%eth0]:8080", "", "[fe80::1]:8080"),
+        ("https://[fe80::1%eth0]:443", "", "[fe80::1]"),
+        ("unix:/a", "", "localhost"),
+    ],
+)
+def test_authority_of_an_endpoint(address: str, host: str, said: str) -> None:
+    assert authority_of(address, host) == said
+
+
+@pytest.mark.parametrize(
+    ("address", "name"),
+    [
+        ("a.example:80", "a.example"),
+        ("https://a.example.:443", "a.example"),
+        ("srv://_http._tcp.a.example", "a.example"),
+        ("10.0.0.1:80", ""),
+        ("https://[::1]:443", ""),
+    ],
+)
+def test_endpoint_reports_the_name_it_was_resolved_from(address: str, name: str) -> None:
+    assert endpoints.found_by(address) == name
+
+
+def test_endpoints_of_a_backend() -> None:
+    resolved = {"app.example:80": ("10.0.0.1:80", "10.0.0.2:80")}
+    assert endpoints.endpoints_of("app.example:80", resolved) == ("10.0.0.1:80", "10.0.0.2:80")
+    assert endpoints.endpoints_of("other.example:80", resolved) == ()
+    assert endpoints.endpoints_of("unix:/a", resolved) == ("unix:/a",)
+
+
+@pytest.mark.parametrize(
+    ("counts", "weights"),
+    [
+        ((1, 1), (1, 1)),
+        ((1, 2), (2, 1)),
+        ((2, 3), (3, 2)),
+        ((0, 4), (4, 1)),
+    ],
+)
+def test_a_weight_is_shared_evenly_by_integers(
+    counts: tuple[int, ...], weights: tuple[int, ...]
+) -> None:
+    scale = editions.share_scale(counts)
+    assert tuple(editions.share_weight(1, count or 1, scale) for count in counts) == weights
+
+
+def test_weight_scale_is_bounded_and_preserves_ratios() -> None:
+    scale = editions.share_scale(range(1, 65))
+    assert scale == editions.SCALE_MAX
+    shares = [64 * editions.share_weight(1, 64, scale), editions.share_weight(1, 1, scale)]
+    assert abs(shares[0] / shares[1] - 1) < 0.01
+    assert editions.share_weight(0, 3, scale) == 0
+
+
+# Composition
+
+
+def config_of(upstreams: dict[str, Any], **more: Any) -> Config:
+    listener = {"web": {"address": ["127.0.0.1:8080"], "upstream": next(iter(upstreams))}}
+    return Config.model_validate({"listener": listener, "upstream": upstreams, **more})
+
+
+def entry(key: str, revision: int = 1, **fields: Any) -> BackendEntry:
+    return BackendEntry(key, Changed(By(), revision, 0.0), **fields)
+
+
+def upstream_of(*backends: BackendEntry) -> UpstreamEntry:
+    revision = max((each.revision for each in backends), default=1)
+    return UpstreamEntry(revision, {each.key: each for each in backends})
+
+
+def compose(composer: Composer, config: Config, registry: Registry, **more: Any) -> Edition:
+    return composer.compose(Sources(config, registry, **more), 1)
+
+
+def served(edition: Edition) -> dict[str, tuple[Endpoint, ...]]:
+    upstreams = Assembly().load(edition).upstreams
+    assert upstreams is not None
+    return upstreams
+
+
+def test_file_backends_serve_until_the_registry_has_the_upstream() -> None:
+    config = config_of(
+        {
+            "app": {"backends": [{"address": "10.0.0.1:80", "name": "one", "weight": 3}]},
+            "api": {"backends": ["10.0.0.2:80"]},
+            "bare": {},
+        }
+    )
+    registry = Registry(
+        "r", 9, {"api": upstream_of(entry("10.0.0.3:80", state=State.DRAINING, backup=True))}
+    )
+    edition = compose(Composer("n", "lb-0"), config, registry)
+    assert served(edition) == {
+        "app": (Endpoint("one", "10.0.0.1:80", 3),),
+        "api": (Endpoint("10.0.0.3:80", "10.0.0.3:80", 1, State.DRAINING, backup=True),),
+        "bare": (),
+    }
+    assert edition.revision == 9
+
+
+def test_upstream_part_has_the_keys_that_other_versions_read() -> None:
+    """An upgrade is rolled back by upgrading to the previous version."""
+    config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
+    part = compose(Composer("n", "lb-0"), config, Registry("r", 9)).parts["upstream/app/0"]
+    assert {"upstream", "index", "revision", "endpoints"} <= orjson.loads(part).keys()
+
+
+def test_empty_registry_upstream_overrides_the_file() -> None:
+    config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
+    registry = Registry("r", 9, {"app": upstream_of()})
+    assert served(compose(Composer("n", "lb-0"), config, registry)) == {"app": ()}
+
+
+def test_upstreams_that_the_config_does_not_name_are_left_out() -> None:
+    config = config_of({"app": {"backends": ["10.0.0.1:80"]}})
+    registry = Registry("r", 9, {"old": upstream_of(entry("10.0.0.3:80"))})
+    assert set(served(compose(Composer("n", "lb-0"), config, registry))) == {"app"}
+
+
+def test_resolved_addresses_share_the_weight_of_their_name() -> None:
+    config = config_of({"app": {"backends": ["a.example:80", "10.0.0.9:80", "b.example:80"]}})
+    resolved = {"a.example:80": ("10.0.0.1:80", "10.0.0.2:80")}
+    edition = compose(Composer("n", "lb-0"), config, Registry("r"), resolved=resolved)
+    assert served(edition)["app"] == (
+        Endpoint("a.example:80", "10.0.0.1:80", 1, host="a.example"),
+        Endpoint("a.example:80", "10.0.0.2:80", 1, host="a.example"),
+        Endpoint("10.0.0.9:80", "10.0.0.9:80", 2),
+        Endpoint("b.example:80", "", 0, host="b.example"),
+    )
+
+
+def test_service_records_may_set_endpoint_weights() -> None:
+    name = "srv://_http._tcp.a.example"
+    config = config_of({"app": {"backends": [name, "10.0.0.9:80"]}})
+    sources = {
+        "resolved": {name: ("10.0.0.1:80", "10.0.0.2:80")},
+        "weights": {name: {"10.0.0.1:80": 30.0, "10.0.0.2:80": 10.0}},
+    }
+    composer = Composer("n", "lb-0")
+    edition = compose(composer, config, Registry("r"), **sources)
+    one, two, other = (each.weight for each in served(edition)["app"])
+    assert (one, two) == (3 * other / 4, other / 4)
+    sources["weights"] = {}
+    again = compose(composer, config, Registry("r"), **sources)
+    assert [each.weight for each in served(again)["app"]] == [1, 1, 2]
+
+
+def test_worker_config_reflects_the_config() -> None:
+    config = config_of(
+        {
+            "app": {"health": {"path": "/up"}, "panic_threshold": "50%", "drain": {"soft": "1s"}},
+            "api": {"health": {"interval": "1s"}, "balance": "weighted", "host_header": "backend"},
+            "tcp": {"health": {"type": "tcp"}, "retries": {"attempts": 3}},
+        },
+        route={
+            "a": {
+                "host": "API.example.com",
+                "header": {"X-Canary": "1"},
+                "upstream": {"app": "75%", "api": "25%"},
+                "split_by": "cookie:c",
+                "timeout": "2s",
+            },
+            "b": {"path": "=/old", "respond": {"status": 308, "location": "/new"}},
+            "c": {"path": ["/v1", "/v2"], "upstream": "api"},
+        },
+        access_log={"output": "off", "redact": "query"},
+    )
+    plans = Assembly().load(compose(Composer("n", "lb-0"), config, Registry("r"))).plans
+    assert plans is not None
+    assert (plans.node, plans.via) == ("n", "lb-0")
+    assert plans.listeners[0].addresses == ("127.0.0.1:8080",)
+    assert plans.listeners[0].limits.header_size == 32 * 1024
+    assert plans.routes[0].hosts == ("api.example.com",)
+    assert plans.routes[0].headers == (("x-canary", "1"),)
+    assert plans.routes[0].split == (("app", 0.75), ("api", 0.25))
+    assert (plans.routes[0].upstream, plans.routes[0].timeout) == (None, 2.0)
+    assert plans.routes[1].respond == Respond(308, "/new")
+    assert [(each.name, each.path) for each in plans.routes[1:]] == [
+        ("b", "=/old"),
+        ("c", "/v1"),
+        ("c", "/v2"),
+    ]
+    assert [each.checked for each in plans.upstreams] == [True, False, True]
+    assert plans.upstreams[0].drain.soft == 1.0
+    assert plans.upstreams[0].panic_threshold == 0.5
+    assert (plans.upstreams[1].balance, plans.upstreams[1].host_header) == (
+        "round_robin",
+        "backend",
+    )
+    assert plans.upstreams[2].retries.attempts == 3
+    assert plans.access_log.redact == ("query",)
+
+
+def test_unchanged_parts_are_reused() -> None:
+    composer = Composer("n", "lb-0")
+    config = config_of({"app": {"backends": ["a.example:80"]}, "api": {}})
+    registry = Registry("r", 1, {"api": upstream_of(entry("10.0.0.1:80"))})
+    first = compose(composer, config, registry)
+    verdicts = {"api": {"10.0.0.1:80": Health.UNHEALTHY}}
+    second = compose(composer, config, registry, verdicts=verdicts)
+    changed = {name for name in first.parts if first.parts[name] is not second.parts[name]}
+    assert changed == {"verdicts"}
+    resolved = {"a.example:80": ("10.0.0.5:80",)}
+    third = compose(composer, config, registry, verdicts=verdicts, resolved=resolved)
+    changed = {name for name in first.parts if second.parts[name] is not third.parts[name]}
+    assert changed == {"upstream/app/0"}
+
+
+def test_thousand_backends_are_composed_quickly_into_two_parts() -> None:
+    composer = Composer("n", "lb-0")
+    config = config_of({"app": {}})
+    backends = [entry(f"10.0.{index // 250}.{index % 250}:80") for index in range(1000)]
+    registry = Registry("r", 1, {"app": upstream_of(*backends)})
+    edition = compose(composer, config, registry)
+    assert set(edition.for_workers()) == {
+        "config",
+        "upstream/app/0",
+        "upstream/app/1",
+        "verdicts",
+    }
+    assert [each.key for each in served(edition)["app"]] == [each.key for each in backends]
+    backends[700] = entry(backends[700].key, revision=2, weight=5)
+    registry = Registry("r", 2, {"app": upstream_of(*backends)})
+    started = time.process_time()
+    after = compose(composer, config, registry)
+    assert time.process_time() - started < 0.02
+    assert after.parts["upstream/app/0"] is edition.parts["upstream/app/0"]
+    assert after.parts["upstream/app/1"] != edition.parts["upstream/app/1"]
+
+
+def test_a_starting_endpoint_is_written_so_that_older_workers_can_read_it() -> None:
+    verdicts = {"app": {"10.0.0.1:80": Health.STARTING, "10.0.0.2:80": Health.UNHEALTHY}}
+
+    body = _encode_verdicts(verdicts)
+
+    assert decode_verdicts(body) == verdicts
+    assert b'"starting"' not in body

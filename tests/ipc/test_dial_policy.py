@@ -1,0 +1,128 @@
+"""Address restrictions on backends registered with an API token."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from lb.config.schema import Config
+from lb.discovery.admin_guard import Admins, KnownAdmins
+from lb.ipc.dial_policy import is_within
+from lb.ipc.endpoints import BackendRow, barred, dialled
+from lb.registry import BackendEntry, By, Changed, Member
+
+NEAR = [
+    "127.0.0.1:80",
+    "127.9.9.9:80",
+    "0.0.0.0:80",
+    "0.1.2.3:80",
+    "[::]:80",
+    "[::1]:80",
+    "[0:0:0:0:0:0:0:1]:80",
+    "[::ffff:127.0.0.1]:80",
+    "[::ffff:7f00:1]:80",
+    "[::ffff:0:127.0.0.1]:80",
+    "[::127.0.0.1]:80",
+    "[::1%lo]:80",
+    "[fe80::1]:80",
+    "[fe80::1%eth0]:80",
+    "169.254.169.254:80",
+    "https://169.254.169.254:443",
+    "[::ffff:169.254.169.254]:80",
+    "[64:ff9b::a9fe:a9fe]:80",
+    "[64:ff9b:1::169.254.169.254]:80",
+    "[2002:7f00:1::]:80",
+    "[2002:a9fe:a9fe::1]:80",
+    "[2001:0:1:2:3:4:80ff:fffe]:80",
+    "[2001:db8::5efe:7f00:1]:80",
+    "[fd00:ec2::254]:80",
+    "100.100.100.200:80",
+    "224.0.0.1:80",
+    "255.255.255.255:80",
+    "unix:/run/docker.sock",
+]
+
+
+@pytest.mark.parametrize("endpoint", NEAR)
+def test_local_addresses_need_explicit_token_permission(endpoint: str) -> None:
+    assert not is_within(endpoint, ())
+    assert not is_within(endpoint, ("10.0.0.0/8", "2001:db8:1::/48"))
+
+
+@pytest.mark.parametrize(
+    "endpoint",
+    [
+        "10.0.0.5:80",
+        "https://192.168.1.2:443",
+        "203.0.113.7:80",
+        "[fd12::5]:80",
+        "[2001:db8::5]:80",
+    ],
+)
+def test_other_addresses_are_allowed_unless_the_token_lists_networks(endpoint: str) -> None:
+    assert is_within(endpoint, ())
+    assert not is_within(endpoint, ("10.1.0.0/16",))
+    assert is_within(endpoint, ("0.0.0.0/0", "::/0"))
+
+
+def test_token_networks_may_include_local_addresses() -> None:
+    assert is_within("127.0.0.1:80", ("127.0.0.0/8",))
+    assert is_within("[::ffff:127.0.0.1]:80", ("127.0.0.0/8",))
+    assert is_within("unix:/a", ("unix",))
+    assert not is_within("unix:/a", ("0.0.0.0/0", "::/0"))
+
+
+@pytest.mark.parametrize(
+    ("listening", "endpoint", "is_admin"),
+    [
+        ("127.0.0.1:9900", "127.0.0.1:9900", True),
+        ("127.0.0.1:9900", "https://127.0.0.1:9900", True),
+        ("127.0.0.1:9900", "[::ffff:127.0.0.1]:9900", True),
+        ("127.0.0.1:9900", "0.0.0.0:9900", True),
+        ("127.0.0.1:9900", "127.0.0.1:9901", False),
+        ("127.0.0.1:9900", "127.0.0.2:9900", False),
+        ("127.0.0.1:9900", "10.0.0.1:9900", False),
+        ("[::1]:9900", "[::]:9900", True),
+        ("10.0.0.1:9900", "10.0.0.1:9900", True),
+        (":9900", "10.0.0.1:9900", True),  # This instance.
+        (":9900", "10.0.0.2:9900", True),  # Another member.
+        (":9900", "10.0.0.3:9900", False),
+        ("unix:/run/../run/lb.sock", "unix:/run/lb.sock", True),
+        ("unix:/run/lb.sock", "unix:/run/app.sock", False),
+    ],
+)
+def test_admin_endpoints_are_recognized(listening: str, endpoint: str, is_admin: bool) -> None:
+    admins = Admins([listening], ["10.0.0.2"], here=lambda ip: str(ip) == "10.0.0.1")
+    assert (endpoint in admins) is is_admin
+
+
+def test_every_resolved_address_of_a_name_is_checked() -> None:
+    row = BackendRow("app", "app.example:80", 1, "active", False, by_file=False, networks=())
+    good, bad = "10.0.0.1:80", "127.0.0.1:80"
+    assert dialled(row, {}, ()) == ()
+    assert dialled(row, {"app.example:80": (good,)}, ()) == (good,)
+    assert dialled(row, {"app.example:80": (good, bad)}, ()) == (good,)
+    assert dialled(row, {"app.example:80": (bad,)}, ()) == ()
+    entry = BackendEntry("app.example:80", Changed(By(), 1, 1.0), networks=())
+    assert bad in barred(None, entry, {"app.example:80": (bad,)}, ()).why
+    assert dialled(row._replace(networks=None), {"app.example:80": (bad,)}, ()) == (bad,)
+    assert dialled(row._replace(networks=None), {"app.example:80": (bad,)}, [bad]) == ()
+    assert dialled(row._replace(by_file=True), {"app.example:80": (bad,)}, [bad]) == (bad,)
+
+
+def test_concurrent_thread_does_not_see_stale_admin_addresses() -> None:
+    class Slow(dict[str, dict[str, list[str]]]):
+        def values(self) -> Any:
+            if not meanwhile:
+                meanwhile.append(True)
+                meanwhile[:] = [known.current]
+            return super().values()
+
+    meanwhile: list[Any] = []
+    news = Slow(b={"admins": ["10.0.0.2:9000"]})
+    config, members = Config(), dict[int, Member]()
+    known = KnownAdmins(lambda: (config, news, members))
+
+    assert "10.0.0.2:9000" in known.current
+    assert "10.0.0.2:9000" in meanwhile[0]

@@ -1,0 +1,103 @@
+"""Which certificates TLS contexts trust, regardless of Python's defaults."""
+
+from __future__ import annotations
+
+import datetime
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import NameOID
+
+from lb.cli.admin_client import tls_context
+from lb.net.tls import client_context, load_pair
+
+NOW = datetime.datetime.now(datetime.UTC)
+DAY = datetime.timedelta(days=1)
+
+
+def home_made() -> tuple[bytes, bytes]:
+    """
+    Return a CA and a server key pair like those from `openssl req -x509` and `x509 -req`.
+
+    They lack the key usage and authority key identifier extensions that RFC 5280 requires.
+    """
+    keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
+    names = [x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, each)]) for each in ("ca", "a")]
+    extensions: list[x509.ExtensionType] = [
+        x509.BasicConstraints(ca=True, path_length=None),
+        x509.SubjectAlternativeName([x509.DNSName("a.example")]),
+    ]
+    authority, server = (
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(names[0])
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(NOW - DAY)
+        .not_valid_after(NOW + DAY)
+        .add_extension(extension, critical=False)
+        .sign(keys[0], hashes.SHA256())
+        .public_bytes(serialization.Encoding.PEM)
+        for name, key, extension in zip(names, keys, extensions, strict=True)
+    )
+    key = keys[1].private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.NoEncryption(),
+    )
+    return authority, server + key
+
+
+@pytest.fixture
+def strict(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make each new context as strict as Python 3.13's default one."""
+    make: Callable[..., ssl.SSLContext] = ssl.SSLContext.__new__
+
+    def made(*terms: Any) -> ssl.SSLContext:
+        context = make(*terms)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl.SSLContext, "__new__", made)
+
+
+def shake_hands(client: ssl.SSLContext, pair: bytes) -> None:
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    load_pair(server, pair)
+    one, other = ssl.MemoryBIO(), ssl.MemoryBIO()
+    sides = [
+        client.wrap_bio(one, other, server_hostname="a.example"),
+        server.wrap_bio(other, one, server_side=True),
+    ]
+    for _ in range(4):
+        for side in sides:
+            try:
+                side.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
+    assert sides[0].version() == "TLSv1.3"
+
+
+def by_file(authority: bytes, folder: Path) -> ssl.SSLContext:
+    (folder / "ca.pem").write_bytes(authority)
+    return tls_context("", str(folder / "ca.pem"))
+
+
+@pytest.mark.usefixtures("strict")
+@pytest.mark.parametrize(
+    "context", [by_file, lambda authority, _: client_context(authorities=authority)]
+)
+def test_home_made_ca_is_trusted(
+    context: Callable[[bytes, Path], ssl.SSLContext], tmp_path: Path
+) -> None:
+    authority, pair = home_made()
+    shake_hands(context(authority, tmp_path), pair)
+
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake_hands(context(home_made()[0], tmp_path), pair)

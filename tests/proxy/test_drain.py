@@ -1,0 +1,133 @@
+"""A draining worker loses no requests and closes client connections gradually."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import ExitStack
+from itertools import pairwise
+from time import monotonic
+
+from http2.harness import connect
+from lb.proxy.clients.drain import LEFT, STAY, Parting, may_stay
+from wire.harness import (
+    GET,
+    Connection,
+    Origin,
+    Proxy,
+    answering,
+    read_all,
+    read_response,
+    response,
+    until,
+)
+
+POST = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
+
+
+def ask(sock: socket.socket, octets: bytes = GET) -> bytes:
+    """Send a request and return the response headers."""
+    sock.sendall(octets)
+    head, body = read_response(sock)
+    assert body == b"ok"
+    return head
+
+
+def test_connections_stay_for_half_the_drain_then_close_evenly() -> None:
+    steps = [may_stay(20_000, at / 1000) for at in range(1001)]
+    assert steps[: int(STAY * 1000) + 1] == [20_000] * (int(STAY * 1000) + 1)
+    assert steps[int(LEFT * 1000) :] == [0] * (1001 - int(LEFT * 1000))
+    most = max(before - after for before, after in pairwise(steps))
+    assert most <= 20_000 / ((LEFT - STAY) * 1000) + 2
+    assert may_stay(1, 0.6) == 0
+
+
+def test_active_clients_get_connection_close_and_idle_ones_close_gradually() -> None:
+    """Uses a fake clock, because a stalled machine would close all connections together."""
+    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, ExitStack() as stack:
+        socks = [stack.enter_context(proxy.connect()) for _ in range(12)]
+        assert not any(b"Connection: close" in ask(sock) for sock in socks)
+        parting = Parting(0.0, 1.0, 1.0)
+
+        def stay(share: float) -> int:
+            """Return how many connections remain after that fraction of the drain time."""
+            proxy.call(lambda: parting.go_on(tuple(proxy.server.clients), share))
+            for _ in range(3):
+                proxy.call(lambda: None)  # Run loop iterations so that closed transports finish.
+            return proxy.clients
+
+        assert stay(STAY) == 12
+        assert b"Connection: close" in ask(socks[0], POST)
+        for share in (STAY, 0.6, 0.7, 0.8, LEFT):
+            assert stay(share) == min(11, may_stay(12, share))
+        assert all(read_all(sock) == b"" for sock in socks)
+
+
+def test_idle_client_stays_for_half_the_drain_if_there_is_a_successor() -> None:
+    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        ask(sock)
+        began = monotonic()
+        proxy.call(lambda: proxy.listeners.drain(2.0, followed=True))
+        assert monotonic() - began > 2.0 * STAY
+        assert read_all(sock) == b""
+
+
+def test_received_request_is_served_before_closing() -> None:
+    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        ask(sock)
+
+        def meet() -> None:
+            """Start closing in the loop iteration in which a request arrives."""
+            (client,) = proxy.server.clients
+            client.drain()
+            sock.sendall(POST)
+            client.leave()
+
+        proxy.call(meet)
+        head, body = read_response(sock)
+        assert body == b"ok"
+        assert b"Connection: close" in head
+
+
+def test_connection_promised_keep_alive_serves_another_request() -> None:
+    """If response headers were sent before the drain began, the client's next POST was lost."""
+    go = threading.Event()
+
+    def half(connection: Connection, number: int) -> None:
+        assert connection.request()
+        connection.send(response(b"ok")[:-1])
+        go.wait(30)
+        connection.send(b"k")
+        answering(response())(connection, number)
+
+    with Origin(half) as origin, Proxy([origin]) as proxy, proxy.connect() as sock:
+        sock.sendall(GET)
+        until(lambda: sock.recv(1000, socket.MSG_PEEK).endswith(b"o"), "its first half")
+        proxy.call(lambda: [each.drain() for each in proxy.server.clients])
+        go.set()
+        head, _ = read_response(sock)
+        assert b"Connection: close" not in head
+        assert b"Connection: close" in ask(sock, POST)
+
+
+def test_http2_sends_goaway_with_the_next_response() -> None:
+    with (
+        Origin(answering(response())) as origin,
+        Proxy([origin]) as proxy,
+        connect(proxy) as client,
+    ):
+        client.ask()
+        proxy.call(lambda: [each.drain() for each in proxy.server.clients])
+        proxy.await_ticks(3)
+        stream = client.send()
+        assert client.wait(stream).body == b"ok"
+        assert client.wait_for_end() == [0, 0]
+
+
+def test_request_just_before_a_stop_is_served_with_connection_close() -> None:
+    with Origin(answering(response())) as origin, Proxy([origin]) as proxy, proxy.connect() as old:
+        ask(old)
+        proxy.call(lambda: proxy.listeners.say_goodbye(30.0))
+        assert b"Connection: close" in ask(old)
+        with proxy.connect() as new:
+            assert b"Connection: close" in ask(new)

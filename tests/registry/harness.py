@@ -1,0 +1,119 @@
+"""Shorthand for registry commands, and the invariants checked after each command."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from lb.registry import (
+    ApplyFile,
+    By,
+    Code,
+    Command,
+    Fields,
+    Outcome,
+    PatchBackend,
+    PatchUpstream,
+    PutBackend,
+    Registry,
+    RemoveBackend,
+    Reply,
+    Said,
+    UpstreamEntry,
+    apply,
+    registry_from_plain,
+    to_plain,
+)
+from lb.registry.revision_bump import LEAP
+from lb.registry.timed_changes import Intent, IntentClock, intents
+
+A, B, C = "10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"
+BY = By(token="ops", member="a", source="api", note="why not")
+BASE: dict[str, Any] = {"upstream": "app", "by": BY, "at": 1_000.5}
+
+
+def put(key: str, fields: Fields | None = None, **more: Any) -> PutBackend:
+    return PutBackend(key=key, fields=fields or Fields(), **BASE | more)
+
+
+def patch(key: str, fields: Fields, **more: Any) -> PatchBackend:
+    return PatchBackend(key=key, fields=fields, **BASE | more)
+
+
+def remove(key: str, **more: Any) -> RemoveBackend:
+    return RemoveBackend(key=key, **BASE | more)
+
+
+def edit(edits: Mapping[str, Fields | None], **more: Any) -> PatchUpstream:
+    return PatchUpstream(edits=tuple(edits.items()), **BASE | more)
+
+
+def first_file(*addresses: str, **more: Any) -> ApplyFile:
+    said = tuple(map(Said, addresses))
+    return ApplyFile(remembered=None, said=said, **BASE | more)
+
+
+def with_backends(*addresses: str) -> Registry:
+    """A registry at revision 1 whose upstream `app` came from a file."""
+    return done(Registry("0" * 32), first_file(*addresses))
+
+
+def run(registry: Registry, *commands: Command) -> tuple[Registry, Reply]:
+    """Apply the commands, checking invariants after each; return the last reply."""
+    replies = []
+    for command in commands:
+        before, (registry, reply) = registry, apply(registry, command)
+        check(before, registry, reply)
+        replies.append(reply)
+    return registry, replies[-1]
+
+
+def done(registry: Registry, *commands: Command) -> Registry:
+    """Apply the commands and assert that none is refused."""
+    for command in commands:
+        registry, reply = run(registry, command)
+        assert reply.outcome is not Outcome.REFUSED, reply.refusal
+    return registry
+
+
+def intents_due(registry: Registry, wall: float) -> tuple[Intent, ...]:
+    """Return the expired overrides as seen by a leader that did not observe them being set."""
+    return IntentClock().due(intents(registry), 0.0, wall)
+
+
+def refused(registry: Registry, command: Command) -> Code:
+    after, reply = run(registry, command)
+    assert reply.refusal is not None, reply
+    assert (after.upstreams, after.revision) == (registry.upstreams, registry.revision)
+    return reply.refusal.code
+
+
+def check(before: Registry, after: Registry, reply: Reply) -> None:
+    """Assert the invariants that hold after every command."""
+    assert reply.revision == after.revision or reply.repeated
+    raised = after.revision - before.revision
+    assert raised in (0, 1) or raised >= LEAP  # See `renumbering`.
+    assert (reply.refusal is not None) == (reply.outcome is Outcome.REFUSED)
+    assert registry_from_plain(through_json(to_plain(after))) == after
+    for entry in after.upstreams.values():
+        assert entry.revision <= after.revision
+        for key, backend in entry.backends.items():
+            assert key == backend.key
+            assert backend.revision <= entry.revision
+
+
+def through_json(plain: Any) -> Any:
+    return json.loads(json.dumps(plain))
+
+
+def app(registry: Registry) -> UpstreamEntry:
+    return registry.upstreams["app"]
+
+
+def refused_quickly(registry: Registry, command: Command) -> Code:
+    """Like `refused`, but without serializing a large registry."""
+    after, reply = apply(registry, command)
+    assert after is registry
+    assert reply.refusal
+    return reply.refusal.code

@@ -1,0 +1,197 @@
+"""Temporary backend overrides (intents), which expire and restore the previous values."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from lb.model import State
+from lb.registry import BackendEntry, Code, EndIntents, Fields, PatchBackend, Registry
+from lb.registry.timed_changes import DUE_MAX, IntentClock, intents
+from registry.harness import (
+    A,
+    B,
+    app,
+    done,
+    first_file,
+    intents_due,
+    patch,
+    put,
+    refused,
+    remove,
+    run,
+    with_backends,
+)
+
+DRAINING = Fields(state=State.DRAINING)
+DISABLED = Fields(state=State.DISABLED)
+AT = 1_000.5  # The time at which the kit's commands are proposed.
+
+
+def over(registry: Registry, now: float) -> Registry:
+    """Expire the overrides that a leader would expire at `now`."""
+    return done(registry, EndIntents(by=put(A).by, at=now, due=intents_due(registry, now)))
+
+
+def of(registry: Registry, key: str = A) -> BackendEntry:
+    return app(registry).backends[key]
+
+
+def test_temporary_drain_expires() -> None:
+    registry = done(with_backends(A, B), patch(A, DRAINING, lasts=60.0))
+    assert of(registry).state is State.DRAINING
+    assert of(registry).until == AT + 60
+
+    assert intents_due(registry, AT + 59.9) == ()
+    after = over(registry, AT + 60)
+
+    assert (of(after).state, of(after).until) == (State.ACTIVE, None)
+    assert after.revision == registry.revision + 1
+
+
+class Watched:
+    """A registry and a member that observes its overrides."""
+
+    def __init__(self) -> None:
+        self.registry = with_backends(A, B)
+        self.clock = IntentClock()
+
+    def say(self, command: PatchBackend, now: float) -> None:
+        self.registry, reply = run(self.registry, command)
+        assert reply.backend is not None
+        self.clock.begin(command, reply.backend, now)
+
+    def due(self, now: float) -> bool:
+        return bool(self.clock.due(intents(self.registry), now, wall=AT + now))
+
+
+@pytest.mark.parametrize("apart", [3_600.0, 0.0, -3_600.0])
+def test_override_duration_is_independent_of_the_proposers_clock(apart: float) -> None:
+    watched = Watched()
+    watched.say(patch(A, DRAINING, lasts=10.0, at=AT + 5 + apart), now=5.0)
+
+    assert not watched.due(14.9)
+    assert watched.due(15.0)
+
+
+@pytest.mark.parametrize("apart", [7_200.0, -7_200.0])
+def test_weight_override_from_a_skewed_clock_does_not_shorten_a_drain(apart: float) -> None:
+    watched = Watched()
+    watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
+    watched.say(patch(A, Fields(weight=5), lasts=60.0, at=AT + 9 + apart), now=9.0)
+
+    assert not watched.due(3_599.0)
+    assert watched.due(3_600.0)
+
+
+def test_repeated_drain_may_shorten_the_duration() -> None:
+    watched = Watched()
+    watched.say(patch(A, DRAINING, lasts=3_600.0), now=0.0)
+    watched.say(patch(A, DRAINING, lasts=60.0, at=AT + 9), now=9.0)
+
+    assert watched.due(69.0)
+
+
+def test_stacked_overrides_restore_the_original_values() -> None:
+    registry = done(
+        with_backends(A, B),
+        patch(A, DRAINING, lasts=60.0),
+        patch(A, Fields(state=State.DISABLED, weight=5), lasts=10.0),
+    )
+
+    after = of(over(registry, AT + 10))
+
+    assert (after.state, after.weight) == (State.ACTIVE, 1)
+
+
+def test_a_drain_is_not_cut_short_by_another_weight() -> None:
+    registry = done(
+        with_backends(A, B),
+        patch(A, DRAINING, lasts=3_600.0),
+        patch(A, Fields(weight=5), lasts=60.0),
+    )
+
+    assert intents_due(registry, AT + 60) == ()
+    after = of(over(registry, AT + 3_600))
+    assert (after.state, after.weight) == (State.ACTIVE, 1)
+
+
+def test_overrides_expired_per_command_are_limited() -> None:
+    keys = [f"h{n}:80" for n in range(DUE_MAX + 1)]
+    start = with_backends(A, *keys)
+    drained = {
+        key: replace(app(start).backends[key], until=1.0, back={"weight": 2}) for key in keys
+    }
+    upstream = replace(app(start), backends={**app(start).backends, **drained})
+    registry = replace(start, upstreams={"app": upstream})
+
+    once = over(registry, AT)
+    assert len(intents_due(once, AT)) == 1
+    assert intents_due(over(once, AT), AT) == ()
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "state", "weight"),
+    [
+        (patch(A, DRAINING), State.DRAINING, 1),
+        (patch(A, Fields(weight=7)), State.ACTIVE, 7),
+        (put(A), State.ACTIVE, 1),
+        (put(A, DISABLED), State.DISABLED, 1),
+    ],
+)
+def test_permanent_change_survives_expiry_of_an_override(
+    meanwhile: Any, state: State, weight: int
+) -> None:
+    begun = patch(A, Fields(state=State.DRAINING, weight=3), lasts=60.0)
+    registry = done(with_backends(A, B), begun, meanwhile)
+
+    after = of(over(registry, AT + 60))
+
+    assert (after.state, after.weight, after.until) == (state, weight, None)
+
+
+def test_weight_changed_by_a_file_survives_expiry_of_an_override() -> None:
+    said = of(with_backends(A, B))
+    registry = done(with_backends(A, B), patch(A, Fields(weight=3), lasts=60.0))
+    view = app(registry).view
+    assert view is not None
+    before = tuple(view.said.values())
+    after = tuple(type(each)(each.address, weight=9) for each in before)
+    registry = done(registry, first_file().__class__(**_file(before, after)))
+
+    assert of(over(registry, AT + 60)).weight == 9
+    assert said.weight == 1
+
+
+def _file(before: Any, after: Any) -> dict[str, Any]:
+    plain = first_file()
+    return {"upstream": "app", "by": plain.by, "at": AT, "remembered": before, "said": after}
+
+
+def test_override_expiry_never_leaves_an_upstream_without_backends() -> None:
+    registry = done(
+        with_backends(A, B),
+        patch(A, DRAINING),
+        patch(A, Fields(state=State.ACTIVE), lasts=60.0),
+        remove(B),
+    )
+
+    after = of(over(registry, AT + 60))
+
+    assert (after.state, after.until) == (State.ACTIVE, None)
+
+
+@pytest.mark.parametrize(
+    ("fields", "lasts"),
+    [
+        (DRAINING, 0),
+        (DRAINING, 367 * 86_400.0),
+        (DRAINING, True),
+        (Fields(labels={"a": "b"}), 60.0),
+        (Fields(ttl=15.0), 60.0),
+    ],
+)
+def test_invalid_temporary_override_is_refused(fields: Fields, lasts: float) -> None:
+    assert refused(with_backends(A, B), patch(A, fields, lasts=lasts)) is Code.INVALID

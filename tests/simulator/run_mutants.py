@@ -1,0 +1,46 @@
+"""`python -m simulator.run_mutants` (`make mutants`): run all mutants with both election algorithms."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+
+from lb.model import ElectionRule
+from simulator.mutants import MUTANTS, SEEDS_MAX, Mutant, catch
+from simulator.paxos_mutants import PAXOS_MUTANTS
+from simulator.plan import RULES
+from simulator.small_mutants import CAUGHT, notices
+
+HUNTS: tuple[tuple[Mutant, ElectionRule], ...] = (
+    *((mutant, rule) for rule in RULES for mutant in MUTANTS if mutant.shows_with(rule)),
+    *((mutant, "paxos") for mutant in PAXOS_MUTANTS),
+)
+
+
+def main() -> int:
+    """Run all mutants and print a table."""
+    gc.disable()
+    escaped = 0
+    for mutant, rule in HUNTS:
+        started = time.monotonic()
+        caught = catch(mutant, rule)
+        seconds = time.monotonic() - started
+        gc.collect()
+        what = f"seed {caught[0]:3}, {caught[1]}" if caught else "NOT CAUGHT"
+        right = caught is not None and caught[1] in mutant.rules
+        escaped += not right
+        note = "" if right or not caught else f"  <- not one of {mutant.rules}: {caught[2]}"
+        print(f"{rule:5} {mutant.name:72} {what}  ({seconds:.1f} s){note}", flush=True)
+    for mutant, story in CAUGHT:
+        caught_by_story = notices(mutant, story)
+        escaped += not caught_by_story
+        what = story.__name__.replace("_", " ") if caught_by_story else "NOT CAUGHT"
+        print(f"story {mutant.name:72} {what}", flush=True)
+    all_ = len(HUNTS) + len(CAUGHT)
+    print(f"{all_ - escaped} of {all_} caught, within {SEEDS_MAX} seeds or by a story")
+    return 1 if escaped else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,29 @@
+"""Test write availability under partial partitions, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+
+from lb.model import ElectionRule
+from simulator import partial_partitions as half_broken
+from simulator.partial_partitions import NETWORKS
+from simulator.plan import RULES
+from simulator.scheduler import SECOND
+
+GAP_SECONDS_MAX = 3.0
+
+
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("name", NETWORKS)
+def test_writes_continue_under_a_partial_partition(
+    name: str, rule: ElectionRule, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(half_broken, "BROKEN_FOR", 5 * SECOND)
+
+    seen = NETWORKS[name](0, rule)
+
+    if (name, rule) == ("constrained election", "raft"):
+        assert seen.share == 0.0, "then its decision record is to be written anew"
+    else:
+        assert seen.gap < GAP_SECONDS_MAX
+        assert seen.leaders <= 1, "who leads goes on leading"

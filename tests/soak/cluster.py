@@ -1,0 +1,299 @@
+"""
+A long-running fault test of a cluster whose members have their own networks and disks.
+
+`PYTHONPATH=tests python -m soak.cluster --seconds 3600` runs three members, then five, each for half
+of the time. Members are killed, stopped, paused and partitioned in one or both directions. Their
+disks become slow or full, and every member is replaced twice. Meanwhile clients write and read,
+backends hold leases, and processes hold locks. The exit status is 1 on a violation: `chaos.checkers`
+checks reads and writes, and `soak.ttl_checks` checks leases and locks.
+
+Creating the networks and mounts requires root.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import random
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from chaos.faults import NETWORK, PROCESSES, Deck, Scene, Strike
+from chaos.runner import CONFIG, Crowd, Lookout, alarms, restart_the_ended
+from e2e.cluster_harness import Group, Instance
+from e2e.harness import ROOT, until
+from soak.clients import pass_time
+from soak.netns import Wires, leave_the_machine, run
+from soak.ttl_checks import UPSTREAM, Clerk, Holder, Party, Tenant, judge_leases, judge_locks
+
+MEMBERS = ("abc", "abcde")
+REPLACED = 2  # Replacements per member.
+TENANTS, HOLDERS = 6, 4
+# Maximum delay between a client's calls. The run is long and is not a benchmark.
+REST_SECONDS = 0.8
+STRIKE_SECONDS = (2.0, 8.0)
+BETWEEN_SECONDS = (2.0, 6.0)
+REPLACING_SECONDS = 240.0
+ENDS_SECONDS = 120.0  # Time allowed at the end for unrenewed leases and locks to expire.
+DISK_MIB = 96  # Two segments and the reserve take 48 MiB.
+WIRES = ("leader cut off", "member cut off", "pair cut", "one way cut", "leader deaf")
+
+
+class Member(Instance):
+    """An instance with its own network namespace and disk."""
+
+    def __init__(self, folder: Path, name: str, *, network: Wires, **more: Any) -> None:
+        super().__init__(folder, name, network=network, **more)
+        self._place = network.places[name]
+        self._slow = folder / "slow"
+        here = Path(__file__).parent / "slow_disk"
+        self.environ = {
+            "PYTHONPATH": f"{here}{os.pathsep}{ROOT}",
+            "LB_SLOW_DISK": str(self._slow),
+        }
+        self.data_dir.mkdir(mode=0o700)
+        size = f"size={DISK_MIB}m,mode=700"
+        run("mount", "-t", "tmpfs", "-o", size, "tmpfs", str(self.data_dir))
+
+    @property
+    def desk(self) -> str:
+        return str(self.folder / "admin.sock")
+
+    def write(self, config: str) -> None:
+        """Write the config file, with an admin API address that this process can reach."""
+        super().write(config)
+        text = self.path.read_text()
+        text = text.replace(f"127.0.0.1:{self.admin_port}", f"unix:{self.desk}")
+        self.path.write_text(text.replace(f"127.0.0.1:{self.peer_port}", self.peer_address))
+
+    def launch(self, *options: str, **more: Any) -> None:
+        self._place.within(lambda: super(Member, self).launch(*options, **more))
+
+    def wipe(self) -> None:
+        for path in self.data_dir.iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    @contextlib.contextmanager
+    def slow_disk(self) -> Iterator[None]:
+        self._slow.touch()
+        yield
+        self._slow.unlink()
+
+    @contextlib.contextmanager
+    def full_disk(self) -> Iterator[None]:
+        path = self.data_dir / "filler"
+        with open(path, "wb", buffering=0) as file, contextlib.suppress(OSError):
+            while True:
+                file.write(bytes(1 << 16))
+        yield
+        path.unlink()
+
+
+@contextlib.contextmanager
+def slow_disk(scene: Scene) -> Iterator[None]:
+    """Slow down every sync on a random member's disk."""
+    victim = scene.anyone()
+    assert isinstance(victim, Member)
+    with victim.slow_disk():
+        yield
+
+
+@contextlib.contextmanager
+def full_disk(scene: Scene) -> Iterator[None]:
+    """Fill the leader's disk."""
+    victim = scene.leader()
+    assert isinstance(victim, Member)
+    with victim.full_disk():
+        yield
+
+
+DISKS: dict[str, Strike] = {"slow disk": slow_disk, "leader's disk full": full_disk}
+
+
+class Soak:
+    """One cluster with its clients and faults."""
+
+    def __init__(self, group: Group, wires: Wires, seed: int) -> None:
+        self.fired: Counter[str] = Counter()
+        self.slowest = 0.0  # Longest member replacement, in seconds.
+        self._scene = Scene(group, wires, random.Random(seed), self.fired)
+        self._group = group
+        self.crowd = Crowd(group, seed, rest=REST_SECONDS)
+        self.lookout = Lookout(group)
+        desks = [(each.name, each.desk) for each in group]
+        self.clerk = Clerk(9, desks, group.leader().status()["revision"] + 1)
+        self.tenants = [Tenant(number, desks, seed) for number in range(1, TENANTS + 1)]
+        self.holders = [Holder(number, desks, seed) for number in range(1, HOLDERS + 1)]
+
+    @property
+    def parties(self) -> list[Party]:
+        return [*self.tenants, *self.holders]
+
+    def run(self, seconds: float) -> list[str]:
+        """Inject faults for `seconds` and return the violations."""
+        self.crowd.start()
+        for thread in (self.lookout, self.clerk, *self.parties):
+            thread.start()
+        try:
+            self._strike(seconds)
+            restart_the_ended(self._group)
+            self._group.formed()
+            wrong = self._end_promises()
+            wrong += self.crowd.finish()
+        finally:
+            self.lookout.finish()
+            self.clerk.finish()
+            self.crowd.stop()
+            for party in self.parties:
+                party.over.set()
+        wrong += self.lookout.wrong
+        for each in self._group:
+            log = each.log()
+            wrong += [f"{each.name} says: {line}" for line in alarms(log)]
+            wrong += tracebacks(log)
+        return wrong
+
+    def _strike(self, seconds: float) -> None:
+        scene, names = self._scene, list(self._group.instances)
+        network = Deck({name: NETWORK[name] for name in WIRES}, scene.rng)
+        others = Deck({**PROCESSES, **DISKS}, scene.rng)
+        began = time.monotonic()
+        replacements = REPLACED * len(names)
+        done = 0
+        while (passed := time.monotonic() - began) < seconds or done < replacements:
+            restart_the_ended(self._group)
+            if passed >= (done + 1) * seconds / (replacements + 1):
+                self._replace(names[done % len(names)])
+                done += 1
+                continue
+            with contextlib.ExitStack() as stack:
+                stack.callback(scene.proxy.heal)
+                for deck in scene.rng.choice([(network,), (others,), (network, others)]):
+                    name, strike = deck.draw()
+                    stack.enter_context(strike(scene))
+                    self.fired[name] += 1
+                pass_time(scene.rng.uniform(*STRIKE_SECONDS))
+            pass_time(scene.rng.uniform(*BETWEEN_SECONDS))
+
+    def _replace(self, name: str) -> None:
+        """Replace a member with a new machine while all other members are up."""
+        self._group.formed()
+        began, member = time.monotonic(), self._group[name]
+        before = known(member, name)
+        member.end()
+        member.wipe()
+        member.launch()
+
+        def votes() -> bool:
+            now = [known(each, name) for each in self._group]
+            return all(each["role"] == "voter" and each["id"] != before["id"] for each in now)
+
+        until(votes, lambda: f"{name} is replaced\n{self._group.log()}", REPLACING_SECONDS)
+        self.slowest = max(self.slowest, time.monotonic() - began)
+        self.fired["member replaced"] += 1
+
+    def _end_promises(self) -> list[str]:
+        """Stop half of the backends and all holders. Their leases and locks must expire."""
+        dying = self.tenants[::2]
+        for party in (*dying, *self.holders):
+            party.over.set()
+        for party in (*dying, *self.holders):
+            party.join(ENDS_SECONDS)
+        dead = {each.leases[-1].key.partition("/")[2] for each in dying if each.leases}
+        first = next(iter(self._group))
+
+        def ended() -> bool:
+            held = first.admin("/v1/locks?consistent=true").json()["locks"]
+            return not held and not dead & first.backends(UPSTREAM).keys()
+
+        wrong = []
+        try:
+            until(ended, "what nobody renews is gone", ENDS_SECONDS)
+        except AssertionError as error:
+            wrong.append(str(error))
+        for party in self.parties:
+            party.over.set()
+            party.join(ENDS_SECONDS)
+        leases = [lease for each in self.tenants for lease in each.leases]
+        wrong += judge_leases(leases, self.clerk.ends)
+        return wrong + list(judge_locks(held for each in self.holders for held in each.held))
+
+    def report(self) -> Iterator[str]:
+        """Yield a line for each figure."""
+        counts = sum((each.counts for each in self.parties), Counter[str]())
+        counts["leases ended"] = len(set(self.clerk.ends))
+        counts["leader changes"] = max(0, len(self.lookout.leaders) - 1)
+        yield f"  {'calls answered':36} {self.crowd.notes.completed:8,}"
+        for table in (counts, self.fired):
+            for what, count in sorted(table.items()):
+                yield f"  {what:36} {count:8,}"
+        yield f"  {'slowest replacement, s':36} {self.slowest:8.1f}"
+
+
+def known(instance: Instance, name: str) -> dict[str, Any]:
+    """Return an instance's record of a member, or a placeholder if it has none."""
+    members = instance.standing()["members"]
+    return next((each for each in members if each["name"] == name), {"role": "", "id": 0})
+
+
+def tracebacks(log: str) -> list[str]:
+    """Return each traceback in a log, with the line before it."""
+    lines = log.splitlines()
+    found = []
+    for start in (n for n, line in enumerate(lines) if "Traceback" in line):
+        end = start
+        while end < len(lines) and lines[end].startswith("    |"):
+            end += 1
+        found.append("\n".join(lines[max(0, start - 1) : end]))
+    return found
+
+
+def soak(names: str, seed: int, seconds: float) -> bool:
+    """Run one cluster, print the result, and return whether all checks passed."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lb-soak-")))
+        stack.callback(run, "umount", "--lazy", *[str(folder / name / "state") for name in names])
+        wires = Wires()
+        stack.callback(wires.close)
+        config = f'{CONFIG}[upstream.{UPSTREAM}]\nbackends = ["127.0.0.1:9"]\n'
+        more = f"voters = {len(names)}"
+        group = Group(folder, config, names, network=wires, make=Member, more=more)
+        stack.callback(group.end)
+        group.start()
+        began = time.monotonic()
+        one = Soak(group, wires, seed)
+        wrong = one.run(seconds)
+        took = time.monotonic() - began
+        print(f"{len(names)} members, {took:,.0f} s, seed {seed}: {len(wrong)} wrong")
+        for line in (*one.report(), *wrong[:20]):
+            print(line, flush=True)
+    return not wrong
+
+
+def main() -> int:
+    """Run the soak test and print the result. Return 1 if a check failed."""
+    parser = argparse.ArgumentParser(
+        prog="python -m soak.cluster", description="A group under fire."
+    )
+    parser.add_argument("--seconds", type=float, default=600.0)
+    parser.add_argument("--seed", type=int, default=7)
+    parser.add_argument("--members", type=int, choices=[len(names) for names in MEMBERS])
+    given = parser.parse_args()
+    if os.geteuid():
+        print("soak: only root can make networks and mounts: left out", file=sys.stderr)
+        return 0
+    leave_the_machine()
+    groups = [names for names in MEMBERS if given.members in (None, len(names))]
+    kept = [soak(names, given.seed, given.seconds / len(groups)) for names in groups]
+    return 0 if all(kept) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,116 @@
+"""
+A network namespace for each member, joined by a bridge, with real interfaces and addresses.
+
+A Linux namespace belongs to a thread and is inherited by the processes that it starts, so each
+member has its own thread. One direction is cut with a neighbour entry for an unused MAC address,
+which drops packets silently.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import subprocess
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+NEW_MOUNTS, NEW_NETWORK = 0x00020000, 0x40000000  # CLONE_NEWNS and CLONE_NEWNET of sched.h
+NETWORK = "10.77.0"
+NOWHERE = "02:00:00:00:00:99"
+
+T = TypeVar("T")
+
+
+def leave_the_machine() -> None:
+    """Move this process into new network and mount namespaces. It must have only one thread."""
+    assert threading.active_count() == 1
+    _unshare(NEW_NETWORK | NEW_MOUNTS)
+    run("mount", "--make-rprivate", "/")
+    _make_switch()
+
+
+def leave_the_network() -> None:
+    """Move only this thread into a new network namespace."""
+    _unshare(NEW_NETWORK)
+    _make_switch()
+
+
+def _make_switch() -> None:
+    ip("link", "set", "lo", "up")
+    ip("link", "add", "switch", "type", "bridge")
+    ip("link", "set", "switch", "up")
+
+
+def _unshare(what: int) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.unshare(what):
+        raise OSError(ctypes.get_errno(), "a namespace is root's to make")
+
+
+def run(*words: str) -> None:
+    """Run a command in this thread's network namespace. It must succeed."""
+    subprocess.run(words, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+
+
+def ip(*words: str) -> None:
+    run("ip", *words)
+
+
+class Place:
+    """One member's network namespace, with an interface to the bridge."""
+
+    def __init__(self, number: int) -> None:
+        self.address = f"{NETWORK}.{number}"
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix=self.address)
+        home = self.within(self._enter)
+        ip("link", "add", f"port{number}", "type", "veth", "peer", "eth0", "netns", str(home))
+        ip("link", "set", f"port{number}", "master", "switch", "up")
+        self.within(lambda: ip("address", "add", f"{self.address}/24", "dev", "eth0"))
+        self.within(lambda: ip("link", "set", "eth0", "up"))
+
+    def _enter(self) -> int:
+        _unshare(NEW_NETWORK)
+        ip("link", "set", "lo", "up")
+        return threading.get_native_id()
+
+    def within(self, work: Callable[[], T]) -> T:
+        """Run `work` in this network namespace."""
+        return self._thread.submit(work).result()
+
+    def close(self) -> None:
+        """Release the namespace, which disappears when its last process exits."""
+        self._thread.shutdown()
+
+
+class Wires:
+    """The network of one cluster; see `chaos.faults.Wires` and `e2e.cluster_harness.Network`."""
+
+    def __init__(self) -> None:
+        self.places: dict[str, Place] = {}
+        self._cut: set[tuple[str, str]] = set()
+
+    def expect(self, name: str, target: tuple[str, int]) -> str:
+        """Create a member's namespace and return the address at which others reach it."""
+        place = self.places[name] = Place(len(self.places) + 1)
+        return f"{place.address}:{target[1]}"
+
+    def cut(self, frm: str, to: str) -> None:
+        self._cut.add((frm, to))
+        words = ("neighbour", "replace", self.places[to].address, "lladdr", NOWHERE)
+        self.places[frm].within(lambda: ip(*words, "dev", "eth0", "nud", "permanent"))
+
+    def isolate(self, name: str, others: Iterable[str]) -> None:
+        for other in others:
+            self.cut(name, other)
+            self.cut(other, name)
+
+    def heal(self) -> None:
+        for frm, to in self._cut:
+            words = ("neighbour", "delete", self.places[to].address, "dev", "eth0")
+            self.places[frm].within(lambda words=words: ip(*words))  # type: ignore[misc]
+        self._cut.clear()
+
+    def close(self) -> None:
+        for place in self.places.values():
+            place.close()

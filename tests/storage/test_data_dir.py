@@ -1,0 +1,188 @@
+"""Checksummed atomic files, and the data_dir's lock and node name."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from lb.errors import StartError
+from lb.registry import Registry, to_plain
+from lb.storage.atomic_file import DamagedError, Disk, seal, unseal
+from lb.storage.data_dir import LOCK_FILE, lock_data_dir, settle_name
+
+
+class WatchedDisk(Disk):
+    """Records system calls and their targets, in order."""
+
+    def __init__(self) -> None:
+        self.calls: list[tuple[str, str]] = []
+
+    def sync(self, descriptor: int) -> None:
+        self.calls.append(("sync", Path(os.readlink(f"/proc/self/fd/{descriptor}")).name))
+        super().sync(descriptor)
+
+    def rename(self, source: Path, target: Path) -> None:
+        self.calls.append(("rename", target.name))
+        super().rename(source, target)
+
+
+def test_data_is_synced_before_the_rename(tmp_path: Path) -> None:
+    disk = WatchedDisk()
+
+    disk.replace(tmp_path / "x", b"data")
+
+    assert disk.calls == [("sync", "x.new"), ("rename", "x"), ("sync", tmp_path.name)]
+    assert (tmp_path / "x").read_bytes() == b"data"
+    assert (tmp_path / "x").stat().st_mode & 0o777 == 0o600
+
+
+# --- Damage -----------------------------------------------------------------------------------
+
+
+WHOLE = seal(1, to_plain(Registry(id="g", revision=7)))
+
+
+def test_file_truncated_anywhere_is_rejected() -> None:
+    assert unseal(WHOLE)[0] == 1
+    for length in range(len(WHOLE)):
+        with pytest.raises(DamagedError, match=r"truncated|empty|not written by"):
+            unseal(WHOLE[:length])
+
+
+def test_file_corrupted_anywhere_is_rejected() -> None:
+    for place in range(len(WHOLE)):
+        for flip in (1, 0x20):
+            changed = bytearray(WHOLE)
+            changed[place] ^= flip
+            with pytest.raises(DamagedError):
+                unseal(bytes(changed))
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"", "the file is empty"),
+        (b"\0" * 512, "not written by Accord"),
+        (b"{}", "not written by Accord"),
+    ],
+)
+def test_damage_reason_is_reported(data: bytes, reason: str) -> None:
+    with pytest.raises(DamagedError, match=reason):
+        unseal(data)
+
+
+def test_sealed_data_round_trips_and_detects_changes() -> None:
+    body = {"text": 'ends in "}\n', "n": [1, 2.5, None]}
+    data = seal(3, body)
+
+    assert unseal(data) == (3, body)
+    with pytest.raises(DamagedError, match="extra data"):
+        unseal(data + b"\n")
+    with pytest.raises(DamagedError, match="checksum"):
+        unseal(data.replace(b'"format":3', b'"format":4'))
+
+
+# --- The data_dir -----------------------------------------------------------------------------
+
+
+def test_data_dir_is_created_and_locked(tmp_path: Path) -> None:
+    path = tmp_path / "var" / "lib"
+    with lock_data_dir(path):
+        assert path.stat().st_mode & 0o777 == 0o700
+        with pytest.raises(StartError, match=f"in use by process {os.getpid()}") as caught:
+            lock_data_dir(path, wait=0)
+        assert caught.value.exit_status == 7
+        assert "node.data_dir" in caught.value.hint
+
+    lock_data_dir(path, wait=0).release()
+
+
+def test_files_of_another_user_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after one start as root: the service user can write the directory but not this file."""
+    (tmp_path / "raft").mkdir()
+    may = os.access  # The tests may run as root, which passes every access check.
+    monkeypatch.setattr(os, "access", lambda path, mode: path.name != "raft" and may(path, mode))
+
+    with pytest.raises(StartError, match="raft belongs to another user") as caught:
+        lock_data_dir(tmp_path)
+
+    assert caught.value.hint == f"run: chown -R {os.geteuid()} {tmp_path}"
+
+
+def test_startup_waits_for_an_exiting_process(tmp_path: Path) -> None:
+    first = lock_data_dir(tmp_path)
+    got: list[bool] = []
+
+    def wait() -> None:
+        lock_data_dir(tmp_path, wait=60).release()
+        got.append(True)
+
+    waiter = threading.Thread(target=wait)
+    waiter.start()
+    first.release()
+    waiter.join(60)
+
+    assert got
+
+
+def test_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
+    code = (
+        "import sys\n"
+        "from lb.storage.data_dir import lock_data_dir\n"
+        "lock = lock_data_dir(sys.argv[1])\n"
+        "print('held', flush=True)\n"
+        "sys.stdin.read()\n"
+    )
+    command = [sys.executable, "-c", code, str(tmp_path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout
+        assert process.stdout.readline() == b"held\n"
+        with pytest.raises(StartError, match=f"process {process.pid}"):
+            lock_data_dir(tmp_path, wait=0)
+        process.kill()
+
+    lock_data_dir(tmp_path, wait=0).release()
+    assert (tmp_path / LOCK_FILE).exists()
+
+
+@pytest.mark.parametrize("place", ["file", "file/below", "/proc/nowhere"])
+def test_unusable_data_dir_is_reported(tmp_path: Path, place: str) -> None:
+    (tmp_path / "file").touch()
+
+    with pytest.raises(StartError, match=r"data_dir .* cannot be used: ") as caught:
+        lock_data_dir(tmp_path / place, wait=0)
+
+    assert "node.data_dir" in caught.value.hint
+
+
+def test_read_only_data_dir_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "access", lambda *_: False)  # Root may write anywhere.
+
+    with pytest.raises(StartError, match="is not writable"):
+        lock_data_dir(tmp_path, wait=0)
+
+
+def test_the_name_in_the_data_dir_wins(tmp_path: Path) -> None:
+    assert settle_name(tmp_path, "a") == ("a", None)
+    assert settle_name(tmp_path, "a") == ("a", None)
+
+    name, warning = settle_name(tmp_path, "b")
+
+    assert name == "a"
+    assert warning
+    assert 'not "b"' in warning
+
+
+def test_damaged_name_is_reported(tmp_path: Path) -> None:
+    settle_name(tmp_path, "a")
+    (tmp_path / "node.json").write_bytes(b"{")
+
+    with pytest.raises(StartError, match=r"cannot load .*node\.json"):
+        settle_name(tmp_path, "a")

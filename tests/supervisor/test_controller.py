@@ -1,0 +1,60 @@
+"""What happens to a reload when its controller exits."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from lb.ipc.child import EXIT_DISK_FAILED
+from lb.supervisor.controller import Control
+from lb.supervisor.state import Phase
+
+
+@pytest.mark.parametrize(
+    ("phase", "said"),
+    [(Phase.SERVING, ["the controller exited with status 1"]), (Phase.GRACE, [])],
+)
+async def test_reload_ends_when_its_controller_exits(phase: Phase, said: list[str]) -> None:
+    """Otherwise systemd would wait for the reload forever and start no other."""
+    told = list[str]()
+    supervisor = SimpleNamespace(reloading=lambda: None, reloaded=told.append)
+    loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
+    instance = SimpleNamespace(phase=phase, controller=None, control_elsewhere=False, loop=loop)
+    control = Control(*cast(Any, (instance, None, supervisor)))
+    end = "exited with status 1"
+    child: Any = SimpleNamespace(
+        name="the controller", pid=1, status=1, started=0.0, end_in_words=lambda: end
+    )
+
+    control._reloading(child, {}, [])
+    control._ended(child)
+    control._ended(child)
+
+    assert told == said
+
+    control._reloaded(child, {"error": ""}, [])
+    assert told[len(said) :] == ([""] if phase is Phase.SERVING else []), "who stops is not ready"
+
+
+async def test_disk_failure_flag_is_cleared_with_its_log() -> None:
+    """Otherwise the replacement log would be abandoned at some later restart."""
+    supervisor = SimpleNamespace(controller_up=lambda: None)
+    loop = SimpleNamespace(time=lambda: 100.0, call_later=lambda *_: None)
+    instance = SimpleNamespace(
+        phase=Phase.SERVING, controller=None, control_elsewhere=False, loop=loop
+    )
+    control = Control(*cast(Any, (instance, None, supervisor)))
+    status = EXIT_DISK_FAILED
+    child: Any = SimpleNamespace(
+        name="the controller", pid=1, status=status, started=0.0, end_in_words=lambda: "failed"
+    )
+    supervisor.reloaded = lambda _: None
+
+    control._ended(child)
+    assert control.disk_failed
+    control._up(child, {"in_doubt": True}, [])
+    assert control.disk_failed
+    control._up(child, {"in_doubt": False}, [])
+    assert not control.disk_failed

@@ -1,0 +1,31 @@
+"""A child that stops sending heartbeats is killed in any phase of the instance."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lb.supervisor import Supervisor
+from lb.supervisor.state import Phase
+
+
+@pytest.mark.parametrize(
+    ("phase", "ended"),
+    [(Phase.SERVING, True), (Phase.GRACE, True), (Phase.DRAINING, True), (Phase.TAKING, False)],
+)
+def test_hung_worker_does_not_delay_a_stop(phase: Phase, ended: bool) -> None:
+    killed = list[str]()
+
+    def child(name: str, beat_at: float) -> Any:
+        kill = lambda: killed.append(name)  # noqa: E731
+        return SimpleNamespace(name=name, pid=1, welcomed=True, beat_at=beat_at, kill=kill)
+
+    hangs, speaks = child("hangs", 100.0), child("speaks", 199.0)
+    loop = SimpleNamespace(time=lambda: 200.0)
+    instance = SimpleNamespace(phase=phase, loop=loop, children=lambda: [hangs, speaks])
+    supervisor: Any = SimpleNamespace(_instance=instance)
+    Supervisor.on_beat(supervisor, speaks, {"asked": False})
+
+    assert killed == ["hangs"] * ended

@@ -1,0 +1,33 @@
+"""Reaping orphaned processes, for example as PID 1 in a container."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+
+from e2e.harness import until
+from lb.supervisor.reaper import take_orphans
+
+
+def is_zombie(pid: int) -> bool:
+    try:
+        with open(f"/proc/{pid}/stat") as file:
+            return file.read().rpartition(")")[2].split()[0] == "Z"
+    except FileNotFoundError:
+        return False
+
+
+def test_orphans_are_reaped_but_own_children_are_not() -> None:
+    ours = subprocess.Popen([sys.executable, "-c", "raise SystemExit(7)"])
+    until(lambda: is_zombie(ours.pid), "its end")
+    loop = asyncio.new_event_loop()
+    take_orphans(loop, {ours.pid})
+    assert ours.wait() == 7
+
+    pid = os.posix_spawn(sys.executable, [sys.executable, "-c", ""], {})
+    until(lambda: is_zombie(pid), "its end")
+    take_orphans(loop, set())
+    loop.close()
+    assert not os.path.exists(f"/proc/{pid}")

@@ -1,0 +1,81 @@
+"""A stop waits for connections that exiting would abort."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from lb.supervisor.shutdown import DRAIN_MARGIN, LOOK_AGAIN, Stopping
+from lb.supervisor.state import Phase
+
+
+class Loop:
+    """A fake loop whose clock the test advances."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        self._due: list[tuple[float, Callable[[], None]]] = []
+
+    def time(self) -> float:
+        return self.now
+
+    def call_later(self, seconds: float, act: Callable[[], None]) -> None:
+        self._due.append((self.now + seconds, act))
+
+    def go_on(self, seconds: float) -> None:
+        until = self.now + seconds
+        while due := [each for each in self._due if each[0] <= until]:
+            each = min(due, key=lambda each: each[0])
+            self._due.remove(each)
+            self.now = each[0]
+            each[1]()
+        self.now = until
+
+
+def stopping_of(loop: Loop, told: list[float], who: str) -> tuple[Any, Stopping]:
+    """Return an instance shortly after an upgrade, and the object that stops it."""
+    instance: Any = SimpleNamespace(
+        loop=loop,
+        phase=Phase.SERVING,
+        grace=0.0,
+        drain=30.0,
+        program=None,
+        managed=who == "managed",
+        stays=who == "stays",
+        predecessor_until=120.0,
+        asked_at=0.0,
+        children=list,
+        workers=lambda: ["one"],
+        sockets=SimpleNamespace(listeners=list, forget=len),
+    )
+    supervisor = SimpleNamespace(stop_begins=told.append)
+    workers = SimpleNamespace(drain=lambda: None)
+    return instance, Stopping(*cast(Any, (instance, workers, supervisor)))
+
+
+@pytest.mark.parametrize("who", ["managed", "stays", ""])
+def test_stop_waits_for_a_predecessor_that_would_be_killed_with_it(who: str) -> None:
+    """systemd kills all processes when the main one exits. New clients are served meanwhile."""
+    loop, told = Loop(), list[float]()
+    instance, stopping = stopping_of(loop, told, who)
+    stopping.stop(None)
+    loop.go_on(10.0)
+    assert instance.phase is (Phase.GRACE if who else Phase.DRAINING)
+    assert told[0] > (50.0 if who else 30.0), "systemd is told for how long"
+
+    instance.predecessor_until = None  # The predecessor's clients have left.
+    loop.go_on(1.0)
+    assert instance.phase is Phase.DRAINING
+
+
+def test_explicit_stop_timeout_also_applies_to_the_predecessor() -> None:
+    loop, told = Loop(), list[float]()
+    instance, stopping = stopping_of(loop, told, "managed")
+    stopping.stop(1.0)
+    loop.go_on(1.0 + DRAIN_MARGIN + 2 * LOOK_AGAIN)
+
+    assert instance.phase is Phase.DRAINING
+    assert told[0] < 20.0

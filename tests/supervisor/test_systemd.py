@@ -1,0 +1,50 @@
+"""Detecting a service manager that cannot follow a change of the main process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lb.supervisor.systemd import is_watched
+
+
+@pytest.mark.parametrize(
+    ("environ", "watched"),
+    [
+        ({}, False),
+        ({"SUPERVISOR_ENABLED": "1"}, True),
+        ({"SYSTEMD_EXEC_PID": str(os.getpid())}, True),
+        ({"SYSTEMD_EXEC_PID": str(os.getpid()), "NOTIFY_SOCKET": "/run/notify"}, False),
+        ({"SYSTEMD_EXEC_PID": "1"}, False),  # Inherited, for example from a parent shell.
+    ],
+)
+def test_manager_is_detected_from_the_environment(
+    environ: dict[str, str], watched: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "getppid", os.getpid)  # Replace the test runner's real parent.
+    assert is_watched(environ) == watched
+
+
+@pytest.mark.parametrize(
+    ("name", "watched"),
+    [
+        ("runsv", True),
+        ("docker-init", True),
+        ("балансировщик", False),  # The kernel truncates the name in the middle of a character.
+    ],
+)
+def test_manager_is_detected_from_the_parent_process_name(
+    tmp_path: Path, name: str, watched: bool
+) -> None:
+    # This is set by a process other than the parent.
+    said_by_podman = '{"NOTIFY_SOCKET": "/run/notify/notify.sock"}'
+    ask = f"from lb.supervisor.systemd import is_watched; print(is_watched({said_by_podman}))"
+    parent = tmp_path / name
+    parent.write_text(f"#!/bin/sh\n'{sys.executable}' -c '{ask}'\nexit\n")
+    parent.chmod(0o755)
+    said = subprocess.run([parent], stdout=subprocess.PIPE, check=True).stdout
+    assert said == f"{watched}\n".encode()

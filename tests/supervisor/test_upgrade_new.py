@@ -1,0 +1,74 @@
+"""During an upgrade, the new process deduplicates stop signals and cleans up if it aborts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from socket import send_fds
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from lb.ipc.channel import close_all, make_channel
+from lb.supervisor.state import Phase
+from lb.supervisor.upgrade_new import SAME_SIGNAL, TakingOver
+
+
+class Loop:
+    """A minimal event loop for a channel, with a clock that the test sets."""
+
+    now = 100.0
+    readable: Callable[[], None]
+
+    def time(self) -> float:
+        return self.now
+
+    def add_reader(self, _: int, readable: Callable[[], None]) -> None:
+        self.readable = readable
+
+    def remove_reader(self, _: int) -> None: ...
+
+    def remove_writer(self, _: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("after", "done"), [(SAME_SIGNAL / 2, []), (SAME_SIGNAL * 2, ["stop now"])]
+)
+def test_late_forwarded_signal_is_not_a_second_stop(after: float, done: list[str]) -> None:
+    loop, said = Loop(), list[str]()
+    instance = SimpleNamespace(loop=loop, phase=Phase.TAKING, sockets=SimpleNamespace())
+    instance.predecessor_until = None
+    stopping = SimpleNamespace(stop_now=lambda: said.append("stop now"))
+    upgrading = SimpleNamespace(done=False)
+    old, new = make_channel()
+    with closing(old):
+        parts = (instance, None, None, stopping, upgrading)
+        taking = TakingOver(new.detach(), *cast(Any, parts))
+        assert not taking.is_same_stop(passed_on=False)
+        instance.phase = Phase.DRAINING  # In-flight requests are finishing.
+        loop.now += after
+        old.send(b'{"kind":"stop"}')
+        loop.readable()
+    loop.readable()  # The channel sees that its peer closed, and closes too.
+    assert said == done
+
+
+def test_aborted_takeover_closes_queues_the_old_process_lacks() -> None:
+    left = list[int]()
+    instance = SimpleNamespace(loop=Loop(), phase=Phase.TAKING, sockets=SimpleNamespace(slots=4))
+    instance.slots, instance.predecessor_until = [None] * 4, None
+    stopping = SimpleNamespace(leave=left.append)
+    control = SimpleNamespace(hand_over=lambda *_: None)
+    old, new = make_channel()
+    with closing(old):
+        upgrading = SimpleNamespace(done=False)
+        parts = (instance, None, control, stopping, upgrading)
+        taking = TakingOver(new.detach(), *cast(Any, parts))
+        send_fds(old, [b'{"kind":"metrics","state":"current"}'], [old.fileno()] * 2)
+        old.send(b'{"kind":"abort"}')
+        instance.loop.readable()
+        instance.phase = Phase.DRAINING
+        close_all(taking._current)
+    instance.loop.readable()  # The channel sees that its peer closed, and closes too.
+    assert left == [2]

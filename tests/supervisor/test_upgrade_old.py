@@ -1,0 +1,136 @@
+"""Across upgrades, the original process exits with the status of the newest successor."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from lb.ipc.channel import Message
+from lb.supervisor.children import Child, Process
+from lb.supervisor.upgrade_old import Step, Upgrading
+
+# A drained process that hands over its already exited successor, and exits once that is seen.
+BETWEEN = """\
+import json, os, socket, sys
+first = socket.socket(fileno=int(sys.argv[1]))
+ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+if (pid := os.fork()) == 0:
+    os._exit(7)
+if "reaped" in sys.argv:
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+socket.send_fds(first, [json.dumps({"kind": "heir", "pid": pid}).encode()], [ours.fileno()])
+ours.close()
+assert b"end" in first.recv(1000)
+assert not theirs.recv(1000)
+if "reaped" in sys.argv:
+    os.waitpid(pid, 0)
+    sys.exit(7)
+"""
+
+# A process that is killed right after handing over its successor, which exits on request.
+KILLED = """\
+import json, os, signal, socket, sys
+first = socket.socket(fileno=int(sys.argv[1]))
+ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+if (pid := os.fork()) == 0:
+    ours.close()
+    theirs.recv(1000)
+    os._exit(7)
+first.send(json.dumps({"kind": "leaving"}).encode())
+first.recv(1000)
+socket.send_fds(first, [json.dumps({"kind": "heir", "pid": pid}).encode()], [ours.fileno()])
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_newest_exit_status_is_known_if_its_predecessor_was_killed() -> None:
+    def start(_: list[str], fd: int) -> Process:
+        return subprocess.Popen([sys.executable, "-c", KILLED, str(fd)], pass_fds=[fd])
+
+    async def work() -> int:
+        ended = asyncio.get_running_loop().create_future()
+        instance = SimpleNamespace(stays=True, finish=ended.set_result)
+        upgrading = Upgrading(*cast(Any, (instance, None, None, None)))
+        upgrading._step = Step.DONE
+
+        def hear(child: Child, message: Message, fds: list[int]) -> None:
+            upgrading._on_message(child, message, fds)
+            if message["kind"] == "leaving":
+                child.channel.send("go on")
+                # Simulate noticing the exit late.
+                os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+
+        between = Child("the new supervisor", [], hear, upgrading._ended, start)
+        upgrading._successor = between
+        deadline = time.monotonic() + 60.0
+        while upgrading._successor is between or upgrading._leaving:
+            assert time.monotonic() < deadline
+            await asyncio.sleep(0.01)
+        upgrading.pass_on("quit")
+        return cast(int, await asyncio.wait_for(ended, 60.0))
+
+    assert asyncio.run(work()) == 7
+
+
+@pytest.mark.parametrize(("step", "drains"), [(Step.STARTING, True), (Step.WAITING, False)])
+def test_hung_new_process_does_not_block_later_upgrades(step: Step, drains: bool) -> None:
+    """No other upgrade starts until it exits. Its workers get time to drain first."""
+    later, killed = list[Any](), list[str]()
+    loop = SimpleNamespace(call_later=lambda *words: later.append(words))
+    channel = SimpleNamespace(send=lambda _: None)
+    program = SimpleNamespace(channel=channel, kill=lambda: killed.append("it"))
+    about = {"loop": loop, "drain": 30.0, "upgrade": None, "controller": None}
+    instance = SimpleNamespace(program=program, **about)
+    upgrading = Upgrading(*cast(Any, (instance, None, None, SimpleNamespace(status=len))))
+    upgrading._step = step
+    upgrading._fail("the new workers did not start serving")
+
+    [(seconds, act, *words)] = later
+    assert (seconds > 30.0) is drains
+    act(*words)
+    assert killed == ["it"]
+
+
+async def test_trial_run_without_output_fails_the_upgrade(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its exit status may be lost, and would then be read as success."""
+    done = subprocess.CompletedProcess([], 0, stdout="", stderr="ImportError: no\n")
+    monkeypatch.setattr("lb.supervisor.upgrade_old._run", lambda _: done)
+    said = list[str]()
+    instance = SimpleNamespace(config_path="", program=None, upgrade=None, controller=None)
+    service = SimpleNamespace(status=said.append)
+    upgrading = Upgrading(*cast(Any, (instance, None, None, service)))
+    upgrading._step = Step.TRYING
+    await upgrading._try()
+
+    assert "ImportError: no" in said[0]
+    assert upgrading._step is Step.NONE
+
+
+@pytest.mark.parametrize("words", [[], ["reaped"]])
+def test_newest_exit_status_is_known_before_its_predecessor_exits(
+    words: list[str],
+) -> None:
+    def start(_: list[str], fd: int) -> Process:
+        return subprocess.Popen([sys.executable, "-c", BETWEEN, str(fd), *words], pass_fds=[fd])
+
+    async def work() -> int:
+        ended = asyncio.get_running_loop().create_future()
+        instance = SimpleNamespace(stays=True, finish=ended.set_result)
+        upgrading = Upgrading(*cast(Any, (instance, None, None, None)))
+        upgrading._step = Step.DONE
+        upgrading._successor = Child(
+            "the new supervisor", [], upgrading._on_message, upgrading._ended, start
+        )
+        async with asyncio.timeout(60):
+            return cast(int, await ended)
+
+    assert asyncio.run(work()) == 7

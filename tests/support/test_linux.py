@@ -1,0 +1,157 @@
+"""Linux system calls that are made directly if this Python build lacks them."""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import select
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from lb.support import linux
+
+
+@pytest.fixture(params=["as it is", "as uv has it"])
+def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "as uv has it":
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
+
+
+@pytest.mark.usefixtures("python")
+def test_sealed_memory_cannot_be_resized() -> None:
+    with open(linux.memory_file("mine"), "r+b", buffering=0) as file:
+        file.write(b"12345678")
+        linux.seal(file.fileno())
+        with mmap.mmap(file.fileno(), 0) as shared:
+            shared[0:1] = b"0"
+
+        with pytest.raises(PermissionError):
+            file.truncate(4)
+
+        assert os.pread(file.fileno(), 9, 0) == b"02345678"
+        assert not os.get_inheritable(file.fileno())
+
+
+@pytest.mark.usefixtures("python")
+def test_sealed_memory_cannot_be_modified() -> None:
+    with open(linux.memory_file("mine"), "r+b", buffering=0) as file:
+        linux.seal(file.fileno(), content=True)
+
+        with pytest.raises(PermissionError):
+            file.write(b"1")
+
+
+@pytest.mark.parametrize(
+    ("quotas", "workers"),
+    [
+        ({}, 8),
+        ({"": "max 100000\n"}, 8),
+        ({"": "50000 100000\n"}, 1),  # A container that sees its own cgroup as the root.
+        ({"pods/lb": "max 100000\n", "pods": "250000 100000\n"}, 3),
+        ({"pods/lb": "150000 100000\n", "pods": "250000 100000\n"}, 2),
+        ({"pods": "9900000 100000\n"}, 8),
+        ({"cpu/old": "-1"}, 8),
+        ({"cpu/old": "120000"}, 2),  # cgroup v1.
+        ({"cpu": "50000"}, 1),
+    ],
+)
+def test_core_count_is_limited_by_the_cpu_quota(
+    quotas: dict[str, str], workers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(8)))
+    own = tmp_path / "own"
+    own.write_text("5:cpuset:/x\n4:cpu,cpuacct:/old\n1:name=systemd:/x\n0::/pods/lb\n")
+    for name, quota in quotas.items():
+        folder = tmp_path / "groups" / name
+        folder.mkdir(parents=True, exist_ok=True)
+        if name.startswith("cpu"):
+            (folder / "cpu.cfs_quota_us").write_text(f"{quota}\n")
+            (folder / "cpu.cfs_period_us").write_text("100000\n")
+        else:
+            (folder / "cpu.max").write_text(quota)
+    assert linux.cores(tmp_path / "groups", own) == workers
+
+
+@pytest.mark.usefixtures("python")
+def test_process_exit_can_be_awaited() -> None:
+    process = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+    with process, open(linux.process_descriptor(process.pid)) as watched:
+        assert select.select([watched], [], [], 0) == ([], [], [])
+        process.kill()
+        assert select.select([watched], [], [], 60)[0]
+
+
+@pytest.mark.usefixtures("python")
+def test_failed_system_call_raises_an_error() -> None:
+    with pytest.raises(OSError, match="Invalid argument"):
+        linux.process_descriptor(-1)
+
+
+def test_freed_memory_is_reused() -> None:
+    """Bodies are allocated constantly, and the kernel should not zero the same pages each time."""
+    script = """
+import resource
+from lb import linux
+
+def faults(rounds):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for _ in range(rounds):
+        bodies = [bytes(64000) for _ in range(32)]
+        del bodies
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+before = faults(100)
+linux.keep_freed_memory(4 << 20)
+faults(1)
+print(before, faults(100))
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
+    before, after = map(int, done.stdout.split())
+    assert after < before / 10
+
+
+def test_process_exit_is_detected_when_a_filter_blocks_the_system_call(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refused(pid: int) -> int:
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr(os, "pidfd_open", refused, raising=False)
+    child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
+    end = linux.process_descriptor(child.pid)
+    try:
+        assert select.select([end], [], [], 0) == ([], [], [])
+        child.communicate(b"\n")
+        assert select.select([end], [], [], 30)[0] == [end]
+        assert child.returncode == 0
+    finally:
+        os.close(end)
+
+
+@pytest.mark.parametrize(
+    ("number", "otherwise", "ours"),
+    [
+        (errno.EMFILE, 0, True),
+        (errno.ECONNREFUSED, 0, False),
+        (errno.EADDRNOTAVAIL, 0, True),  # All local ports for that destination are in use.
+        (errno.EADDRNOTAVAIL, errno.EADDRNOTAVAIL, False),  # A container without IPv6.
+        (errno.EADDRNOTAVAIL, errno.EMFILE, True),
+    ],
+)
+def test_local_errors_are_not_blamed_on_the_backend(
+    number: int, otherwise: int, ours: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Datagrams(socket.socket):
+        def connect(self, address: object) -> None:
+            if otherwise:
+                raise OSError(otherwise, os.strerror(otherwise))
+
+    monkeypatch.setattr(socket, "socket", Datagrams)
+
+    assert linux.is_own_lack(OSError(number, os.strerror(number)), "127.0.0.1") is ours

@@ -1,0 +1,614 @@
+"""
+Automated checks of the project's style and architecture rules.
+
+The layer order is read from docs/architecture.md, so the page and the test cannot drift apart.
+Every exception to a rule is listed here with its reason, and an unused exception fails too.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+from lb.supervisor.fork_server import SHARED
+from lb.support.gc_control import no_collections
+
+ROOT = Path(__file__).resolve().parent.parent
+
+FILE_LINES_MAX = 700  # A file should cover one idea; the limit prompts a review of that.
+FUNCTION_LINES_MAX = 60
+BOOLS_MAX = 3
+CIRCLE_MAX = 6
+NAMESAKES_MAX = 2  # For example, a config section and its value in the model.
+
+LONG_FILES: dict[str, str] = {
+    "lb/config/schema.py": "most of it is the descriptions of config keys",
+    "lb/proxy/clients/http1.py": "HTTP/1.1 with clients, both ways",
+    "lb/proxy/clients/http2.py": "its memory, flood and shutdown rules share stream state",
+    "lb/proxy/exchange.py": "the life of one request is read in one place",
+}
+LONG_FUNCTIONS: dict[str, str] = {}
+MANY_BOOLS: dict[str, str] = {
+    "lb/proxy/backends/http1.py BackendConnection": "beside its Phase, an Enum",
+    "lb/http1/parser.py RequestFields": "facts read off one head, each of them final",
+    "lb/http1/parser.py ResponseFields": "as above",
+    "lb/proxy/clients/http1.py ClientConnection": "beside its Phase, an Enum",
+    "lb/proxy/backends/http2.py Http2BackendStream": "both directions, which end apart",
+    "lb/proxy/clients/http2.py Http2Connection": "both directions, and the loop",
+    "lb/proxy/clients/http2_stream.py Http2Stream": "both directions, which end apart",
+    "lb/proxy/exchange.py Exchange": "its Step is an Enum; these are facts of the two messages",
+}
+COMMON_NAMES: dict[str, str] = {"Config": "each plugin has its own, found by this name"}
+AWAITED: dict[str, str] = {}  # Modules whose first user has not been added yet.
+BROAD_EXCEPTS: dict[str, str] = {
+    "lb/discovery/dns.py DnsClient._run": "stored, and raised to the caller that waits",
+    "lb/balance/plugin_balancer.py Guarded.follow": "a plugin's balancer that fails is followed by ours",
+    "lb/balance/plugin_balancer.py Guarded.pick": "likewise",
+    "lb/balance/plugin_balancer.py Guarded._tell": "likewise",
+    "lb/proxy/static/io_threads.py DiskThreads._work": "logged, and told to whoever waits in the loop",
+    "lb/proxy/plugins/chain.py Chain.ask": "a hook that fails is counted and stood in for",
+    "lb/proxy/plugins/chain.py Chain.respond": "likewise",
+    "lb/proxy/plugins/chain.py Chain.finish": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks.request_data": "one that fails cuts the message",
+    "lb/proxy/plugins/hooks.py PluginHooks._reworked": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks._pass_on": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks.send_data": "likewise",
+    "lb/proxy/plugins/hooks.py PluginHooks.send_end": "likewise",
+    "lb/proxy/plugins/host.py LiveContext._guard": "a plugin's task that fails is logged",
+    "lb/proxy/plugins/host.py PluginHost._start": "one that cannot be made is replaced",
+    "lb/control/parser_process.py _answer_and_end": "a fork that fails says why, and ends",
+    "lb/supervisor/fork_server.py _run_and_end": "likewise",
+    "lb/health/probe.py _ask_plugin": "what a plugin's check raises is its answer",
+    "lb/admin/plugin_dry_run.py trial": "a plugin that fails is what was to be found out",
+    "lb/cluster/raft_replica.py Replica._do": "a member that failed half way stops, and says so",
+    "lb/cluster/transport/peers.py Peers._keep": "logged; given up, a member would seem to be away",
+    "lb/admin/middleware.py answer_errors": "a bug becomes a logged 500, never a dead admin",
+}
+
+WORKERS_NEVER = {"pydantic", "aiohttp", "click", "rich", "cryptography", "prometheus_client", "dns"}
+COROUTINES_ALLOWED = {"lb/proxy/listener.py", "lb/proxy/sockets/tls.py", "lb/proxy/worker.py"}
+VAGUE_NAMES = {"utils", "util", "common", "helpers", "helper", "manager", "misc", "core", "base"}
+UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")  # unfinished-words: this line may.
+
+PURE = ("registry", "balance", "raft", "http", "http1")
+OUTSIDE_WORLD = {
+    "asyncio", "os", "random", "secrets", "select", "selectors", "socket", "ssl", "subprocess",
+    "tempfile", "threading", "time", "uuid",
+}  # fmt: skip
+IMPURE_CALLS = {"open", "print", "hash", "datetime.now"}  # hash() is salted per process.
+
+
+# --- Reading the tree -------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Import:
+    """An internal or external import, as a dotted name."""
+
+    name: str
+    line: int
+    typing_only: bool
+
+
+@dataclass(frozen=True)
+class Source:
+    """One Python file, parsed."""
+
+    path: str  # Relative to the root, with forward slashes.
+    text: str
+    tree: ast.Module
+
+    @property
+    def module(self) -> str:
+        """Return the dotted module name. A package is named after its directory."""
+        return self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+    def where(self, line: int) -> str:
+        """Return a location that editors can jump to."""
+        return f"{self.path}:{line}"
+
+
+@cache
+def sources(folder: str) -> tuple[Source, ...]:
+    """Return all Python files under a project directory."""
+    found = []
+    for path in sorted((ROOT / folder).rglob("*.py")):
+        text = path.read_text()
+        found.append(Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text)))
+    return tuple(found)
+
+
+def everything() -> tuple[Source, ...]:
+    """Return all of the project's Python files."""
+    return sources("lb") + sources("tests") + sources("bench") + sources("plugins")
+
+
+@cache
+def modules() -> dict[str, Source]:
+    """Return the package's files by module name."""
+    return {source.module: source for source in sources("lb")}
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Return the nodes inside a node, skipping expressions, which are many and define nothing."""
+    return (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
+
+
+@cache
+def imports_of(source: Source) -> tuple[Import, ...]:
+    """Return all of a file's imports, and whether each is only for type checking."""
+
+    def walk(node: ast.AST, typing_only: bool) -> Iterator[Import]:
+        for child in statements(node):
+            if isinstance(child, ast.Import):
+                for alias in child.names:
+                    yield Import(alias.name, child.lineno, typing_only)
+            elif isinstance(child, ast.ImportFrom) and child.module:
+                for alias in child.names:
+                    whole = f"{child.module}.{alias.name}"
+                    name = whole if whole in modules() else child.module
+                    yield Import(name, child.lineno, typing_only)
+            elif isinstance(child, ast.If) and "TYPE_CHECKING" in ast.unparse(child.test):
+                for part in child.body:
+                    yield from walk(ast.Module([part], []), True)
+                for part in child.orelse:
+                    yield from walk(ast.Module([part], []), typing_only)
+            else:
+                yield from walk(child, typing_only)
+
+    return tuple(walk(source.tree, False))
+
+
+Node = TypeVar("Node", bound=ast.AST)
+
+
+@cache
+def all_nodes(source: Source) -> tuple[ast.AST, ...]:
+    """Return all syntax nodes of a file, which many tests search."""
+    return tuple(ast.walk(source.tree))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _trees() -> Iterator[None]:
+    """Exclude the syntax nodes from garbage collection, where they would cost a second per pass."""
+    with no_collections():
+        yield
+        for remembered in (sources, modules, imports_of, all_nodes, prose_lines):
+            remembered.cache_clear()
+
+
+def nodes(source: Source, kind: type[Node]) -> Iterator[Node]:
+    """Return a file's syntax nodes of one kind."""
+    return (node for node in all_nodes(source) if isinstance(node, kind))
+
+
+def functions(source: Source) -> Iterator[tuple[str, ast.FunctionDef | ast.AsyncFunctionDef]]:
+    """Return a file's functions with their qualified names, such as Class.method."""
+
+    def walk(node: ast.AST, prefix: str) -> Iterator[tuple[str, ast.FunctionDef]]:
+        for child in statements(node):
+            if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
+                yield prefix + child.name, child  # type: ignore[misc]  # Either kind will do.
+                yield from walk(child, f"{prefix}{child.name}.")
+            elif isinstance(child, ast.ClassDef):
+                yield from walk(child, f"{prefix}{child.name}.")
+            else:
+                yield from walk(child, prefix)
+
+    yield from walk(source.tree, "")
+
+
+def agree(found: dict[str, str], excepted: dict[str, str]) -> None:
+    """Fail on violations that have no exception, and on unused exceptions."""
+    too_much = [text for key, text in found.items() if key not in excepted]
+    assert not too_much, "\n".join(too_much)
+    unneeded = sorted(set(excepted) - set(found))
+    assert not unneeded, f"exceptions that are no longer needed: {unneeded}"
+
+
+# --- Layers -----------------------------------------------------------------------------------
+
+
+def architecture() -> str:
+    """Return the architecture page that the code is checked against."""
+    return (ROOT / "docs/architecture.md").read_text()
+
+
+@cache
+def layers(name: str = "layers") -> dict[str, int]:
+    """Return the components listed in docs/architecture.md, each with its layer index."""
+    block = re.search(rf"^```{name}\n(.*?)^```", architecture(), re.MULTILINE | re.DOTALL)
+    assert block, f"docs/architecture.md has a list in a block named `{name}`"
+    return {
+        part: place for place, layer in enumerate(block[1].split("|")) for part in layer.split()
+    }
+
+
+def layer_of(module: str) -> str:
+    """Return the listed component that a module belongs to: `http1` for `lb.http1.parser`."""
+    return module.split(".")[1]
+
+
+def test_every_module_belongs_to_a_listed_layer() -> None:
+    words = {layer_of(name) for name in modules() if name != "lb"}
+
+    assert words <= set(layers()), f"give a place in docs/architecture.md: {words - set(layers())}"
+    assert set(layers()) <= words, f"in the list, but not there: {set(layers()) - words}"
+
+
+def test_modules_import_only_from_lower_layers() -> None:
+    wrong = []
+    for source in sources("lb"):
+        for imported in imports_of(source):
+            if not imported.name.startswith("lb.") or source.module == "lb":
+                continue
+            mine, theirs = layer_of(source.module), layer_of(imported.name)
+            if mine != theirs and layers()[theirs] <= layers()[mine]:
+                wrong.append(f"{source.where(imported.line)}: {mine} imports {imported.name}")
+
+    assert not wrong, "\n".join(wrong)
+
+
+def test_there_are_no_import_cycles() -> None:
+    """Imports that are used only for type annotations may go both ways."""
+    graph = {
+        source.module: {each.name for each in imports_of(source) if not each.typing_only}
+        & set(modules())
+        for source in sources("lb")
+    }
+    try:
+        tuple(TopologicalSorter(graph).static_order())
+    except CycleError as error:
+        pytest.fail(" <- ".join(error.args[1]))
+
+
+@pytest.mark.parametrize("folder", ["lb/proxy", "lb/cluster"])
+def test_type_only_import_cycles_are_small(folder: str) -> None:
+    """Only a few modules may depend on each other, even through type annotations."""
+    graph = {
+        source.module: {each.name for each in imports_of(source)} & set(modules())
+        for source in sources(folder)
+    }
+
+    def known(start: str) -> set[str]:
+        found, left = set[str](), [start]
+        while left:
+            new = graph.get(left.pop(), set()) - found
+            found |= new
+            left += new
+        return found
+
+    reach = {name: known(name) for name in graph}
+    for name, all_known in reach.items():
+        circle = sorted(each for each in all_known if name in reach.get(each, ()))
+        assert len(circle) <= CIRCLE_MAX, " ".join(circle)
+
+
+def closure(start: str) -> dict[str, str]:
+    """Return everything that `start` imports transitively, each with its importer."""
+    found, left = {start: "the start"}, [start]
+    while left:
+        source = modules()[left.pop()]
+        for imported in imports_of(source):
+            if imported.typing_only:
+                continue
+            parts = imported.name.split(".")
+            names = [".".join(parts[:end]) for end in range(1, len(parts) + 1)]
+            for name in names if parts[0] == "lb" else names[:1]:
+                if name not in found:
+                    found[name] = source.module
+                    if name in modules():
+                        left.append(name)
+    return found
+
+
+def test_workers_import_only_what_they_need() -> None:
+    brought = closure("lb.proxy.worker")
+
+    heavy = {name: brought[name] for name in WORKERS_NEVER & set(brought)}
+    assert not heavy, f"imported on the way to lb.proxy.worker: {heavy}"
+    control = [name for name in brought if name.startswith("lb.control")]
+    assert not control, f"a worker has no control plane in it: {control}"
+
+
+def test_entry_points_do_not_import_each_other() -> None:
+    assert not [name for name in closure("lb.control.controller") if name.startswith("lb.proxy")]
+
+
+def test_the_fork_server_shares_what_controller_and_workers_need() -> None:
+    """Modules imported before the first fork are loaded only once, and delay no child."""
+    shared = {name for each in SHARED for name in closure(each)}
+    both = closure("lb.proxy.worker").keys() & closure("lb.control.lifecycle").keys()
+
+    assert not shared - both
+    assert {"lb.model", "lb.http1.parser", "lb.http.routing", "lb.plugin.api"} <= shared
+
+
+def test_real_worker_imports_no_forbidden_module() -> None:
+    code = "import sys, lb.proxy.worker; print(*sys.modules)"
+    command = [sys.executable, "-c", code]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
+
+    assert done.returncode == 0, done.stderr
+    assert not WORKERS_NEVER & set(done.stdout.split())
+
+
+def test_every_module_is_reachable_from_an_entry_point() -> None:
+    """Entry points are `python -m` targets, dynamically imported modules, and plugin imports."""
+    texts = [source.text for source in sources("lb")]
+    mains = [
+        name
+        for name, source in modules().items()
+        if name.endswith(".__main__")
+        or '__name__ == "__main__"' in source.text
+        or any(f'import_module(f"{name.rpartition(".")[0]}.' in text for text in texts)
+    ]
+    for plugin in sources("plugins"):
+        mains += {imported.name for imported in imports_of(plugin)} & set(modules())
+    reached: set[str] = set()
+    for main in mains:
+        reached |= set(closure(main))
+
+    unneeded = sorted(set(AWAITED) & reached)
+    assert not unneeded, f"exceptions that are no longer needed: {unneeded}"
+    for module in AWAITED:
+        reached |= set(closure(module))
+    dead = [name for name in modules() if name not in reached]
+    assert not dead, f"nothing imports {dead}"
+
+
+def test_pure_modules_do_not_touch_the_outside_world() -> None:
+    wrong = []
+    for source in sources("lb"):
+        if source.module == "lb" or layer_of(source.module) not in PURE:
+            continue
+        wrong += [
+            f"{source.where(imported.line)}: imports {imported.name}"
+            for imported in imports_of(source)
+            if not imported.typing_only and imported.name.split(".")[0] in OUTSIDE_WORLD
+        ]
+        wrong += [
+            f"{source.where(node.lineno)}: calls {ast.unparse(node.func)}"
+            for node in nodes(source, ast.Call)
+            if ast.unparse(node.func) in IMPURE_CALLS
+        ]
+
+    assert not wrong, "\n".join(wrong)
+
+
+# --- Size and shape ---------------------------------------------------------------------------
+
+
+@cache
+def prose_lines(source: Source) -> frozenset[int]:
+    """Return the numbers of the docstring and comment lines, which no length limit counts."""
+    lines = enumerate(source.text.splitlines(), 1)
+    found = {number for number, line in lines if line.lstrip().startswith("#")}
+    for node in nodes(source, ast.Expr):
+        if isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            found.update(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return frozenset(found)
+
+
+def test_files_are_within_the_line_limit() -> None:
+    long = {
+        source.path: f"{source.path}: {lines} lines"
+        for source in everything()
+        if (lines := source.text.count("\n") - len(prose_lines(source))) > FILE_LINES_MAX
+    }
+
+    agree(long, LONG_FILES)
+
+
+def test_functions_are_within_the_line_limit() -> None:
+    long = {}
+    for source in everything():
+        for name, node in functions(source):
+            span = set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+            if (lines := len(span - prose_lines(source))) > FUNCTION_LINES_MAX:
+                key = f"{source.path} {name}"
+                long[key] = f"{source.where(node.lineno)}: {name} has {lines} lines"
+
+    agree(long, LONG_FUNCTIONS)
+
+
+def bools_of(node: ast.ClassDef) -> set[str]:
+    """Return names of attributes that hold True or False, by annotation or by assignment."""
+    found = set()
+    for child in ast.walk(node):
+        if isinstance(child, ast.AnnAssign) and ast.unparse(child.annotation) == "bool":
+            found.add(ast.unparse(child.target).removeprefix("self."))
+        elif isinstance(child, ast.Assign) and ast.unparse(child.value) in {"True", "False"}:
+            targets = map(ast.unparse, child.targets)
+            found |= {name[5:] for name in targets if re.fullmatch(r"self\.\w+", name)}
+    return found
+
+
+def test_state_is_not_kept_in_booleans() -> None:
+    many = {}
+    for source in sources("lb"):
+        for node in nodes(source, ast.ClassDef):
+            if len(names := bools_of(node)) > BOOLS_MAX:
+                key = f"{source.path} {node.name}"
+                many[key] = f"{source.where(node.lineno)}: {sorted(names)}: an Enum says it better"
+
+    agree(many, MANY_BOOLS)
+
+
+def test_names_are_descriptive() -> None:
+    vague = [source.path for source in everything() if Path(source.path).stem in VAGUE_NAMES]
+    assert not vague
+
+
+def test_names_are_not_reused_for_different_things() -> None:
+    places = defaultdict(list)
+    for source in sources("lb") + sources("plugins"):
+        for node in nodes(source, ast.ClassDef):
+            places[node.name].append(source.where(node.lineno))
+    common = {
+        name: f"{name} is each of {', '.join(found)}"
+        for name, found in places.items()
+        if len(found) > NAMESAKES_MAX
+    }
+
+    agree(common, COMMON_NAMES)
+
+
+# --- Conventions ---
+
+
+def test_the_data_path_awaits_nothing() -> None:
+    wrong = [
+        source.where(node.lineno)
+        for source in sources("lb/proxy")
+        if source.path not in COROUTINES_ALLOWED
+        for node in all_nodes(source)
+        if isinstance(node, ast.AsyncFunctionDef | ast.AsyncFor | ast.AsyncWith | ast.Await)
+    ]
+
+    assert not wrong, f"callbacks, not coroutines: {wrong}"
+
+
+def test_every_queue_has_a_named_limit() -> None:
+    wrong = []
+    for source in sources("lb"):
+        for node in nodes(source, ast.Call):
+            made = ast.unparse(node.func).rpartition(".")[2].partition("[")[0]
+            if made in {"deque", "Queue", "SimpleQueue", "LifoQueue"} and "_MAX" not in source.text:
+                wrong.append(f"{source.where(node.lineno)}: {made} without a _MAX in the file")
+
+    assert not wrong, "\n".join(wrong)
+
+
+def test_the_files_of_the_architecture_page_exist() -> None:
+    blocks = re.findall(r"^```files\n(.*?)^```", architecture(), re.MULTILINE | re.DOTALL)
+
+    assert blocks
+    missing = [n for n in " ".join(blocks).split() if not (ROOT / "lb" / f"{n}.py").exists()]
+    assert not missing
+
+
+def test_imports_are_absolute() -> None:
+    wrong = [
+        source.where(node.lineno)
+        for source in everything()
+        for node in nodes(source, ast.ImportFrom)
+        if node.level
+    ]
+
+    assert not wrong
+
+
+def test_no_error_is_swallowed() -> None:
+    broad = {}
+    for source in sources("lb"):
+        for name, function in functions(source):
+            for node in ast.walk(function):
+                if isinstance(node, ast.ExceptHandler) and catches_all(node):
+                    key = f"{source.path} {name}"
+                    broad[key] = f"{source.where(node.lineno)}: {name} catches everything"
+
+    agree(broad, BROAD_EXCEPTS)
+
+
+def catches_all(handler: ast.ExceptHandler) -> bool:
+    """Whether a handler catches every exception without re-raising it."""
+    caught = re.findall(r"\w+", ast.unparse(handler.type)) if handler.type else ["Exception"]
+    passes_on = any(isinstance(node, ast.Raise) for node in ast.walk(handler))
+    # FAILURES is an equivalent alias: everything that a plugin may raise.
+    return not passes_on and bool({"Exception", "BaseException", "FAILURES"} & set(caught))
+
+
+def name_of(called: ast.expr) -> str:
+    """Return the last component of the callee's name."""
+    return str(getattr(called, "attr", getattr(called, "id", "")))
+
+
+def polls(function: ast.AST) -> set[int]:
+    """Return the lines inside loops that poll until a deadline or pace a client."""
+    lines: set[int] = set()
+    for node in ast.walk(function):
+        if isinstance(node, ast.While) and re.search("deadline|_pace", ast.unparse(function)):
+            lines |= set(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return lines
+
+
+def test_tests_wait_for_conditions_instead_of_sleeping() -> None:
+    """A sleep is a guess. Only a loop that polls until a deadline may pause."""
+    wrong = []
+    for source in sources("tests"):
+        allowed = set().union(*(polls(function) for _, function in functions(source)))
+        for node in nodes(source, ast.Call):
+            called = name_of(node.func)
+            just_a_turn = called == "sleep" and node.args and ast.unparse(node.args[0]) == "0"
+            if called == "sleep" and not just_a_turn and node.lineno not in allowed:
+                wrong.append(f"{source.where(node.lineno)}: sleeps")
+            if called in {"Mock", "MagicMock", "AsyncMock"}:
+                wrong.append(f"{source.where(node.lineno)}: a mock; a small real thing is better")
+
+    assert not wrong, "\n".join(wrong)
+
+
+def test_no_unfinished_work_markers_remain() -> None:
+    names = [source.path for source in everything()]
+    names += [path.relative_to(ROOT).as_posix() for path in documents()]
+    wrong = []
+    for name in names:
+        for number, line in enumerate((ROOT / name).read_text().splitlines(), 1):
+            if UNFINISHED.search(line) and "unfinished-words" not in line:
+                wrong.append(f"{name}:{number}: {line.strip()}")
+
+    assert not wrong, "\n".join(wrong)
+
+
+def documents() -> list[Path]:
+    """Return the project's documentation pages."""
+    return [
+        *ROOT.glob("*.md"),
+        *(
+            path
+            for folder in ("docs", "bench", "plugins")
+            for path in (ROOT / folder).rglob("*.md")
+        ),
+    ]
+
+
+# --- Tests of the checks ---
+
+
+def example(text: str) -> Source:
+    """Return a synthetic source file."""
+    return Source("lb/example.py", text, ast.parse(text))
+
+
+@pytest.mark.parametrize(
+    ("text", "typing_only"),
+    [
+        ("import lb.cli", False),
+        ("def f():\n    import lb.cli", False),
+        ("if TYPE_CHECKING:\n    import lb.cli", True),
+        ("if not here:\n    pass\nelse:\n    from lb.cli import main", False),
+    ],
+)
+def test_imports_are_detected_anywhere_in_a_file(text: str, typing_only: bool) -> None:
+    assert [(found.name, found.typing_only) for found in imports_of(example(text))] == [
+        ("lb.cli", typing_only)
+    ]
+
+
+def test_methods_and_booleans_are_detected() -> None:
+    source = example("class A:\n    x: bool\n    async def f(self):\n        self.y = True\n")
+
+    assert [name for name, _ in functions(source)] == ["A.f"]
+    assert [bools_of(node) for node in nodes(source, ast.ClassDef)] == [{"x", "y"}]

@@ -1,0 +1,95 @@
+"""Helpers for cache tests: a caching worker, and backends that count their requests."""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from lb.model import PluginCode, PluginUse, Route, RouteCache
+from lb.plugin.loader import digest_of
+from wire.harness import Connection, Origin, Proxy, answering, response, until
+
+ROUTE = Route("shop", upstream="app", cache=RouteCache())
+PLUGINS = Path(__file__).parents[2] / "plugins"
+MINUTE = b"Cache-Control: max-age=60"
+
+
+@contextmanager
+def caching(
+    script: Callable[[Connection, int], None] | bytes,
+    route: Route = ROUTE,
+    memory: int = 10**6,
+    **more: Any,
+) -> Iterator[tuple[Proxy, Origin]]:
+    """Run a worker with one cached route. If `script` is bytes, it is every response."""
+    script = answering(script) if isinstance(script, bytes) else script
+    with Origin(script) as origin:
+        proxy = Proxy([origin], routes=[route], **more)
+        proxy._plans = replace(proxy._plans, cache_memory=memory)
+        with proxy:
+            yield proxy, origin
+
+
+def ask(proxy: Proxy, path: str = "/", *fields: str, method: str = "GET", host: str = "a") -> bytes:
+    """Send a request and return the raw response."""
+    lines = "".join(f"{field}\r\n" for field in (f"Host: {host}", *fields))
+    return proxy.talk(f"{method} {path} HTTP/1.1\r\n{lines}Connection: close\r\n\r\n".encode())
+
+
+def counting(*fields: bytes, status: bytes = b"200 OK") -> Callable[[Connection, int], None]:
+    """Make a backend script whose response body is the request's sequence number."""
+    number = iter(range(1, 10_000))
+
+    def script(connection: Connection, _: int) -> None:
+        while connection.request() is not None:
+            connection.send(response(b"%d" % next(number), *fields, status=status))
+
+    return script
+
+
+def body(answer: bytes) -> bytes:
+    return answer.partition(b"\r\n\r\n")[2]
+
+
+def grow_old(proxy: Proxy, seconds: float = 3600.0) -> None:
+    """Age all cached responses by `seconds`."""
+    for place in proxy.server.config.cache.store.places.values():
+        for kept in place.answers:
+            # Backdating `asked` instead could give a time before boot on a freshly started machine.
+            kept.terms = kept.terms._replace(age=kept.terms.age + seconds)
+
+
+@contextmanager
+def crowd(proxy: Proxy, size: int = 10) -> Iterator[list[socket.socket]]:
+    """Send `size` identical requests; all but the first wait for the first one's fetch."""
+
+    def here() -> int:
+        places = proxy.server.config.cache.store.places.values()
+        return sum(1 + len(each.waiting) for place in places for each in place.flights.values())
+
+    def more_than(count: int) -> Callable[[], bool]:
+        return lambda: bool(proxy.call(here) > count)
+
+    with ExitStack() as stack:
+        socks = [stack.enter_context(proxy.connect()) for _ in range(size)]
+        for number, sock in enumerate(socks):
+            sock.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+            until(more_than(number), f"{number} who wait")
+        yield socks
+
+
+def install_included(proxy: Proxy, name: str, settings: dict[str, Any]) -> None:
+    """Apply a bundled plugin to all requests."""
+    source = (PLUGINS / f"{name}.py").read_bytes()
+    digest = digest_of(source)
+    plans = replace(
+        proxy._plans,
+        plugins=(PluginUse(name, "plugins", "closed", json.dumps(settings)),),
+        code=(PluginCode(name, digest, f"{name}.py", name),),
+    )
+    proxy.call(lambda: proxy.server.config.install(plans, None, None, None, None, {digest: source}))

@@ -1,0 +1,73 @@
+"""Access log lines and the in-memory records of recent requests."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from lb.model import AccessLog, Endpoint
+from wire.harness import Origin, Proxy, answering, response
+
+CHUNKED = (
+    b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n6\r\n world\r\n0\r\n\r\n"
+)
+
+
+def ask(proxy: Proxy, method: bytes = b"GET") -> bytes:
+    fields = b"Host: a\r\nCookie: id=secret\r\nConnection: close\r\n"
+    return proxy.talk(b"%b / HTTP/1.1\r\n%b\r\n" % (method, fields))
+
+
+@pytest.mark.parametrize(
+    ("answer", "method", "size"),
+    [
+        (response(b"hello"), b"GET", 5),
+        (response(b"x" * 300_000), b"GET", 300_000),
+        (CHUNKED, b"GET", 11),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n", b"HEAD", 0),
+        (b"", b"GET", None),
+    ],
+    ids=["short", "long", "chunked", "head", "an error of ours"],
+)
+def test_combined_format_logs_the_body_size(
+    tmp_path: Path, answer: bytes, method: bytes, size: int | None
+) -> None:
+    path = tmp_path / "access.log"
+    script = answering(answer) if answer else lambda *_: None
+    with Origin(script) as origin, Proxy([origin]) as proxy:
+        proxy.install(replace(proxy._plans, access_log=AccessLog(str(path), "combined")))
+        got = ask(proxy, method)
+
+    body = got.partition(b"\r\n\r\n")[2]
+    line = path.read_text()
+    assert f'" {got[9:12].decode()} {len(body) if size is None else size} "-" "-"\n' in line
+
+
+def test_record_of_a_failed_request_has_no_cookies(tmp_path: Path) -> None:
+    log = AccessLog(str(tmp_path / "log"), "{status} {header:cookie}")
+    with Origin(lambda connection, _: connection.close()) as origin, Proxy([origin]) as proxy:
+        proxy.install(replace(proxy._plans, access_log=log))
+        assert ask(proxy).startswith(b"HTTP/1.1 502 ")
+        [record] = proxy.server.worker.failed
+
+    assert "secret" not in repr(record)
+    assert (tmp_path / "log").read_text() == "502 id=secret\n"
+
+
+def test_log_identifies_the_endpoint_of_each_attempt(tmp_path: Path) -> None:
+    """The name of a Kubernetes service, for example, does not identify the failing pod."""
+    log = AccessLog(str(tmp_path / "log"))
+    with Origin(answering(response())) as one, Origin(answering(response())) as other:
+        service = [Endpoint("shop", each.address) for each in (one, other)]
+        with Proxy(service) as proxy:
+            proxy.install(replace(proxy._plans, access_log=log))
+            for _ in range(4):
+                ask(proxy)
+    lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
+    tries = [tried for line in lines for tried in line["tries"]]
+
+    assert {tried["backend"] for tried in tries} == {"shop"}
+    assert {tried["endpoint"] for tried in tries} == {one.address, other.address}

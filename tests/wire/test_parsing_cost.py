@@ -1,0 +1,137 @@
+"""
+Parsing time is linear in the size of every part of a request.
+
+The tests measure this thread's CPU time, which other load can only increase. They repeat the
+measurement until it looks linear once, which quadratic code never does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from time import thread_time_ns
+from typing import Final
+
+import pytest
+
+from lb.errors import AccordError
+from lb.http.client_info import behind, direct
+from lb.http.message import cookie_value
+from lb.http.paths import normalise, plainest
+from lb.http1.fast_parser import read_request
+from lb.http1.forwarding import request_block, request_trailers
+from lb.http1.framing import ChunkedBody, FramingError
+from lb.http1.start_lines import judge_request_begun
+from lb.http2 import translate as http2
+from lb.net.cidr import Networks
+
+FEW: Final = 500
+TIMES: Final = 8
+LINEAR: Final = TIMES * 2.5  # Quadratic growth would give 64.
+TRIES: Final = 40
+ANY: Final = 10**9
+NOBODY: Final = direct("192.0.2.1")
+
+Work = Callable[[], object]
+
+
+def path(text: str) -> Work:
+    return lambda: plainest(normalise(text))
+
+
+def head(line: bytes = b"/", fields: bytes = b"") -> Work:
+    octets = b"GET %b HTTP/1.1\r\nHost: a\r\n%b\r\n" % (line, fields)
+    return lambda: request_block(read_request(octets, None, ANY, ANY), b"a", NOBODY, b"lb")
+
+
+def http2_head(*fields: tuple[bytes, bytes]) -> Work:
+    pseudo = [(b":method", b"GET"), (b":path", b"/"), (b":authority", b"a")]
+
+    def work() -> object:
+        read = http2.read_request([*pseudo, *fields], None, ANY, ANY, whole=True)
+        return http2.metadata_of(read, [], ())
+
+    return work
+
+
+def proxied(fields: bytes) -> Work:
+    trust = Networks(["0.0.0.0/0"])
+    return lambda: behind(b"\r\n" + fields + b"\r\n", NOBODY, trust)
+
+
+def body(octets: bytes, piece: int = 0) -> Work:
+    def work() -> None:
+        reader, step = ChunkedBody(), piece or len(octets)
+        for at in range(0, len(octets), step):
+            reader.take(octets[at : at + step])
+
+    return work
+
+
+def begun(octets: bytes) -> Work:
+    """Return work that parses request headers as they arrive in small pieces."""
+
+    def work() -> None:
+        for size in range(8, len(octets), 8):
+            judge_request_begun(octets[:size], size - 8)
+
+    return work
+
+
+def numbered(form: bytes, count: int) -> bytes:
+    return b"".join(form % number for number in range(count))
+
+
+PARTS: Final[dict[str, Callable[[int], Work]]] = {
+    "segments": lambda n: path("/a" * n),
+    "slashes": lambda n: path("/" * n),
+    "dot segments": lambda n: path("/a/.." * n),
+    "dots": lambda n: path("/" + "." * n + "/x"),
+    "escapes": lambda n: path("/" + "%41" * n),
+    "escapes of escapes": lambda n: path("/%" + "25" * n),
+    "encoded slashes": lambda n: path("/a" + "%2F" * n),
+    "parameters": lambda n: path("/a" + ";" * n + "/;" * n),
+    "spaces at an end": lambda n: path("/a" + "%20." * n),
+    "a query": lambda n: head(b"/?" + b"a=b&" * n),
+    "letters beyond ASCII": lambda n: head(b"/" + b"\xc3\xa9" * n),
+    "a long field": lambda n: head(fields=b"X: a" + b" " * n + b"a\r\n"),
+    "a long name": lambda n: head(fields=b"X." * n + b": a\r\n"),
+    "fields": lambda n: head(fields=numbered(b"X-%d: a\r\n", n)),
+    "fields alike": lambda n: head(fields=b"X: a\r\n" * n),
+    "claims": lambda n: head(fields=b"X-Forwarded-A: a\r\n" * n),
+    "Via": lambda n: head(fields=b"Via: a\r\n" * n),
+    "options of a connection": lambda n: head(
+        fields=b"Connection: " + numbered(b"a%d,", n) + b"\r\n" + numbered(b"a%d: b\r\n", n)
+    ),
+    "cookies": lambda n: lambda: cookie_value(b"\r\nCookie: " + b"a=b;" * n + b"\r\n", b"x"),
+    "who it came through": lambda n: proxied(
+        b"X-Forwarded-For: " + b"192.0.2.7:80," * n + b"192.0.2.7"
+    ),
+    "chunks": lambda n: body(b"1\r\na\r\n" * n),
+    "extensions": lambda n: body(b"1;a=b\r\na\r\n" * n, piece=3),
+    "a chunk in pieces": lambda n: body(b"fffff\r\n" + b"a" * n * 8, piece=8),
+    "trailers": lambda n: lambda: request_trailers(b"a: b\r\n" * n, ()),
+    "a line in pieces": lambda n: begun(b"GET /" + b"a" * n * 2),
+    "fields in pieces": lambda n: begun(b"GET / HTTP/1.1\r\n" + b"a: b\r\n" * n),
+    "HTTP/2: cookies": lambda n: http2_head(*[(b"cookie", b"a=b")] * n),
+    "HTTP/2: fields": lambda n: http2_head(*((b"x_%d" % number, b"a") for number in range(n))),
+    "HTTP/2: a long name": lambda n: http2_head((b"x_" * n, b"a")),
+}
+
+
+def cost(work: Work) -> int:
+    before = thread_time_ns()
+    with suppress(AccordError, FramingError):  # Rejection must be linear too.
+        work()
+    return thread_time_ns() - before
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_parsing_time_is_linear(part: str) -> None:
+    few, many = PARTS[part](FEW), PARTS[part](FEW * TIMES)
+    least = cost(few), cost(many)
+    for _ in range(TRIES):
+        least = min(least[0], cost(few)), min(least[1], cost(many))
+        if least[1] < least[0] * LINEAR:
+            return
+    pytest.fail(f"{TIMES} times as much costs {least[1] / least[0]:.0f} times as much")

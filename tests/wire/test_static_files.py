@@ -1,0 +1,580 @@
+"""Routes that serve static files from a directory."""
+
+from __future__ import annotations
+
+import errno
+import gzip
+import os
+import random
+import re
+import stat
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from time import monotonic
+
+import pytest
+
+from http2.harness import connect
+from lb.model import Files, Route
+from lb.proxy.static.file_cache import SAME_S, formatted
+from lb.support.safe_open import open_below
+from wire.harness import (
+    DEADLINE_S,
+    LISTENER,
+    Origin,
+    Proxy,
+    answering,
+    read_all,
+    read_response,
+    response,
+    until,
+)
+from wire.plugin_harness import install, plugin
+from wire.tls_harness import MATERIAL, TLS, connected
+
+CSS = b"body { color: green }\n"
+MANY = random.Random(5).randbytes(3_000_000)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """Create a directory with a small site."""
+    site = tmp_path / "site"
+    (site / "docs").mkdir(parents=True)
+    (site / "a.css").write_bytes(CSS)
+    (site / "index.html").write_bytes(b"<h1>home</h1>")
+    (site / "docs" / "index.html").write_bytes(b"<h1>docs</h1>")
+    (site / "many.bin").write_bytes(MANY)
+    return site
+
+
+@contextmanager
+def serving(folder: Path, private: tuple[str, ...] = (), **files: object) -> Iterator[Proxy]:
+    """Run a proxy that only serves `folder` at /s/."""
+    route = Route("files", path="/s/", files=Files(str(folder), **files))  # type: ignore[arg-type]
+    with Proxy([], listener=replace(LISTENER, upstream=None), routes=[route]) as proxy:
+        if private:
+            proxy.install(replace(proxy._plans, private=private))
+        yield proxy
+
+
+def answers(proxy: Proxy) -> dict[str, float]:
+    """Return the static file response counts by status class."""
+    counted = proxy.reading.refresh().by("lb_backend_requests_total", "upstream", "code")
+    return {code: count for (upstream, code), count in counted.items() if not upstream and count}
+
+
+SPELLINGS = re.findall(
+    r"\S+",
+    """
+    ../secret.txt  %2e%2e/secret.txt  ..%2fsecret.txt  ..%5csecret.txt  .%2e/secret.txt
+    docs/../../secret.txt  docs/..%2f..%2fsecret.txt  %252e%252e/secret.txt  ..;/secret.txt
+    ..%00/secret.txt  a.css%00.png  //secret.txt  /etc/passwd  %2fetc%2fpasswd
+    ....//secret.txt  .git/config  .env  docs/.htpasswd  %2eenv  .well-known/.env
+    docs/.well-known/x  .well-known/../.env  out.txt  outside/secret.txt  docs/loop  pipe
+    a.css/  a.css/.  a.css/b  a.css%20  A.CSS  a.css~  a.css::$DATA  a.css%0a
+    %c0%ae%c0%ae/secret.txt  %e0%80%ae./secret.txt  \\..\\secret.txt  secret.txt  own/lb.toml
+    own/lb.toml.old  own/data/log  own/data  own/lb.toml%20(deleted)  socket
+    """,
+)
+
+
+@pytest.fixture
+def trap(folder: Path) -> Path:
+    """Add files, symlinks and special files that must never be served."""
+    outside = folder.parent
+    (outside / "secret.txt").write_text("secret")
+    for name in (".env", ".git/config", "docs/.htpasswd", ".well-known/.env", "docs/.well-known/x"):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text("secret")
+    (folder / "own" / "data").mkdir(parents=True)
+    for name in ("lb.toml", "lb.toml.old", "lb.toml (deleted)", "data/log"):
+        (folder / "own" / name).write_text("secret")
+    (folder / "out.txt").symlink_to(outside / "secret.txt")
+    (folder / "outside").symlink_to(outside)
+    (folder / "docs" / "loop").symlink_to("loop")
+    os.mkfifo(folder / "pipe")
+    os.mknod(folder / "socket", stat.S_IFSOCK | 0o666)
+    return folder
+
+
+def test_no_path_spelling_escapes_the_directory(trap: Path) -> None:
+    private = (f"{trap}/own/lb.toml", f"{trap}/own/data/")
+    with serving(trap, private=private) as proxy:
+        assert ask(proxy, "/s/a.css")[0] == 200
+        for _ in range(2):
+            for spelling in SPELLINGS:
+                status, _, body = ask(proxy, f"/s/{spelling}")
+                assert (status in (400, 404), b"secret" in body) == (True, False), spelling
+    with serving(trap, private=private, links=True) as proxy:
+        assert ask(proxy, "/s/out.txt")[2] == b"secret"
+        assert ask(proxy, "/s/own/lb.toml")[0] == 404
+
+
+def test_directory_redirects_to_a_trailing_slash_and_serves_its_index(folder: Path) -> None:
+    with serving(folder) as proxy:
+        assert ask(proxy, "/s/")[2] == b"<h1>home</h1>"
+        assert ask(proxy, "/s/docs/")[2] == b"<h1>docs</h1>"
+        moved = ask(proxy, "//s//docs?a=//b")
+        assert (moved[0], moved[1]["location"]) == (301, "/s/docs/?a=//b")
+        (folder / "empty").mkdir()
+        assert [ask(proxy, f"/s/empty{end}")[0] for end in ("", "/")] == [404, 404]
+
+
+def test_precompressed_files_follow_accept_encoding(folder: Path) -> None:
+    zipped = gzip.compress(CSS)
+    (folder / "a.css.gz").write_bytes(zipped)
+    (folder / "a.css.br").write_bytes(b"brotli")
+    with serving(folder) as proxy:
+        for accepted, coding in (
+            ("gzip, deflate, br", "br"),
+            ("gzip;q=1.0, br;q=0", "gzip"),
+            ("*", "br"),
+            ("identity", None),
+        ):
+            status, fields, body = ask(proxy, "/s/a.css", Accept_Encoding=accepted)
+            assert (status, fields.get("content-encoding")) == (200, coding)
+            assert fields["vary"] == "Accept-Encoding"
+            assert fields["content-type"] == "text/css; charset=utf-8"
+            assert body == {"br": b"brotli", "gzip": zipped, None: CSS}[coding]
+        os.utime(folder / "a.css.br", (1e9, 1e9))  # Older than the original file.
+        until(
+            lambda: (
+                ask(proxy, "/s/a.css", Accept_Encoding="br, gzip")[1]["content-encoding"] == "gzip"
+            ),
+            "the newer form",
+        )
+
+
+def test_missing_pages_fall_back_to_the_spa_index(folder: Path) -> None:
+    with serving(folder, missing="index.html", cache_control="immutable") as proxy:
+        for target in ("/s/users/42", "/s/users/43", "/s/"):
+            status, fields, body = ask(proxy, target, Accept="text/html,*/*;q=0.8")
+            assert (status, body) == (200, b"<h1>home</h1>")
+            assert fields["cache-control"] == "no-cache"
+        for accept in ("*/*", "text/css,*/*;q=0.1", "image/avif,image/webp"):
+            status, fields, _ = ask(proxy, "/s/app.1f3c.js", Accept=accept)
+            assert (status, fields["cache-control"]) == (404, "no-store")
+        (folder / "users").mkdir()
+        (folder / "users" / "42").write_text("there now")
+        assert ask(proxy, "/s/users/42", Accept="text/html")[2] == b"there now"
+
+
+def test_html_pages_are_found_without_their_extension(folder: Path) -> None:
+    """Next.js, SvelteKit, VitePress and others link to pages this way."""
+    (folder / "about.html").write_text("about")
+    (folder / "blog").mkdir()
+    (folder / "blog" / "one.html").write_text("one")
+    (folder / "blog.html").write_text("all")
+    with serving(folder) as proxy:
+        for _ in range(2):
+            assert ask(proxy, "/s/about/us")[0] == 404
+            for target, text in (("about", b"about"), ("blog", b"all"), ("blog/one", b"one")):
+                status, fields, body = ask(proxy, f"/s/{target}")
+                assert (status, body) == (200, text)
+                assert fields["content-type"] == "text/html; charset=utf-8"
+        (folder / "about.html").write_text("about us")
+        assert ask(proxy, "/s/about")[2] == b"about us"
+        (folder / "blog" / "index.html").write_text("index")
+        until(lambda: ask(proxy, "/s/blog")[0] == 301, "the folder has a page of its own")
+        (folder / "about.html").unlink()
+        assert ask(proxy, "/s/about")[0] == 404
+
+
+def test_well_known_file_without_an_extension_is_json(folder: Path) -> None:
+    """Browsers reject a `webauthn` file with any other type."""
+    (folder / ".well-known").mkdir()
+    (folder / ".well-known" / "webauthn").write_text("{}")
+    (folder / "webauthn").write_text("{}")
+    with serving(folder) as proxy:
+        types = [
+            ask(proxy, f"/s/{each}webauthn")[1]["content-type"] for each in (".well-known/", "")
+        ]
+    assert types == ["application/json", "application/octet-stream"]
+
+
+def test_html_pages_are_never_immutable(folder: Path) -> None:
+    """One directory holds both pages and the content-hashed assets that they refer to."""
+    with serving(folder, cache_control="max-age=31536000, immutable") as proxy:
+        assert ask(proxy, "/s/")[1]["cache-control"] == "no-cache"
+        assert ask(proxy, "/s/a.css")[1]["cache-control"] == "max-age=31536000, immutable"
+    with serving(folder, cache_control="max-age=60") as proxy:
+        assert ask(proxy, "/s/")[1]["cache-control"] == "max-age=60"
+
+
+def test_fallback_named_404_html_has_status_404(folder: Path) -> None:
+    (folder / "404.html").write_text("lost")
+    with serving(folder, missing="404.html") as proxy:
+        status, fields, body = ask(proxy, "/s/users/42", Accept="text/html")
+        assert (status, body) == (404, b"lost")
+        known = {"If-None-Match": fields["etag"], "Range": "bytes=0-1", "Accept": "text/html"}
+        assert ask(proxy, "/s/users/42", **known)[::2] == (404, b"lost")
+
+
+def test_missing_files_fall_through_to_the_upstream(folder: Path) -> None:
+    route = Route("files", path="/", upstream="app", files=Files(str(folder)))
+    with (
+        Origin(answering(response(b"app"))) as origin,
+        Proxy([origin], routes=[route]) as proxy,
+        proxy.connect() as sock,
+    ):
+        for method, target, body in (
+            ("GET", "/a.css", CSS),
+            ("GET", "/users/42", b"app"),
+            ("GET", "/users/42", b"app"),
+            ("POST", "/a.css", b"app"),
+            ("GET", "/", b"<h1>home</h1>"),
+        ):
+            sock.sendall(f"{method} {target} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
+            assert read_response(sock)[1] == body
+        folder.rename(folder.with_name("away"))
+        assert ask(proxy, "/users/43")[2] == b"app"
+        folder.with_name("away").rename(folder)
+        assert ask(proxy, "/docs/")[2] == b"<h1>docs</h1>"
+
+
+def test_symlink_switch_serves_the_new_release(folder: Path) -> None:
+    releases = [folder.parent / "1", folder.parent / "2"]
+    for number, release in enumerate(releases):
+        release.mkdir()
+        (release / "index.html").write_bytes(b"release %d" % number)
+        (release / f"{number}.js").write_bytes(MANY[: number + 100_000])
+        for path in release.iterdir():
+            os.utime(path, (1e9, 1e9))  # All files have one mtime, as in a container image.
+    current = folder.parent / "current"
+    current.symlink_to(releases[0])
+    with serving(current) as proxy:
+        tags = set()
+        for number in (0, 1, 0, 1):
+            new = folder.parent / "new"
+            new.symlink_to(releases[number])
+            new.rename(current)
+            until(lambda: ask(proxy, "/s/")[2] == b"release %d" % number, "the new page")  # noqa: B023
+            status, fields, _ = ask(proxy, "/s/")
+            assert status == 200
+            tags.add(fields["etag"])
+            assert ask(proxy, f"/s/{number}.js")[2] == MANY[: number + 100_000]
+            assert ask(proxy, f"/s/{1 - number}.js")[0] == 404
+        assert len(tags) == 2
+
+
+def test_cached_file_is_revalidated_after_a_short_interval(folder: Path) -> None:
+    with serving(folder) as proxy:
+        files = next(iter(proxy.server.config._folders._folders.values()))
+        until(lambda: ask(proxy, "/s/a.css")[2] == CSS and files._known, "a file that is not young")
+        known = files._known["a.css"]
+        form = known.forms[""]
+        now = monotonic() + 10.0
+        assert files.is_current(known, form, now)
+        (folder / "a.css").write_bytes(b"new")
+        assert files.is_current(known, form, now + SAME_S / 2)
+        assert not files.is_current(known, form, now + SAME_S * 2)
+        assert not files.is_current(known, form, now + SAME_S * 2)
+
+
+def ask(
+    proxy: Proxy, target: str, method: str = "GET", **fields: str
+) -> tuple[int, dict[str, str], bytes]:
+    """Send one request and return its status, headers and body."""
+    lines = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in fields.items())
+    got = proxy.talk(
+        f"{method} {target} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{lines}\r\n".encode()
+    )
+    head, _, body = got.partition(b"\r\n\r\n")
+    first, *rest = head.decode("latin-1").split("\r\n")
+    named = dict(line.split(": ", 1) for line in rest)
+    return int(first.split(" ")[1]), {name.lower(): value for name, value in named.items()}, body
+
+
+def test_file_supports_validators_ranges_and_cache_headers(folder: Path) -> None:
+    with serving(folder, cache_control="max-age=60") as proxy:
+        for _ in range(3):  # First from disk, then from memory.
+            status, fields, body = ask(proxy, "/s/a.css?v=2")
+            assert (status, body) == (200, CSS)
+            assert fields["content-type"] == "text/css; charset=utf-8"
+            assert fields["cache-control"] == "max-age=60"
+            assert fields["accept-ranges"] == "bytes"
+            assert "last-modified" in fields
+        again = ask(proxy, "/s/a.css", If_None_Match=ask(proxy, "/s/a.css")[1]["etag"])
+        assert (again[0], again[2]) == (304, b"")
+        assert ask(proxy, "/s/a.css", Range="bytes=5-5")[::2] == (206, b"{")
+        assert ask(proxy, "/s/a.css", Range="bytes=999-")[0] == 416
+        head = ask(proxy, "/s/a.css", "HEAD")
+        assert (head[0], head[1]["content-length"], head[2]) == (200, str(len(CSS)), b"")
+        assert ask(proxy, "/s/a.css", "POST")[0] == 405
+        until(lambda: answers(proxy) == {"2xx": 6, "3xx": 1, "4xx": 2}, "the folder's counters")
+
+
+@pytest.mark.parametrize("slow", [False, True])
+def test_large_files_arrive_complete(folder: Path, slow: bool) -> None:
+    with serving(folder) as proxy:
+        with proxy.connect_slowly() if slow else proxy.connect() as sock:
+            buffer = bytearray()
+            for _ in range(3):
+                sock.sendall(b"GET /s/many.bin HTTP/1.1\r\nHost: a\r\n\r\n")
+                assert read_response(sock, buffer)[1] == MANY
+        assert ask(proxy, "/s/many.bin", Range="bytes=1000000-2500000")[2] == MANY[1000000:2500001]
+
+
+def test_large_files_are_streamed_over_http2_and_tls(folder: Path) -> None:
+    with serving(folder) as proxy, connect(proxy) as client:
+        streams = [client.send(b"/s/many.bin") for _ in range(3)]
+        small = client.ask(b"/s/a.css")
+        assert (small.status, small.body) == (200, CSS)
+        assert client.ask(b"/s/a.css", (b"if-none-match", small.fields[b"etag"])).status == 304
+        assert client.ask(b"/s/many.bin", method=b"HEAD").body == b""
+        assert [client.wait(stream).body for stream in streams] == [MANY] * 3
+    listener = replace(LISTENER, tls=TLS, upstream=None)
+    route = Route("files", path="/s/", files=Files(str(folder)))
+    with (
+        Proxy([], listener=listener, routes=[route], material=MATERIAL) as proxy,
+        connected(proxy) as sock,
+    ):
+        for _ in range(2):
+            sock.sendall(b"GET /s/many.bin HTTP/1.1\r\nHost: a.example\r\n\r\n")
+            assert read_response(sock)[1] == MANY
+
+
+def test_hung_disk_read_does_not_block_other_requests(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers, asked = threading.Event(), threading.Event()
+
+    def open_slowly(top: str, name: str, **how: bool) -> int:
+        if name.startswith("docs"):
+            asked.set()
+            answers.wait(DEADLINE_S)
+        return open_below(top, name, **how)  # type: ignore[arg-type]
+
+    monkeypatch.setattr("lb.proxy.static.file_cache.open_below", open_slowly)
+    with serving(folder) as proxy, proxy.connect() as waiting, proxy.connect() as left:
+        for sock in (left, waiting):
+            sock.sendall(b"GET /s/docs/ HTTP/1.1\r\nHost: a\r\n\r\n")
+        until(asked.is_set, "somebody who waits for the disk")
+        left.close()
+        for _ in range(3):
+            assert ask(proxy, "/s/a.css")[0] == 200
+        answers.set()
+        assert read_response(waiting)[1] == b"<h1>docs</h1>"
+
+
+def test_rollout_config_serves_only_world_readable_files(folder: Path) -> None:
+    place = folder / "a.css"
+    for each in (place, *place.parents):
+        if Path(tempfile.gettempdir()) in each.parents:
+            each.chmod(0o755)
+    with serving(folder, public=True) as proxy:
+        assert ask(proxy, "/s/a.css")[0] == 200
+        place.chmod(0o640)
+        until(lambda: ask(proxy, "/s/a.css")[0] == 403, "a refusal")
+
+
+def test_download_finishes_after_its_route_is_removed(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("lb.proxy.static.file_origin.read_at_once", lambda *_: None)
+    with serving(folder) as proxy, connect(proxy, acknowledges=False) as client:
+        stream = client.send(b"/s/many.bin")
+        while not client.answers[stream].body:
+            client.read()
+        proxy.install(replace(proxy._plans, routes=()))
+        while len(client.answers[stream].body) < len(MANY):
+            room = client.h2.remote_flow_control_window(stream)
+            if room < 40_000:
+                client.h2.acknowledge_received_data(60_000 - room, stream)
+                client.flush()
+            client.read()
+        assert client.answers[stream].body == MANY
+
+
+def test_file_truncated_during_a_download_does_not_look_complete(folder: Path) -> None:
+    path = folder / "many.bin"
+    with serving(folder) as proxy, proxy.connect_slowly() as sock:
+        path.write_bytes(MANY * 8)
+        sock.sendall(b"GET /s/many.bin HTTP/1.1\r\nHost: a\r\n\r\n")
+        assert sock.recv(100).startswith(b"HTTP/1.1 200 OK")
+        os.truncate(path, 1000)
+        assert len(read_all(sock)) < len(MANY) * 8
+
+
+def test_download_survives_a_reload(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Simulate a file system without non-blocking reads, so that a thread reads every piece.
+    monkeypatch.setattr("lb.proxy.static.file_origin.read_at_once", lambda *_: None)
+    (folder / "many.bin").write_bytes(MANY * 8)
+    with serving(folder) as proxy, proxy.connect_slowly() as sock:
+        sock.sendall(b"GET /s/many.bin HTTP/1.1\r\nHost: a\r\n\r\n")
+        assert sock.recv(1) == b"H"
+        proxy.install(replace(proxy._plans, private=("/another/",)))
+        assert read_response(sock)[1] == MANY * 8
+        until(lambda: [each.name for each in threading.enumerate()].count("files") == 0, "its end")
+
+
+@pytest.mark.parametrize(("call", "error"), [("sendfile", errno.EINVAL), ("dup", errno.EMFILE)])
+def test_large_file_is_served_if_sendfile_is_unavailable(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, call: str, error: int
+) -> None:
+    def fail(*_: object) -> int:
+        raise OSError(error, "not here")
+
+    (folder / "many.bin").write_bytes(MANY * 3)
+    with serving(folder) as proxy, proxy.connect_slowly() as sock:
+        monkeypatch.setattr(f"lb.proxy.static.file_origin.os.{call}", fail)
+        sock.sendall(b"GET /s/many.bin HTTP/1.1\r\nHost: a\r\n\r\n")
+        assert read_response(sock)[1] == MANY * 3
+        monkeypatch.undo()
+
+
+def test_exception_in_a_disk_thread_causes_503(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object, **__: object) -> int:
+        raise ValueError
+
+    with serving(folder) as proxy:
+        with monkeypatch.context() as patch:
+            patch.setattr("lb.proxy.static.file_cache.open_below", fail)
+            assert [ask(proxy, "/s/a.css")[0] for _ in range(5)] == [503] * 5
+        assert ask(proxy, "/s/a.css")[0] == 200
+
+
+def test_failure_to_start_a_thread_causes_503_and_recovers(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    with serving(folder) as proxy:
+        with monkeypatch.context() as patch:
+            patch.setattr("threading.Thread.start", fail)
+            assert [ask(proxy, "/s/a.css")[0] for _ in range(5)] == [503] * 5
+        assert ask(proxy, "/s/a.css")[0] == 200
+
+
+def test_out_of_range_dates_are_omitted(folder: Path) -> None:
+    assert formatted(2**31) == "Tue, 19 Jan 2038 03:14:08 GMT"
+    assert formatted(0) == formatted(253_402_300_800) == ""
+
+
+WATCHING = """
+    class Counter:
+        size = 0
+        def chunk(self, data):
+            self.size += len(data)
+        def end(self):
+            SEEN.append(self.size)
+    async def on_response(self, req, res):
+        await asyncio.sleep(0)
+        res.headers.set("X-From", res.backend)
+        res.headers.set("X-Length", res.headers.get("content-length") or "")
+        res.watch_body(self.Counter())
+"""
+
+
+def test_plugins_see_files_like_any_other_response(folder: Path) -> None:
+    with serving(folder) as proxy, proxy.connect() as sock:
+        install(proxy, {"one": WATCHING})
+        for target, body in (("a.css", CSS), ("many.bin", MANY), ("b.css", None)):
+            sock.sendall(f"GET /s/{target} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
+            head, got = read_response(sock)
+            assert f"X-From: {folder if body else ''}\r\n".encode() in head
+            assert body is None or got == body
+            assert body is None or b"X-Length: %d\r\n" % len(body) in head
+
+
+PONDERING = """
+def start(self):
+    self.gate = asyncio.Event()
+    self.pondering = 0
+async def on_response(self, req, res):
+    self.pondering += 1
+    await self.gate.wait()
+"""
+
+
+def test_disk_result_after_a_timeout_is_ignored(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers, opened = threading.Event(), threading.Event()
+
+    def open_slowly(top: str, name: str, **how: bool) -> int:
+        answers.wait(DEADLINE_S)
+        opened.set()
+        return open_below(top, name, **how)  # type: ignore[arg-type]
+
+    monkeypatch.setattr("lb.proxy.static.file_cache.open_below", open_slowly)
+    with serving(folder) as proxy, proxy.connect() as sock:
+        (route,) = proxy._plans.routes
+        proxy._plans = replace(proxy._plans, routes=(replace(route, timeout=0.01),))
+        install(proxy, {"one": PONDERING})
+        sock.sendall(b"GET /s/a.css HTTP/1.1\r\nHost: a\r\n\r\n")
+        until(lambda: plugin(proxy).pondering, "a plugin that looks at our 504")
+        answers.set()
+        until(opened.is_set, "the file")
+        (files,) = proxy.server.config._folders._folders.values()
+        until(lambda: not files.disk.pending, "the disk's word")
+        proxy.call(plugin(proxy).gate.set)
+        got = read_all(sock)
+        assert got.startswith(b"HTTP/1.1 504 ")
+        assert got.count(b"HTTP/1.1") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "spelling"),
+    [
+        ("ü b+c;d&e%41.txt", "%C3%BC%20b+c;d&e%2541.txt"),
+        ("ü.txt", "%c3%bc.txt"),
+        ("ü.txt", "ü.txt"),
+        ("a\\b.txt", "a%5Cb.txt"),
+        ("a..b.txt", "a..b.txt"),
+        ("x~1.txt", "%78%7e1.txt"),
+        ("@scope/pkg@1.0/x.txt", "@scope/pkg%401.0/x.txt"),
+        ("inside/x.txt", "link/x.txt"),
+        ("empty/index.html", "empty/"),
+        ("n" * 255, "n" * 255),
+    ],
+)
+def test_unusual_file_names_are_found(folder: Path, name: str, spelling: str) -> None:
+    place = folder / name
+    place.parent.mkdir(parents=True, exist_ok=True)
+    place.write_text("found")
+    (folder / "link").symlink_to("inside")
+    with serving(folder) as proxy:
+        for _ in range(2):
+            assert ask(proxy, f"/s/{spelling}")[::2] == (200, b"found")
+
+
+def test_exact_and_regex_routes_look_up_the_full_path(folder: Path) -> None:
+    files = Files(str(folder))
+    (folder / "robots.txt").write_text("robots")
+    routes = [
+        Route("one", path="=/robots.txt", files=files),
+        Route("two", path="~[.]css$", files=files),
+        Route("three", path="/p", files=files),
+    ]
+    with Proxy([], listener=replace(LISTENER, upstream=None), routes=routes) as proxy:
+        assert ask(proxy, "/robots.txt")[2] == b"robots"
+        assert ask(proxy, "/a.css")[2] == CSS
+        assert ask(proxy, "/p/a.css")[2] == CSS  # The prefix route takes precedence over the regex.
+        assert ask(proxy, "/p/index.html")[2] == b"<h1>home</h1>"
+        assert ask(proxy, "/p")[1]["location"] == "/p/"
+
+
+def test_unused_large_file_is_closed(folder: Path) -> None:
+    """If the file were deleted, an open descriptor would keep its disk space in use."""
+    with serving(folder) as proxy:
+        [served] = proxy.server.config._folders._folders.values()
+        until(
+            lambda: ask(proxy, "/s/many.bin")[0] == 200 and proxy.call(lambda: served._open),
+            "a file that is no longer new, and stays open",
+        )
+
+        def an_hour_later() -> None:
+            served._known["many.bin"].asked_at -= 3600.0
+
+        proxy.call(an_hour_later)
+        until(lambda: proxy.call(lambda: served._open) == 0, "no file open")
+        assert ask(proxy, "/s/many.bin")[0] == 200
